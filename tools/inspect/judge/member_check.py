@@ -51,6 +51,7 @@ def sort_out(disks: Sequence[Disk], scope: Scope) -> Members:
     """Sort disks into members, twins and old disks, and report foreign, copied, misplaced and replaced ones."""
     # An unreadable disk has no owner. `scope.aside` are those that a replacement or a removal has set aside.
     owned = [(disk, disk.owner) for disk in disks if disk.owner is not None and disk.place not in scope.aside]
+    # Only a folder with a readable `cluster.toml` names its cluster.
     in_manifest = next((folder.cluster for folder in scope.folders if folder.cluster), None)
     members = Members(_main_cluster(owned, in_manifest))
     members.findings += _foreign(owned, members.cluster, in_manifest)
@@ -102,6 +103,7 @@ def _form_groups(members: Members, in_use: Owned) -> None:
 
 def _rank(disk: Disk, owner: Owner) -> tuple[int, bool, tuple[int, int]]:
     """Rank a disk among those of its peer: by incarnation, then by having the peer's name, then by its log."""
+    # A disk without a readable log has no `shape`, and ranks like an empty one.
     log_end = disk.facts.shape.last if disk.facts and disk.facts.shape else (0, 0)
     return owner.incarnation, disk.label == owner.name, log_end
 
@@ -127,6 +129,7 @@ def _foreign(owned: Owned, main: str | None, in_manifest: str | None) -> Iterato
         is_tie = in_manifest != main and sizes.count(max(sizes)) > 1
         suspects = tuple(disk.label for disk, owner in owned if owner.cluster != main or is_tie)
         yield member_text.mixed_clusters(by_cluster, suspects)
+    # All disks agree, so only the file can be foreign. That takes a readable disk, and a file.
     elif by_cluster and in_manifest not in (None, main):
         yield member_text.foreign_manifest(in_manifest, main, tuple(disk.label for disk, _ in owned))
 
@@ -167,6 +170,7 @@ def _misplaced(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
     for disk, owner in owned:
         home = disk.place.parent / owner.name
         # A copy may have any name but another peer's, unless its own peer looks for its directory in vain.
+        # If the peer has its disk at home, this is either that one, or a copy that `_copies` reports.
         if (split_name(disk.place.name) or home in lost) and owner not in at_home:
             yield member_text.misplaced(disk, owner, home)
 
@@ -178,6 +182,7 @@ def _find_old(
     ours: Owned, aside: Sequence[Disk], cluster: str | None, folders: Sequence[ClusterFolder]
 ) -> tuple[dict[Path, Old], dict[Path, Finding]]:
     """Return the old disks, and for each replaced one the fault to report if it is in the way."""
+    # A disk that was set aside takes part if it is of this cluster, so that it can get a more exact reason than its name.
     owned = [*ours, *((disk, disk.owner) for disk in aside if disk.owner and disk.owner.cluster == cluster)]
     renewed = {old.disk.place: old for old in _renewed(owned)}
     # Disks from before a renewal know nothing of the present controllers, so their memberships are ignored.
@@ -241,6 +246,7 @@ def _renewed(owned: Owned) -> Iterator[Old]:
     controllers = [(disk, owner) for disk, owner in owned if owner.gid == 0]
     memberships = [_voter_incarnations(disk) for disk, _ in controllers]
     # Each renewal raises all incarnations, so the present membership is the one whose lowest is the greatest.
+    # If no disk names any voters, nothing is below the default, and no disk counts as old.
     present = max(filter(None, memberships), key=min, default=[0])
     for (disk, owner), voters in zip(controllers, memberships, strict=True):
         # Its own incarnation is not enough: a controller that was removed earlier may have a greater one than the new ones.
@@ -297,7 +303,8 @@ def absent(
     for path, name in sorted(lost.items()):
         yield member_text.lost(path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0))
 
-    # Every cluster has controllers, even if nothing at hand names them. A folder or a kvsrv has no groups.
+    # Every cluster has controllers, even if nothing at hand names them. But only a disk of a shard group shows that this is
+    # a cluster: an unreadable place may be anything, and a folder of `shardkv.open` counts as group 0 itself.
     lacks_controllers = bool(groups) and 0 not in groups
     # One that is at hand but unreadable, or lost, has a finding of its own.
     controllers_unseen = lacks_controllers and not any(gid_in(name) == 0 for name in (*present, *lost.values()))
@@ -309,7 +316,7 @@ def _group_sizes(groups: Mapping[int, Group], configured: Mapping[int, int], ret
     """Return how many voters each group in use has: by its own disks, or else by the configuration."""
     sizes = {gid: group.size for gid, group in groups.items()}
     for gid, size in configured.items():
-        sizes[gid] = sizes.get(gid) or size
+        sizes[gid] = sizes.get(gid) or size  # it is 0 if none of the group's disks names the voters
     return {gid: size for gid, size in sizes.items() if gid not in retired}
 
 
@@ -337,11 +344,14 @@ def _lost_directories(
     scope: Scope, groups: Mapping[int, Group], present: Container[str], missing: Container[str], retired: Container[int]
 ) -> dict[Path, str]:
     """Return the voters' directories that are empty or that a file names in vain, each with its peer's name."""
+    # `scope.lost` are empty, or named in vain by `cluster.toml`. That is no loss if the disk is at hand in another place.
     lost = {
         path: path.name
         for path in scope.lost
         if path.name not in present and gid_in(path.name) not in retired and _may_vote(path.name, groups)
     }
+    # `scope.expected` are named in vain by settings files, which may be outdated. Several files may name one peer, which
+    # is reported once.
     for path, (name, incarnation) in scope.expected.items():
         if name in missing and name not in lost.values() and _may_vote(name, groups, incarnation):
             lost[path] = name
@@ -355,11 +365,13 @@ def _may_vote(name: str, groups: Mapping[int, Group], incarnation: int | None = 
     if gid not in groups or not groups[gid].needed:
         return True
     incarnations = (number for log in groups[gid].logs for voter, number in log.facts.members if voter == peer)
+    # Only settings give an incarnation. If the logs know a greater one, the file is that of a replaced disk.
     return peer in groups[gid].needed and (incarnation is None or incarnation >= max(incarnations, default=0))
 
 
 def made_again(group: Group) -> Iterator[Finding]:
     """Report the new disks of members that the group knows with another disk."""
+    # `later` is the last reading of each log: a running peer may have finished forming since the first.
     refused = [(log, witness) for log in group.later if (witness := _who_refuses(log, group))]
     refused_labels = {log.label for log, _ in refused}
     # A refused disk has no damage, but is no part of the majority that a replacement needs.
@@ -378,6 +390,7 @@ def _who_refuses(log: Log, group: Group) -> Log | None:
     for other in group.logs:
         if other.disk is log.disk:
             continue
+        # Only a forming peer tells ids. One that tells none for this peer does not contradict it.
         knows_another_disk = other.facts.disk_ids.get(peer, ids[peer]) != ids[peer]
         # No peer finishes forming before all have the ids of all disks, and this disk has only its own.
         formed_without_it = other.facts.mode != "forming" and len(ids) == 1

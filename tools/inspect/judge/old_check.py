@@ -57,6 +57,7 @@ def _is_given_up(old: Old, group: Group) -> bool:
     """Tell whether a member knows that the disk was replaced or removed."""
     owner = old.disk.owner
     assert owner is not None
+    # A replacement shows in the successor's own disk, or in the voters that any member has committed.
     incarnations = [(log.shape.peer, log.shape.incarnation) for log in group.logs]
     incarnations += [member for log in group.logs for member in log.facts.members]
     is_replaced = any(peer == owner.peer and number > owner.incarnation for peer, number in incarnations)
@@ -82,6 +83,7 @@ def accepted_loss(
     gids = _former_holders(members, known, retired) if known else set()
     abandoned = []
     for old in members.old:
+        # If the group does not know that the disk was given up, `old_disks` reports a rollback instead.
         if (group := _group_behind(old, members)) is not None and _is_given_up(old, group):
             abandoned.append(old.disk)
             gids.add(group.gid)
@@ -90,10 +92,12 @@ def accepted_loss(
     gids -= {gid for gid, group in members.groups.items() if group.place in faulty}
 
     keys = _count_lost_keys(scope, gids, has_faults=bool(faults))
+    # These are the recorded acts of the operator: recoveries, `--accept-loss`, and giving up a disk.
     deeds = old_text.deeds(known.stage if known else None, abandoned)
+    # `gids` may have retired groups, which are not among `members.groups`.
     revoked = any(log.facts.revokes for gid in gids & members.groups.keys() for log in members.groups[gid].logs)
     # The controllers forget `--accept-loss` at the next change. Then only the lost keys show it, or, if not all writes
-    # can be read, the entry that has revoked the shard.
+    # can be read (`limits`), the entry that has revoked the shard.
     if deeds or keys.total or (revoked and keys.limits):
         # Running peers do not replay their logs for a caller, so over the network a count of 0 means nothing.
         yield old_text.accepted_loss(deeds, keys, over_network=any(map(is_address, scope.places)))
@@ -118,7 +122,7 @@ def _count_lost_keys(scope: Scope, gids: set[int], *, has_faults: bool) -> old_t
     accepted = (write for write in lost.writes if write.gid in gids or not has_faults)
     total = 0
     holders: set[int] = set()
-    for _, writes in groupby(accepted, key=lambda write: write.key):
+    for _, writes in groupby(accepted, key=lambda write: write.key):  # they come in the order of their keys
         total += 1
         holders |= {write.gid for write in writes}
     return old_text.LostKeys(total, holders, limits)

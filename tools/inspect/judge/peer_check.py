@@ -62,6 +62,7 @@ def _reservations(disk: Disk) -> Iterator[Finding]:
 
 def _cut_entries(disk: Disk, group: Group | None) -> Iterator[Finding]:
     """Name each file in which a repair has saved entries."""
+    # A peer whose log was cut is recovering until a leader has filled it, and only then a voter again.
     caught_up = disk.facts is not None and disk.facts.mode == "voter" and not disk.damage
     for file in cut_files(disk.place):
         # No check reads the file, so the cluster is not fine while acknowledged writes may be only there.
@@ -73,8 +74,10 @@ def _no_log_replaces_cut(disk: Disk, group: Group) -> bool:
     """Tell whether the peer still lacks entries that may be committed, and that no log of its group has."""
     if disk.facts is None or disk.facts.mode != "recovering":
         return False
+    # `counts` leaves out recovering and forming peers, whose logs may lack anything.
     voters = [log for log in group.later if log.shape.counts and not group.learns(log.shape.peer)]
     has_majority = 2 * len(voters) > group.size  # one of a majority has each committed entry
+    # `recover_to` is how far the log must reach again. Any log that is as up to date can fill it.
     return not has_majority and all(log.shape.last < disk.facts.recover_to for log in group.later)
 
 
@@ -104,16 +107,18 @@ def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> 
 
     state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
     salvage = peer_text.salvage(disk, state_only=state_only)
-    # Those never had a log. But an unreadable state (no owner) cannot say so, and then a peer's name decides against it.
+    # A folder of `shardkv.open` and a kvsrv never had a log. But an unreadable state (no owner) cannot say whether it had
+    # one, and then a peer's name suggests that it did.
     is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
     if is_folder_or_kvsrv:
         return f"{peer_text.ONLY_DISK} {salvage}"
     # All its fellow members would be here, so none of them can be read.
     if group is None and whole:
         return f"{peer_text.GROUP_UNREADABLE} {salvage}"
-    if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):  # it was given without its group
+    # It was given without its group, whose other disks may be intact elsewhere. A group of one voter has no others.
+    if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
         return f"{peer_text.INSPECT_THE_GROUP} {salvage}"
-    if group.size <= 1:
+    if group.size <= 1:  # with 0, no disk names the voters, so no other is known
         return f"{peer_text.ONLY_PEER} {salvage}"
     return _choose_advice_in_group(disk, group, kind)
 
@@ -145,7 +150,9 @@ def _stateless(log: Log) -> bool:
     # The entries up to `base` are compacted, so the log cannot bring an older or unusable state up to date.
     if log.facts.applied is not None:
         return log.facts.applied.index < log.facts.base
+    # `log` may be a second reading. Only the first, `disk.facts`, has verified the disk, so it must lack the state too.
     unusable = log.disk.facts is not None and log.disk.facts.applied is None
+    # A damaged disk is read without its state wherever the damage is, so a missing `applied` alone proves nothing.
     return log.facts.base > 0 and unusable and only_its_state(log.disk)
 
 
@@ -185,12 +192,16 @@ def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
 def _older_than_events(disk: Disk, words: LastWords) -> Iterator[Finding]:
     """Report an undamaged disk that would vote, and has forgotten a start or a term."""
     facts = disk.facts
+    # Without a log there are no numbers to compare, and a damaged disk has its own finding.
     if facts is None or facts.shape is None or disk.damage:
         return
-    if not facts.shape.counts or not facts.boot:  # a new or migrated disk has not written this log
+    # A recovering or forming peer does not vote (`counts`), so what it forgot does no harm. `boot` counts the starts: a new
+    # or migrated disk has had none, so the log of events is its predecessor's.
+    if not facts.shape.counts or not facts.boot:
         return
     if words.boot > facts.boot:
         yield peer_text.fewer_starts(disk, facts.boot, words)
+    # A copy made during the last run has the right `boot`. With a greater one, the disk is newer than the log of events.
     elif words.boot == facts.boot and words.term > facts.shape.term:
         yield peer_text.earlier_term(disk, facts.shape.term, words)
 
@@ -229,6 +240,7 @@ def _simultaneous_relapses(
 ) -> list[tuple[Disk, LastWords, Relapse]]:
     """Return the latest relapses before which all `size` peers were down at one moment, if there are any."""
     starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.relapses]
+    # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of one.
     for moment in sorted((relapse.time_ms for _, _, relapse in starts), reverse=True):
         down = [
             (disk, events, relapse) for disk, events, relapse in starts if relapse.since_ms <= moment <= relapse.time_ms
@@ -242,6 +254,7 @@ def _simultaneous_relapses(
 
 
 def _was_cut_off(log: Log) -> bool:
+    # A disk that has never been started has an empty journal.
     return bool(log.facts.journal) and not log.facts.running and log.facts.journal[-1].name != "stop"
 
 
@@ -333,6 +346,7 @@ def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:
         yield "behind", peer_text.behind(shape.last, commitment.last)
     if first_open <= shape.last.index:
         # If the first entry of the tail can never be committed, neither can those after it.
+        # The tail is not compacted, so it has a position: `ZERO` is only for the type checker.
         is_doomed = commitment.of(shape.position(first_open) or ZERO) == "no"
         yield peer_text.tail(first_open, shape.last.index, is_doomed=is_doomed)
 

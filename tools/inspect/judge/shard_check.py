@@ -41,18 +41,22 @@ def in_force(controllers: Group | None) -> InForce | None:
 
 def witnesses(group: Group) -> list[Facts]:
     """Return peers of which at least one has everything that the group has committed, or none if too few are at hand."""
+    # `later` is the last reading of a disk. A usable state gives `shards` in a shard group, and `stages` in a controller.
     with_state = [
         disk.later for disk in group.disks if disk.later and (disk.later.shards is not None or disk.later.stages)
     ]
+    # A recovering or forming peer may lack what it has acknowledged, and a learner is part of no majority.
     voting = [
         facts for facts in with_state if facts.mode == "voter" and not (facts.shape and group.learns(facts.shape.peer))
     ]
-    # `spare` is the largest minority. Of more voters than that, one belongs to each majority.
+    # `spare` is the largest minority. Of more voters than that, one belongs to each majority. It is -1 if no disk names the
+    # voters, as with a kvsrv, and then one peer is still needed.
     return with_state if len(voting) > max(group.spare, 0) else []
 
 
 def _stored(group: Group) -> Mapping[int, Shard]:
     """Return the shards in the newest stored state of a group."""
+    # `applied` is None if the state is unusable. `shards` is None also for a controller, or if the log does not continue it.
     states = [log.facts for log in group.logs if log.facts.applied and log.facts.shards is not None]
     if not states:
         return {}
@@ -73,7 +77,7 @@ def shard_check(groups: Mapping[int, Group], known: InForce | None) -> Iterator[
     shards = {gid: _stored(group) for gid, group in groups.items() if gid != 0}
     is_restoring = known is not None and known.stage.due == "restore"
     if 0 in groups and not is_restoring:  # a restore fills the groups first, so they are rightly ahead
-        # The numbers of changes are compared only if the epochs show nothing.
+        # Controllers from before a rebuild may lack changes too. They get one fault, which names the rebuild.
         yield from list(_before_a_rebuild(groups)) or _old_controllers(groups[0], shards)
     # Without controllers (`known` is None), a group is still shown to be old if another has taken over its shard.
     required = required_steps(known.changes if known else (), known.stage.current if known else None, shards)
@@ -154,8 +158,9 @@ def left_frozen(group: Group, known: InForce) -> set[int]:
     newest = max(peers, key=lambda facts: facts.applied or (0, 0), default=None)
     if newest is None or newest.applied is None:
         return set()  # the peers at hand may only lag
+    # A step that thaws the shard may be in a log that goes beyond that state. `moves` has the shards with unapplied steps.
     ahead = [facts for facts in peers if facts.shape and facts.shape.last.index > newest.applied.index]
-    may_be_kept = {shard for facts in ahead for shard in facts.moves}  # by an entry that no stored state has yet
+    may_be_kept = {shard for facts in ahead for shard in facts.moves}
     owned = {shard for shard, gid in enumerate(known.stage.owners) if gid == group.gid}
     records = (newest.shards or {}).items()
     # A greater number is that of a change which still runs, and rightly keeps the shard frozen.
@@ -190,7 +195,8 @@ def change_notes(groups: Mapping[int, Group], known: InForce | None) -> Iterator
     stage = known.stage
     if stage.posted > stage.current:
         yield cluster_text.unfinished_change(groups[0].place, stage, _progress(groups, stage.posted))
-    # `open` shards are not where the last change wanted them. If it is over without those moves, it was cancelled too.
+    # `open` shards are not where the last change wanted them. A late cancel leaves none. And a shard whose keys would belong
+    # to no group stays without a cancel, which the controllers report as cancelled too.
     elif stage.cancelled or stage.open:
         yield cluster_text.cancelled_change(groups[0].place, stage)
 

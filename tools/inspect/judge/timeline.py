@@ -196,6 +196,7 @@ def _time_unaware(since_elected: Iterable[Event], successor: Event) -> tuple[str
 
 def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:
     """Yield what no entry says of the configurations: only the controllers' state has it, or it did not happen."""
+    # `_log` has an event for each of these puts, also for one that is not committed.
     logged_in_force = {put.num for put, _ in _config_writes(groups[0]) if put.record == "current"}
     for config in configurations(groups):
         for time_ms, kind, text in _unlogged_steps(config, logged_in_force, end_ms):
@@ -205,7 +206,7 @@ def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]
 def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: int) -> Iterator[tuple[int, str, str]]:
     """Yield (time, kind, text) for the steps of a change that `_log` does not show. Undated ones stand at `end_ms`."""
     num = config.num
-    # A rebuild or a recovery has made it, and `_entry` has no event for the record of that.
+    # A rebuild, a recovery or a restore has made it, and `_entry` has no event for the record of that.
     if config.repair:
         yield config.posted_ms or end_ms, config.repair, f"configuration {num}: {config.note}"
     # With the source "log", the entry that posted it is at hand, and is an event already.
@@ -269,7 +270,8 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
             # A peer follows a leader only after its election. A line without a `peer` is a step-down, and proves nothing.
             if name == "follow" and note["peer"] is not None:
                 yield leader, trace.name, led_ms - time_ms, led_ms, term
-            elif name == "vote":  # before that, or a little later
+            # A vote comes before the win, unless the others were a majority without it. So only a much later one is proof.
+            elif name == "vote":
                 yield trace.name, leader, time_ms - led_ms - LATE_VOTE_MS, time_ms, term
         for run, later in pairwise(trace.runs):  # a leader has the entries of earlier terms before it is elected
             # An entry has its leader's time, so both leaders must be known to compare their clocks.
@@ -281,6 +283,7 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
 def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
     """Yield the events in a group's entries, each once. They belong to the leader that appended the entry."""
     gid = group.gid
+    # In both kinds of event, `other` is the number of the leader.
     led = {event.term: event.other for event in journals if event.kind == "leader"}
     followed = {event.term: event.other for event in journals if event.kind == "follow"}
     # The later sources win: a leader's own journal, and above all the first entry of its term.
@@ -292,7 +295,8 @@ def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Eve
         is_in_a_journal = isinstance(entry, Elected) and entry.term in led
         if (kind, text) in shown or is_in_a_journal:
             continue
-        if not isinstance(entry, Members):  # the others name their change, term or epoch, which happens only once
+        # A group can return to earlier members. The other texts name their change, term or epoch, so a second is a repeat.
+        if not isinstance(entry, Members):
             shown.add((kind, text))
         leader = leaders.get(entry.term)
         name = _some_leader(group) if leader is None else peer_name(gid, leader)
@@ -312,6 +316,7 @@ def _described_entries(group: GroupHistory) -> Iterator[tuple[Logged, Committed,
     for entry, committed in sorted([*entries, *_config_writes(group)], key=lambda pair: pair[1] != "yes"):
         if isinstance(entry, ConfigRecord):
             description = _change(entry, last_next)
+            # `_change` says what is new since this write, so it must be one that took effect.
             if entry.record == "next" and committed == "yes":
                 last_next = entry
         else:
@@ -322,10 +327,12 @@ def _described_entries(group: GroupHistory) -> Iterator[tuple[Logged, Committed,
 
 def _promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tuple[tuple[int, int], int]]:
     """Yield the term and index of each entry that makes a learner a voter, and when that learner was ready for it."""
+    # An entry that can never be committed is no predecessor of the next membership.
     changes = (told for told, committed in group.told if isinstance(told, Members) and committed != "no")
     for (before, change), disk in product(pairwise(changes), disks):
         member = [disk.head.peer, disk.head.incarnation]
         if member in before.learners and member in change.voters:
+            # A learner writes this line when it has caught up. One of a later term cannot have led to this entry.
             ready = (line for line in disk.journal if line["name"] == "recovered" and line["term"] <= change.term)
             if line := next(ready, None):
                 yield (change.term, change.index), line["time_ms"]
@@ -430,6 +437,7 @@ CANCELS = {
 def _change(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
     """Return the kind and text of the event that a write of the controllers makes. `before` is the last write of `next`."""
     num = told.num
+    # If this change's earlier writes are compacted, `before` is missing or of another change, and says nothing of it.
     asked, installs = (before.shards, before.installs) if before and before.num == num else ([], [])
     if told.record == "current":
         without = f", without moving {named('shard', stayed)}" if (stayed := _stayed(asked, told.shards)) else ""
@@ -487,7 +495,7 @@ def _add_stored_next(configs: dict[int, Configuration], traces: Sequence[PeerTra
     """Fill in what the record `next` in each controller's state says. Its entries may be compacted."""
     for trace in traces:
         for state in trace.current:
-            if state.get("next"):
+            if state.get("next"):  # there is none before the first change
                 change = typed(ConfigRecord, state["next"])
                 config = configs.setdefault(change.num, configuration_of(change))
                 config.stayed = config.stayed or _stayed(change.shards, config.shards)
@@ -495,12 +503,12 @@ def _add_stored_next(configs: dict[int, Configuration], traces: Sequence[PeerTra
 
 
 def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
-    """Mark the configurations that a rebuild or a recovery has made."""
+    """Mark the configurations that a rebuild, a recovery or a restore has made."""
     records = [entry for entry, _ in controllers.told if isinstance(entry, Repaired)]
-    # Only the latest record counts: a repair that was never posted leaves it again.
+    # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never posted.
     latest = max(records, key=lambda record: (record.term, record.index), default=Repaired([]))
     for kind, num, text in latest.made:
-        if num in configs:
+        if num in configs:  # a repair is recorded before its change is posted
             configs[num].repair = kind
             configs[num].note = safe(text)
 
@@ -522,6 +530,7 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
             at_target = steps.get((target, shard, num), {})
             install = at_target.get("install")
             in_order = at_source.get("freeze"), at_target.get("chunk"), install, at_source.get("delete")
+            # A step has no known time if its entry is not at hand, or has the time 0.
             times = (None if step is None else step.time_ms or None for step in in_order)
             move = ShardMove(shard, source, target, *times)
             move.rows = None if install is None else install.rows
@@ -543,11 +552,11 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
     in_force = max((state["num"] for trace in traces for state in trace.current), default=0)
     for trace in traces:
         for record in trace.stored:
-            finished = record.num <= in_force  # after a crash, the last one may not be in force yet
+            finished = record.num <= in_force  # a configuration is stored in the history before it comes into force
             # A stored time of 0 is unknown.
             config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=finished)
             config.in_force_ms = (record.end_ms or None) if finished else None
-            # The outcome of a request names no cause if an operator cancelled.
+            # `why` is empty unless the change was cancelled. It names no cause if an operator did that.
             config.cancelled = cause_in(record.why) or (CANCELS["yes"] if record.why else "")
             yield config
 
@@ -555,7 +564,8 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
 def _posted(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
     """Add a write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
     config = configs.setdefault(record.num, configuration_of(record, committed))
-    # `next` is written again to allow installs, and to cancel the change.
+    # `next` is written again to allow installs, and to cancel the change. A repair may allow installs in its post already,
+    # which then passes for a later step: the time of its post comes from the record, and not from the entry.
     is_post = not record.installs and not record.cancelled
     # Two requests may post one number, and the first counts. The source is "log" once its post was seen here.
     lost_its_race = config.request != record.request
@@ -571,6 +581,7 @@ def _posted(record: ConfigRecord, configs: dict[int, Configuration], committed: 
     # A post in doubt is marked by `config.committed`. A cancellation has no such mark, so it must be certain.
     if record.cancelled and committed:
         config.cancelled = CANCELS[record.cancelled]
+        # A change can be cancelled again, to accept a loss. The first time counts.
         config.cancelled_ms = config.cancelled_ms or record.time_ms or None
     config.stayed = _stayed(record.shards, config.shards)
 
@@ -580,6 +591,7 @@ def _in_force(record: ConfigRecord, known: Configuration) -> None:
     known.in_force_ms = record.time_ms or known.in_force_ms
     known.finished = True
     known.stayed = known.stayed or _stayed(known.shards, record.shards)
+    # The cancel may be compacted. And a shard stays without one if its keys would belong to no group.
     if known.stayed and not known.cancelled:
         known.cancelled = "not all shards could move"
     known.groups = record.groups

@@ -155,7 +155,7 @@ def _mismatches(members: Members, known: InForce | None) -> Iterator[Finding]:
 
 def _with_fork_of_twin(faults: list[Finding], fork: Finding | None) -> list[Finding]:
     """Add a fork that only a twin shows to the faults of its group."""
-    if fork is None or any(fault.kind == "forked" for fault in faults):
+    if fork is None or any(fault.kind == "forked" for fault in faults):  # one report of a fork is enough
         return faults
     # The group's other faults advise starting the peers in turn. After a fork it is too late for that.
     return [fork, *(replace(fault, advice=fork.advice) if fault.place == fork.place else fault for fault in faults)]
@@ -188,6 +188,7 @@ def _relapses_of_twins(reading: _Reading) -> Iterator[Finding]:
     """Yield a fault for each group whose twins were all started on old copies."""
     for gid, twins in reading.members.twins.items():
         for finding in peer_check.relapses(Group(gid, twins), reading.words):
+            # The lesser findings are about single peers or a majority, and twins are no members.
             if finding.severity == "fault":
                 yield finding
 
@@ -197,7 +198,8 @@ def _unchecked(scope: Scope, members: Members, earlier: Sequence[Finding]) -> li
     unchecked = [cluster_text.unreadable_manifest(folder) for folder in scope.folders if folder.unreadable]
     unchecked += map(cluster_text.not_read, scope.beside)
     looks_fine = all(finding.severity == "note" for finding in earlier)
-    if len(members.groups) > 1 and looks_fine:  # otherwise another finding says why a group has no witnesses
+    # A lone group has none to be compared with. And these findings only serve to keep a verdict from being "fine".
+    if len(members.groups) > 1 and looks_fine:
         for group in members.groups.values():
             if not shard_check.witnesses(group):
                 unchecked.append(cluster_text.not_compared(group))
@@ -205,7 +207,8 @@ def _unchecked(scope: Scope, members: Members, earlier: Sequence[Finding]) -> li
 
 
 def _next_steps(reading: _Reading, earlier: Sequence[Finding]) -> list[Finding]:
-    # Retired groups matter here: a recovery reads their disks, and their peers must not run.
+    # Retired groups matter here: a recovery reads their disks, and their peers must not run. A disk that was set aside
+    # no longer stands for its peer.
     retired = [disk for disk in reading.retired if disk.place not in reading.scope.aside]
     return what_is_next([*reading.disks, *retired], reading.scope, reading.members, reading.known, earlier)
 
@@ -239,6 +242,7 @@ def _sum_up(reading: _Reading, findings: Sequence[Finding]) -> Verdict:
 
 def _gaps(group: Group) -> Iterator[str]:
     """Say which entries of a group could not be compared."""
+    # A single log is compared with nothing, so its compacted entries are no gap.
     if len(group.logs) > 1 and (last := max(map(_last_unavailable, group.logs))):
         yield cluster_text.compacted_gap(group, last)
     if not any(disk.problems for disk in group.disks):  # otherwise a finding says so
@@ -247,13 +251,16 @@ def _gaps(group: Group) -> Iterator[str]:
 
 def _last_unavailable(log: Log) -> int:
     """Return the last index that a peer cannot offer for a comparison, or 0."""
-    if not is_address(log.disk.place) and log.facts.kept:  # over the network, the recent past is not compared
+    # The entries up to `base` are compacted. `kept` is the range of those that the peer still has in its recent past, which
+    # is not compared over the network.
+    if not is_address(log.disk.place) and log.facts.kept:
         return log.facts.kept[0] - 1
     return log.facts.base
 
 
 def _group_of(disk: Disk, members: Members) -> Group | None:
     """Find a disk's group by the name of its directory, or else by its owner."""
+    # The name also serves for an unreadable disk, which has no owner.
     if gid_and_peer := split_name(disk.place.name):
         return members.groups.get(gid_and_peer[0])
     return members.groups.get(disk.owner.gid) if disk.owner else None
@@ -262,7 +269,7 @@ def _group_of(disk: Disk, members: Members) -> Group | None:
 def _seen(disk: Disk, group: Group | None) -> SeenPeer:
     gid, peer = (disk.owner.gid, disk.owner.peer) if disk.owner else (None, None)
     running, shape = (disk.facts.running, disk.facts.shape) if disk.facts else (None, None)
-    if shape is None:
+    if shape is None:  # its log is unreadable, or it is a kvsrv or a folder, which have none
         return SeenPeer(disk.label, str(disk.place), gid, peer, running)
     # What the group has committed says nothing of a twin or an old disk, which may be of another history.
     if group is not None and any(member is disk for member in group.disks):

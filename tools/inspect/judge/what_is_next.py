@@ -89,6 +89,7 @@ def _with_records(now: Situation, stage: Stage, usable: Owned) -> Situation:
         now,
         num=stage.current,
         due=stage.due,
+        # `targets` are the groups of a change that is not yet in force.
         members=stage.targets | stage.groups.keys(),
         left_out=stage.left_out,
         retired=stage.retired,
@@ -106,8 +107,8 @@ def _await_their_start(incarnations: Sequence[int], ours: Owned, *, are_down: bo
     # A new peer makes entry 1 itself. Any further entry is from a leader.
     # A lower incarnation is that of a controller from before the renewal.
     elected = any(shape and shape.last.index > 1 and shape.incarnation >= min(incarnations) for shape in shapes)
-    # The file that names them may be an old copy. So a group that has seen a rebuild is a sign too, unless they are down.
-    # Only a rebuild raises a group's `epoch` above 0.
+    # The file that names them may be an old copy. So a group that has seen a rebuild (an `epoch` above 0) is a sign too.
+    # But that may have been an earlier rebuild, so it does not count if the disks show that the controllers are down.
     rebuilt = not are_down and any(disk.facts and disk.facts.epoch for disk, _ in ours)
     # The controllers of a new cluster are unstarted too. Only `ctrl renew` marks their incarnations.
     return all(map(is_renewed, incarnations)) and not elected and not rebuilt
@@ -125,7 +126,7 @@ def _levels(members: Members, gids: Container[int]) -> dict[int, int]:
     levels = {}
     for gid, group in members.groups.items():
         level = max((log.facts.level for log in group.logs), default=0)
-        if level and gid in gids:
+        if level and gid in gids:  # 0 is unknown
             levels[gid] = level
     return levels
 
@@ -134,11 +135,12 @@ def _without_a_majority(members: Members, earlier: Sequence[Finding]) -> frozens
     """Return the groups in which at least half of the voters are known to have lost their logs, or no state is left."""
     groups = members.groups
     lost_voters: Counter[int] = Counter()
+    # An unreadable directory without a peer's name cannot be counted for any group.
     for gid, peer in filter(None, map(split_name, _lost_logs(members, earlier))):
         is_learner = gid in groups and groups[gid].learns(peer)
         if not is_learner:
             lost_voters[gid] += 1
-    # A group is not in `groups` if no disk of it could be read.
+    # A group is not in `groups` if no disk of it could be read. Its size is 0 if none of them names the voters.
     down = {gid for gid, count in lost_voters.items() if gid not in groups or 2 * count >= groups[gid].size}
     # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
     stateless = {finding.place for finding in earlier if finding.kind == "no-state"}
@@ -150,6 +152,7 @@ def _lost_logs(members: Members, earlier: Sequence[Finding]) -> set[str]:
     lost = {name for finding in earlier if finding.kind in ("missing", "damaged") for name in finding.suspects}
     for group in members.groups.values():
         for disk in group.disks:
+            # Each disk of a group has an owner: that test is for the type checker.
             if disk.label in lost and disk.owner:
                 lost.remove(disk.label)  # a suspect is a directory, which need not have its peer's name
                 if not only_its_state(disk):  # with an intact log, the peer has all its promises
@@ -163,6 +166,7 @@ def _blocking(members: Members) -> Iterator[str]:
         # They do not vote until a leader has filled them, and without them none is elected. A learner has no vote anyway.
         recovering = [log for log in group.logs if log.facts.mode == "recovering" and not group.learns(log.shape.peer)]
         if _has_certain_members(group) and group.leave_no_majority(recovering):
+            # Each disk of a group has an owner: the test is for the type checker.
             yield from (log.disk.owner.name for log in recovering if log.disk.owner)
 
 
@@ -172,14 +176,15 @@ def _has_certain_members(group: Group) -> bool:
     # A log that was cut may name much older members, so a lone voter is not believed.
     if newest is None or group.size <= 1:
         return False
-    # Even a learner may know of a promotion that the others lack.
+    # Even a learner may know of a promotion that the others lack. A peer of an older release tells no `last_learners`.
     learners = {peer for peer, _ in newest.facts.last_learners or ()}
+    # `electorates` are the voters before and after an open change of members.
     return learners.union(*group.electorates) <= {log.shape.peer for log in group.logs}
 
 
 def _not_served(now: Situation, members: Members, known: InForce | None) -> Iterator[Finding]:
     """Report what would have no service if all peers were started."""
-    if known is not None:
+    if known is not None:  # only the controllers know which group has which shard
         for outage, shards in _outages(now, members, known).items():
             yield cluster_text.not_served(shards, outage)
     # A new client needs the configuration from the controllers, group 0. `members` includes a first change's groups.
@@ -212,5 +217,6 @@ def _outages(now: Situation, members: Members, known: InForce) -> dict[Outage, l
 def _old_level(now: Situation) -> Iterator[Finding]:
     """Report if all groups are at one feature level, and this release offers a higher one."""
     levels = set(now.levels.values())
+    # Different levels are an upgrade that has not finished, which `unfinished` reports.
     if len(levels) == 1 and (level := levels.pop()) < LEVEL:
         yield cluster_text.old_level(level)

@@ -77,7 +77,7 @@ def runs_of_peers(
     `known` are the cluster's configurations, oldest first; the last one shows which groups should be there. `unread`
     are limits that name the peers which are not among `heads`. The other arguments are those of `list_runs`.
     """
-    # Prefer a peer of a shard group that knows the number of shards.
+    # This peer is asked for the number of shards. Only a shard group has that in its state, and not each peer can tell it.
     place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
     groups = _shard_groups(head.cluster, heads, known)
     # The controllers store the names of tokens. If none was given, `AtHand` looks beside the peer's directory.
@@ -120,8 +120,9 @@ def _note_forks(listing: RunList, groups: Groups) -> None:
 
 def _note_former_groups(listing: RunList, groups: Groups, known: Sequence[Configuration]) -> None:
     """Add a limit for each group that had shards earlier, and is not at hand."""
+    # A group left when the successor of its last configuration came into force. If that time is unknown, it may be any.
     left_ms = {gid: after.in_force_ms for config, after in pairwise(known) for gid in config.shards}
-    for gid in sorted(left_ms.keys() - {0, *groups}):
+    for gid in sorted(left_ms.keys() - {0, *groups}):  # as an owner, 0 is no group
         listing.limits.append(
             f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here"
         )
@@ -134,7 +135,7 @@ def _why_groups_may_be_missing(known: Sequence[Configuration], heads: Mapping[Pa
     if not known:
         return "no controller was read"
     # A group that has done a step of an unknown change shows that these controllers are behind. `nums` has the last
-    # change of each shard.
+    # change of each shard. Of each shard group, only the peer with the newest log is asked.
     newest = {head.gid: place for place, head in sorted(heads.items(), key=lambda item: item[1].last) if head.gid}
     changes = (num for place in newest.values() for _, num in maybe("disk_end", place).get("nums", ()))
     latest = max(changes, default=0)
@@ -170,6 +171,7 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
 
     others = [run for run in runs if run not in own and (run.to_key or (run.destroyed and is_neighbour(run)))]
     chosen = {*own, *nsmallest(SHOWN, others, key=distance_ms), *nlargest(SHOWN, others, key=attrgetter("destroyed"))}
+    # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
     prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are no paths
     return [run for run in runs if run in chosen], len(own) + len(others) - len(chosen), prefix
 
