@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.measure import demo_picture
+from tests.mutants.recovery import failure_with
+from tests.mutants.recovery_bugs import RESTART_BUGS
 from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, typed
 from tests.support.samples import RUN, assert_is_excerpt
 from tests.tools.installed import copy_without_links
@@ -42,14 +44,15 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
     assert made and all(f"\n{line.split()[1]}:" in targets for line in made)  # run by .ci/run and test_setup
     lines = [line for line in lines if line not in made]
     assert any("peer kill" in line for line in lines) and any("inspect" in line for line in lines)
-    assert {"pytest -s test_crash.py", "pytest test_orders.py", "python visits.py"} <= set(lines)
+    assert {"pytest -qs test_crash.py", "pytest test_orders.py", "python visits.py"} <= set(lines)
     shell = shell_in(tmp_path)
     for name, text in SAVED.findall(page):
         (tmp_path / name).write_text(text)
     try:
         printed = shell.run("shardkv demo --peers 3")
         for line in lines:
-            printed += shell.run(line, code=int("verdict.html" in line or "test_orders" in line))
+            output = shell.run(line, code=int("verdict.html" in line or "test_orders" in line))
+            printed += output.removesuffix("\n") + "\n"  # `get` ends its line only on a terminal
         for sample in blocks(page, "text"):
             assert_is_excerpt(sample, printed, RUN)
         assert "server-1-2" in (tmp_path / "verdict.html").read_text()
@@ -57,17 +60,21 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
         shell.end()
 
 
-@pytest.mark.process
-@pytest.mark.system
-def test_its_crash_test_fails_if_the_peer_does_not_come_back(tmp_path: Path) -> None:
-    """The other controllers have the new configuration. So the test must look at that one peer."""
-    test = saved("test_crash.py")
-    start = "await cluster.start(peer)"
-    assert test.count(start) == 1
-    (tmp_path / "test_crash.py").write_text(test.replace(start, "pass"))
-    said = shell_in(tmp_path).run("pytest test_crash.py", code=1)
-    first = r"- shardkv -+\nserver-0-\d is down: the test killed it\n"
-    assert "2 failed" in said and "assert [1, 2] == [1]" in said and len(re.findall(first, said)) == 2, said
+@pytest.mark.slow
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("vote", "vote: the disk had peer"),
+        ("tail", "last entry: the disk had"),
+        ("skip", "state after the replay: the disk had"),
+        ("resume", "a change of the configuration has not ended"),
+    ],
+)
+def test_its_crash_test_fails_after_a_wrong_recovery(name: str, words: str, tmp_path: Path) -> None:
+    (bug,) = [bug for bug in RESTART_BUGS if bug.name == name]
+    (test := tmp_path / "test_crash.py").write_text(saved(test.name))
+    assert words in failure_with(bug, test, "sim")
 
 
 @pytest.mark.process
