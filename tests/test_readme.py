@@ -135,3 +135,7 @@ def test_its_figures_are_those_of_the_pages_that_it_links() -> None:
 def test_the_picture_of_the_demo_is_a_run_that_passed_and_loads_nothing() -> None:
     for svg in (demo_picture.PICTURE.read_text(encoding="utf-8"), demo_picture.picture("... Passed --")):
         assert "Passed" in svg and re.findall(r"\w+://[^\s\"]+", svg) == ["http://www.w3.org/2000/svg"]
+
+
+def test_the_picture_of_the_demo_shows_no_path_of_a_checkout() -> None:
+    assert "info&#160;/tmp/shardkv-demo-" in demo_picture.PICTURE.read_text(encoding="utf-8")

@@ -26,6 +26,7 @@ def on_a_terminal() -> tuple[int, str]:
     """The exit code of the demo, and what it has printed."""
     ours, its = pty.openpty()
     environment = {**os.environ, "COLUMNS": str(COLUMNS), "TERM": "xterm", "PYTHONIOENCODING": "utf-8"}
+    environment["TMPDIR"] = "/tmp"  # the demo prints this path, and `make figures` sets it to one in the checkout
     demo = subprocess.Popen([sys.executable, "-m", "shardkv", *ARGUMENTS], stdout=its, env=environment)
     os.close(its)
     printed = b""
