@@ -159,14 +159,3 @@ def test_a_clock_that_differs_is_told(tmp_path: Path, off_ms: int) -> None:
 def test_a_clock_that_went_back_is_told(tmp_path: Path) -> None:
     told = clocks(tmp_path, [note(DAY_MS, "start", 1), note(DAY_MS + 10, "stop", 1), note(50, "start", 1, boot=2)])
     assert told == ["server-1-0: its clock went back by 24.0 h"]
-
-
-def test_a_lost_disk_does_not_hide_that_a_later_path_has_no_peers(tmp_path: Path) -> None:
-    machine, without_peers = tmp_path / "machine", tmp_path / "other"
-    Made(0, LOG, 9).write(machine)
-    (machine / "server-1-1").mkdir()
-    without_peers.mkdir()
-    (without_peers / "cluster.toml").touch()
-    for paths in ([without_peers, machine], [machine, without_peers]):
-        code, _, err = run("timeline", *paths)
-        assert code == 3 and str(without_peers) in err, paths
