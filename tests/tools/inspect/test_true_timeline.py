@@ -124,6 +124,8 @@ def check_chart(history, chart):
             assert any(start <= since and until <= end for start, end in lives), f"{name} has a role while it is down"
         for crash_ms in (fact.time_ms for run in runs for fact in run.facts if fact.kind == "crash"):
             assert any(since - 1 <= min(crash_ms, end_ms) <= until for since, until in spans(lane, "unknown", "down"))
+        labelled = [span for span in lane.spans if span.label == "unknown"]
+        assert all(span.end - span.begin > chart.axis.end / 8 for span in labelled), "a crash's sign covers a label"
 
 
 @pytest.mark.slow

@@ -299,7 +299,8 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
             # A crash leaves no record. It probably lies between the last sign of life and when the peer was missed or
             # started again, so its sign goes in the middle.
             missed = at(event.likely_until_ms or event.until_ms)
-            bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "unknown"))
+            label = "unknown" if missed - since > end / 6 else ""  # in a narrower bar, the sign would cover the word
+            bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", label))
             # It is set if another peer has missed this one.
             if event.likely_until_ms:
                 bars.append(Span("down", missed, until, "is probably down", "probably down"))
