@@ -34,7 +34,7 @@ def add_menu(_app: Sphinx, page: str, source: list[str]) -> None:
     if page != root_doc:
         return
     source[0] += "\n```{toctree}\n:hidden:\n\ndocs/index\n```\n"
-    _, *parts = re.split(r"^\*\*(.+)\*\*$", INDEX.read_text(encoding="utf-8"), flags=re.MULTILINE)
+    _, *parts = re.split(r"^## (.+)$", INDEX.read_text(encoding="utf-8"), flags=re.MULTILINE)
     for title, table in zip(parts[::2], parts[1::2], strict=True):
         pages = "\n".join(f"docs/{page}" for page in re.findall(r"\]\((\S+)\.md\)", table))
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n{pages}\n```\n"

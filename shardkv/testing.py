@@ -1,6 +1,6 @@
 """Test your own programs under crashes and network failures, with pytest.
 
-`docs/testing/testing.md` says which tool is for what, and names the pages that lead from the installation to the first tests.
+`docs/index.md` says which tool is for what, and names the pages that lead from the installation to the first tests.
 
 The fixtures are there as soon as shardkv is installed, without an import:
 
