@@ -256,10 +256,10 @@ class VersionedModel(Model):
             is_unanswered_get = op.op == "get" and op.result == "maybe"
             if op.result == "failed" or op.happened is False or is_unanswered_get:
                 continue
-            readers = reads.get(op.value, []) if op.op == "put" else []
+            readers = reads.get(op.value, []) if _is_put(op) else []
             # A get has certainly seen this put only if nothing else wrote the same value.
-            witnesses = readers if op.op == "put" and writers[op.value] == 1 else []
-            if op.result == "ok" and op.op == "put":
+            witnesses = readers if readers and writers[op.value] == 1 else []
+            if op.result == "ok" and _is_put(op):
                 known.append(Known(_versioned(op, witnesses, self._jumps), op))
             elif op.result != "maybe":
                 known.append(Known(op, op))
@@ -283,11 +283,16 @@ class VersionedModel(Model):
         for op in ops:
             if op.op == "get" and op.result == "ok":
                 reads[op.value].append(op)
-            elif op.op == "put" and op.result != "failed":
+            elif _is_put(op) and op.result != "failed":
                 writers[op.value] += 1
         if ops:
             writers[self._start(ops[0].key).value] += 1
         return reads, writers
+
+
+def _is_put(op: Op) -> bool:
+    """Return whether `op` counts as a put, as it also does under another name, such as "set"."""
+    return op.op not in ("get", "delete")
 
 
 def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
@@ -378,7 +383,7 @@ class VersionedSearch(Search):
         known = [entry.op for entry in self.known]
         self.read = {op.value for op in known if op.op == "get"}
         """The values that somebody has read."""
-        puts = [op for op in known if op.op == "put" and op.result == "ok"]
+        puts = [op for op in known if _is_put(op) and op.result == "ok"]
         versions_are_known = all(op.now is not None for op in puts)
         samples = [ops[0] for ops in self.classes]  # all of a class have the same effect
         # `_Wanted` looks only at versions, so it would miss a put that is needed for its value.

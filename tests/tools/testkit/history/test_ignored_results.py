@@ -74,3 +74,13 @@ def test_a_broken_history_is_still_called_broken():
     with pytest.raises(HistoryBroken) as caught:
         check_history(recorded(("set", b"one", {"answer": 5}), ("get", None, {"value": b"two"})))
     assert "the answer of 'set' would be ignored" in caught.value.__notes__[0]
+
+
+@pytest.mark.parametrize("name", ["put", "set"])
+def test_a_put_under_another_name_explains_the_same_reads(name):
+    maybe, got_two = {"result": "maybe"}, ("get", None, {"value": b"two"})
+    unknown_writes = [(name, b"one", maybe), (name, b"two", maybe)]
+    check_history(recorded(*unknown_writes, got_two))
+    check_history(recorded((name, b"two", {}), got_two, ("put", b"two", maybe)))
+    with pytest.raises(HistoryBroken):
+        check_history(recorded(*unknown_writes, got_two, ("get", None, {"value": b"one"}), got_two))
