@@ -142,7 +142,7 @@ def shortened(text: str) -> str:
 
 def _window(ops: list[Op], key: KeyVerdict) -> list[Op]:
     if len(ops) <= AROUND or not key.stuck:
-        return ops[-AROUND:] if key.stuck else ops[:AROUND]
+        return ops[:AROUND]
     at = next((i for i, op in enumerate(ops) if op.start >= min(s.start for s in key.stuck)), len(ops))
     first = max(0, min(at - AROUND * 2 // 3, len(ops) - AROUND))
     return ops[first : first + AROUND]

@@ -471,10 +471,10 @@ class _Graph:
         return best
 
     def _end(self, number: int) -> float:
-        """Return when a transaction ended, or the first of those that come after a moment."""
+        """Return when a transaction ended, or the first of those that come after a list's moment."""
         if number < len(self.ops):
             return self.ops[number].end
-        return min((self.ops[edge.to].end for edge in self.edges[number] if edge.to < len(self.ops)), default=0.0)
+        return min(self.ops[edge.to].end for edge in self.edges[number])
 
     def _path(self, begin: int, end: int, group: set[int], kinds: set[str], size: int) -> list[tuple[int, Edge]] | None:
         """Return the edges from `begin` to `end` over the fewest transactions, each with the node that it leaves.

@@ -318,7 +318,7 @@ class Sweep:
         is_out_of_runs = self._runs == self._bound() and has_untried
         extent = "all " if self.is_whole else ""
         if is_out_of_runs:
-            extent += "a sample of "
+            extent = "a sample of "
         parts = [f"{points}, {extent}{self._counts_text()}"]
         if is_out_of_runs:
             parts.append(f"for more, set `runs=` above {self._runs}")
