@@ -151,6 +151,7 @@ def backup(
     told_to_end()
     keep_freed_memory()
     # `folder` is --dir and `store` is --folder. As for `get` and `put`, --dir may also be a folder of `shardkv.open`.
+    # It has a default, so it counts only if no other source is named.
     in_folder = not disks and store is None and connect is None and has_store(folder)
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", USAGE)
@@ -159,6 +160,7 @@ def backup(
     target: Target = sys.stdout.buffer if piped else file
     warnings: list[str] = []
     with counter() as progress:
+        # --at needs the peers' logs, so even without --from it reads directories.
         if disks or at is not None:
             _refuse_other_sources(disks, connect)
             totals, warnings = _of_disks(disks or (folder,), target, at, without, progress)
@@ -167,6 +169,7 @@ def backup(
         elif store is None:
             known = known_peers(folder, connect)
             totals = with_cluster(known, lambda cluster: back_up(cluster, target, deadline, progress, without))
+        # Only the command line can contradict --folder, which overrides defaults and the environment.
         elif others := _given("folder", "connect"):
             fail(f"--folder and {others[0]}: give only one of them", USAGE)
         else:
@@ -183,6 +186,7 @@ def _refuse_other_sources(disks: tuple[Path, ...], connect: str | None) -> None:
             fail(f"--from reads peers' directories, and cannot take {others[0]}", USAGE)
     elif others := _given("store", "connect"):  # --at alone reads the directories in --dir
         fail(f"--at reads peers' directories, and cannot take {others[0]}", USAGE)
+    # It is not on the command line, so it comes from the environment, and may name another cluster than --dir.
     elif connect is not None:
         fail("--at reads peers' directories, not the cluster in SHARDKV_CONNECT: give --from DIR", USAGE)
 
@@ -192,7 +196,7 @@ def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
     if as_json:
         row = {"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes}
         click.echo(json.dumps(row), err=piped)
-        _warn_of_gaps(totals)
+        _warn_of_gaps(totals)  # the text names the missing shards, but this row does not
     else:
         click.echo(f"{'standard output' if piped else file}: {described(totals)}, verified", err=piped)
     if piped and others_may_read_output():

@@ -110,10 +110,11 @@ def _one(
     try:
         # The copy of the killed peer's disk is for the command that `_print_result` suggests, which JSON lacks.
         outcome = run(lambda: run_demo(folder / "cluster", copy_to=None if as_json else disk, **how))
-    except KeyboardInterrupt:
+    except KeyboardInterrupt:  # the run has not failed, so there is nothing to look into
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
         raise
+    # The page is made from the directories, so it comes before their removal.
     if html is not None:
         _write_html(html, folder / "cluster", steps, outcome)
     if outcome.passed and not keep:
@@ -126,7 +127,7 @@ def _one(
         put_out({k: round(v, 4) if isinstance(v, float) else v for k, v in asdict(outcome).items()})
     else:
         _print_result(outcome, peers, disk)
-        if keep and outcome.passed:
+        if keep and outcome.passed:  # a failed run names its directories below
             click.echo(f"The directories of all peers are kept in {folder / 'cluster'}")
     for problem in filter(None, [outcome.error, *outcome.findings]):
         click.echo(f"shardkv demo: {problem}", err=True)
@@ -153,7 +154,7 @@ def _print_result(outcome: DemoResult, peers: int, disk: Path) -> None:
     word = "... Passed --" if outcome.passed else "... FAILED --"
     times = f"time {outcome.seconds:4.1f}s #peers {peers} #RPCs {outcome.rpcs:5d} #Ops {outcome.ops:4d}"
     click.echo(f"  {word}  {times}")
-    if disk.exists():
+    if disk.exists():  # a run may fail before the kill
         click.echo(f"\nTo look at the disk of {outcome.killed} as the kill left it, run:")
         click.echo("  " + command([*_program(), "inspect", "info"], disk))
 

@@ -157,18 +157,19 @@ def _shard_texts(health: Health) -> Iterator[str]:
 
 def _unserved_texts(health: Health, routing: Routing) -> Iterator[str]:
     """Yield one line for each reason why shards are not served."""
-    # A group that refuses this command may well serve its clients.
+    # A group that refuses this command may well serve its clients. If its leader has answered, its shards are known.
     refused = {gid for gid, group in health.groups.items() if group.refused and group.leader is None}
     states = _states_at_leaders(health)
     reasons: dict[str, list[int]] = {}
     for shard, gid in health.unserved.items():
         if shard in health.unreadable:
             why = f"group {gid} has them, but a client cannot read them: {health.unreadable[shard]}"
-        elif routing.current.num == 0 and routing.next is None:
+        elif routing.current.num == 0 and routing.next is None:  # with `next`, the first one is on its way
             why = f"group {gid} has them, but the controllers have no configuration"
         elif gid in health.groups and health.groups[gid].leader is None:
             why = f"group {gid} {'has refused the request' if gid in refused else 'cannot serve'}"
         elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
+            # `ahead` gives the owner after the running change.
             why = f"they are moving to group {target}: see `shardkv ctrl status`"
         elif gid:
             # Here gid 0 would mean "no owner", not the controllers.

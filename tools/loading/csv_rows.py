@@ -90,7 +90,9 @@ class _Table:
         """Where the current row begins."""
         self.raw: list[str] = []
         self.is_plain = quoting in ("none", "backslash")
+        """Whether the user has said that quotes are data."""
         self.may_be_plain = not quoting and '"' not in header.text
+        """Whether they may be data: the user has not said, and the header shows no quoting."""
         # Databases write tabs and bars without quoting. With commas, only a bare quote casts doubt on the others.
         self.is_doubtful = self.may_be_plain and header.delimiter in "\t|"
         if not self.is_doubtful:
@@ -173,11 +175,12 @@ class _Table:
             return
         if '"' in text:
             self._check_quotes(text, cells)
-        # A gap inside a quoted cell is kept, so only those that the cells lack were dropped.
+        # A gap inside a quoted cell is kept, so only those that the cells lack were dropped. The NUL keeps the ends
+        # of two cells from forming a gap.
         if header.is_spaced and text.count(gap := f"{header.delimiter} ") > "\0".join(cells).count(gap):
             self._note("spaces after delimiters are dropped, as in the header: use --quoting none to keep them")
         if self.is_doubtful:  # it is read as CSV, but may be a database's export
-            # Such an export writes escapes like \t and \N, which CSV leaves undecoded.
+            # Such an export writes escapes like \t and \N, which CSV leaves undecoded. The first test only saves time.
             if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[self.key_at]} {cells[self.value_at]}"):
                 self._note(_BACKSLASHES)
             # The header ends without a carriage return, so this one may belong to the value.
@@ -193,7 +196,7 @@ class _Table:
 
     def _check_quotes(self, text: str, cells: list[str]) -> None:
         """Note quotes that were read as CSV's, but may be data."""
-        # With --quoting, the user has already said what quotes mean.
+        # With --quoting, the user has already said what quotes mean. `raw` has the lines of this row.
         if len(self.raw) > 1 and not self.quoting and _may_hide_rows(cells, self.header):
             self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
         if not self.may_be_plain:
@@ -206,7 +209,8 @@ class _Table:
             or plain[self.value_at] != cells[self.value_at]
         ):
             self._note(_QUOTES)
-        # A CSV writer doubles each quote in a cell. A bare one casts doubt on the quotes of all rows.
+        # A CSV writer doubles each quote in a cell. A bare one casts doubt on the quotes of all rows, so the note that
+        # `__init__` has muted is reported after all. The first test only saves time.
         has_bare_quote = '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells)
         if has_bare_quote:
             self.notes.muted.discard(_QUOTES)
@@ -220,6 +224,7 @@ def _unescaped(found: re.Match[str]) -> str:
 
 def _may_hide_rows(cells: list[str], header: _Header) -> bool:
     """Two stray quotes in a column, such as ditto marks, make one field of everything between them."""
+    # Such a field has a whole row's delimiters for each line break. Some files end their lines with a lone \r.
     return any(
         (breaks := cell.count("\n") or cell.count("\r"))
         and cell.count(header.delimiter) >= breaks * (len(header.names) - 1)

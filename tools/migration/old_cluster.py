@@ -137,6 +137,7 @@ def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGrou
     # The nameless peer is the empty state: a log that was never compacted is enough by itself.
     for peer in (*states, _OldPeer("")):
         ways += [(log.last, peer, log) for log in logs if log.follows(peer.applied)]
+    # The way that reaches farthest comes first, and among those the one with the least to replay.
     for end, peer, log in sorted(ways, key=lambda way: (way[0], way[1].applied), reverse=True):
         # An earlier turn of this loop has found its state damaged.
         if peer.name and peer.state is None:
@@ -159,6 +160,8 @@ def _doubt(gid: int, peers: list[_OldPeer], voters: tuple[Member, ...], end: Log
     troubles = {peer_name(gid, member.id): "it is missing" for member in voters}
     sound = 0
     for peer in peers:
+        # A kvsrv has no log: its state has all that it acknowledged. The disk of a learner or of a replaced peer is no
+        # voter's.
         counts = peer.kvsrv or (peer.log is not None and peer.log.complete)
         if counts and peer.stamp is not None and Member(peer.stamp.peer, peer.stamp.incarnation) in voters:
             sound += 1
@@ -168,6 +171,7 @@ def _doubt(gid: int, peers: list[_OldPeer], voters: tuple[Member, ...], end: Log
     listed = "; ".join(f"{name}: {trouble}" for name, trouble in sorted(troubles.items()) if trouble)
     if not peers:
         return f"group {gid} has no directory here"
+    # Either nothing could be read, or a log has entries beyond `end` that no state leads up to.
     if not voters or any(peer.log is not None and peer.log.last > end for peer in peers):
         return f"group {gid} has no state that fits its newest log ({listed})"
     if 2 * sound < len(voters):
@@ -211,6 +215,7 @@ def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest |
     needed = {0}.union(*(config.groups for config in configs))
     if groups[0].doubt:  # without a configuration to go by, each group may have keys
         needed.update(peers)
+    # A needed group without a directory must yield a doubt. One that is not needed may still have a shard's newest copy.
     for gid in sorted((peers.keys() | needed) - {0}):
         tell(f"reading group {gid}")
         groups[gid] = _read_group(gid, peers.get(gid, []), shards)
@@ -327,9 +332,11 @@ def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[Sha
 def _finish_change(old: OldCluster, running: list[PastConfig]) -> None:
     """End the history with a configuration in which every key has an owner."""
     keys = old.totals.rows
+    # A running change counts as finished, unless it might leave keys without an owner.
     old.history += [past for past in running if not keys or NOBODY not in past.config.shards]
     last = old.history[-1].config if old.history else ShardConfig.initial(old.shards)
     if keys and NOBODY in last.shards:
+        # A join hands out all shards. The groups that were found join only if the configuration has none.
         groups = {gid: server_names(gid, size) for gid, size in old.sizes.items() if gid and not last.groups}
         now_ms = time.time_ns() // 1_000_000
         old.history.append(PastConfig(last.join(groups), b"", now_ms, now_ms))

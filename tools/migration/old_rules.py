@@ -204,17 +204,20 @@ class OldMachine:
             shard = self.shards[number] = OldShard(STAGING, num)
         staging = (shard.state, shard.num) == (STAGING, num)
         match rest:
+            # With the same number, this change has installed or kept the shard, and the freeze is late.
             case [int(gid), list()] if tag == _FREEZE and shard.state == SERVING and num > shard.num:
                 if gid != NOBODY or not shard.totals.rows:  # only an empty shard may be left without an owner
                     shard.state, shard.num, shard.target = FROZEN, num, gid
             case [shard.position, bytes()] if tag == _CHUNK and staging:  # only the chunk that comes next
                 shard.add_chunk(items)
             case [[rows, _, of_rows, sessions, of_sessions, tick, horizon, last]] if tag == _INSTALL and staging:
+                # These are the source's totals and last position. An install that comes before the last chunk is ignored.
                 wanted = (rows, int.from_bytes(of_rows)), (sessions, int.from_bytes(of_sessions)), last
                 if (shard.totals, shard.arrived, shard.position) == wanted:
                     shard.state, shard.tick, shard.horizon = SERVING, tick, horizon
                 elif shard.position >= last:  # all has arrived, but the totals differ: the copy begins again
                     self.shards[number] = OldShard(STAGING, num)
+            # Only the source of a move is deleted. Its number stays, to shut out late commands.
             case [] if tag == _DELETE_SHARD and shard.state == FROZEN:
                 self.shards[number] = OldShard(DELETED, num)
             case [] if tag == _KEEP:

@@ -185,6 +185,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     if outcome.excinfo is not None:
         return
     report = outcome.get_result()
+    # Any test may call `check_crashes`, also one without the marker. Of its three reports, only one gets the summary.
     if call.when == "call" and (summary := _of_check_crashes()):
         setattr(report, SUMMARY, summary)
     # There is no verdict for an ordinary test, nor for the plays before the last one.
@@ -198,11 +199,13 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
             problem = missed
             if not state.play.expected:  # no sweep came before it: `--sim-points` asked for this play alone
                 verdict.summary = "no point was tried"
+        # A summary of `check_crashes`, set above, stays.
         vars(report).setdefault(SUMMARY, verdict.summary)
     # The last play repeats a failed one, so it must fail in the same phase: by an exception, or softly, through a plugin
     # whose checks let the test go on.
     if report.when == verdict.fails_in and call.excinfo is None and not fails_softly(report):
         problem = problem or "The same run has failed before, and passes now: something outlives a run."
+    # A skip or an expected failure raises without failing, and a soft failure has no traceback.
     has_own_failure = report.failed and call.excinfo is not None
     # The test's own traceback is never replaced. The problem then goes into the section below.
     if problem and not has_own_failure:
@@ -225,6 +228,7 @@ def _explain_last_play(item: pytest.Item, state: State, verdict: Verdict, report
         if play.crashes or (play.folder and play.folder in report.longreprtext):
             state.world._keep_folder()
         lines += _failure_lines(item, verdict.causes) if verdict.causes else play.explanation()
+    # `_is_doubt` marks a `NotSimulated` that only a strict world raises.
     if call.excinfo is not None and getattr(call.excinfo.value, "_is_doubt", False):
         lines.append("The world of a sweep is strict. With `world.strict = False` this is only a warning.")
     return lines

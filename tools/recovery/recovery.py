@@ -169,6 +169,7 @@ class Recovery:
         # `addresses` has the members. A recovered group is none any more, but stays `retired`, so a rerun may name it.
         if strangers := lost - routing.addresses.keys() - retired:
             raise NoMember(min(strangers))
+        # A run plans several times. The first value stays, so that `_require_own` notices a change that ends in between.
         self._since = self._since or current.num + 1
         done = not lost & routing.addresses.keys()
         if lost & retired:  # a recovery has begun, perhaps that of another operator
@@ -180,7 +181,8 @@ class Recovery:
         require_all_left_out(lost, current, repairs)
         is_posted = self._is_posted(routing, made)
         plan = Plan(posted=following if is_posted else None)
-        # Groups that an earlier repair has retired or left out (`repairs.lost`) are not waited for either.
+        # Groups that an earlier repair has retired or left out (`repairs.lost`) are not waited for either. A posted
+        # recovery may bring new groups, which have the shards that it has copied so far.
         members = await self._members((plan.posted or current).groups.keys() - lost - repairs.lost)
         if not is_posted and following is not None:  # another change runs, and may be moving shards to the lost groups
             self._follow_moves(plan, current, following, members)
@@ -221,10 +223,13 @@ class Recovery:
                 targets = record.asked.targets
             if not record.asked.same(self._asked._replace(targets=targets)):
                 raise OtherRecovery(record.asked, done=record.done)
+        # All are this request by now. There is none if it is not stored yet, was cancelled, or the feature level stores
+        # none.
         own_record = records[0] if records else None
         self._require_own_history(made, own_record, done=done)
 
-        # A request that this run has stored, or has seen stored, is missing after a cancellation.
+        # A request that this run has stored, or has seen stored, is missing after a cancellation. Until it has seen a
+        # record, any id will do: an equal request of another run may have been stored first.
         ids = [record.asked.id for record in records]
         if (self._asked.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):
             raise Refused(f"this recovery was cancelled: {listed('group', lost)} must be recovered again")
@@ -260,6 +265,7 @@ class Recovery:
                 continue
             copies = [(source.gid, source.shards[shard]) for source in self._sources if shard in source.shards]
             arrived = any((gid, copy.arrived) == (target, following.num) for gid, copy in copies)
+            # The old owner may be lost too, or the shard had none.
             left = members[had].shards.get(shard) if had in members else None
             # The old owner still has the copy that it froze for this move. It gets the shard back unless the move arrived.
             if left is not None and (left.state, left.num) == (State.FROZEN, following.num):

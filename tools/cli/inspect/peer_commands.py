@@ -236,7 +236,9 @@ def log(
     --format diag: each record in CBOR's diagnostic notation: [term, index, kind, version, time_ms, data].
     """
     _check_options(directory, form, rest, redact=redact, count=count, stats=stats)
+    # --json replaces only the default format.
     form = "jsonl" if as_json and form == "table" else form
+    # With a new salt for each run, nobody can test a guess against what --redact prints.
     wanted = _conditions(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
     scope = scope_of([directory])
     # `scope.folders` is empty unless DIR is the directory of a cluster.
@@ -262,10 +264,10 @@ def log(
 
     if count:
         _show_counts(counts, form)
-    elif not counts and not exit_code:
+    elif not counts and not exit_code:  # with an exit code, `_cluster_log` has said what is wrong
         # The entry may be in a part that was not read (`limits`), or on a disk that is empty or missing (`lost`).
         warn("nothing was found, but not everything is known" if limits or scope.lost else "the log has no such entry")
-    # Without this remark, a reader would take the list for all puts or deletes.
+    # Without this remark, a reader would take the list for all puts or deletes. Other forms are read by programs.
     if (kind := wanted["kind"]) in _IN_TRANSACTIONS and listing_form == "table":
         click.echo(
             Screen().text(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
@@ -310,6 +312,7 @@ def _conditions(options: Row, directory: Path) -> Row:
     for name in ("since", "until"):
         found[f"{name}_ms"] = understood(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
     keys = {name: key_hex(found[name], found["in_hex"]) for name in ("key", "prefix") if found[name]}
+    # An empty prefix is no condition.
     return found | {"prefix": None} | keys
 
 
@@ -374,6 +377,7 @@ def _cluster_log(
 
     _write(lines(), form)
     for limit in whole.limits:
+        # A remark on standard output would break the forms that programs read.
         click.echo(screen.text(safe(f"-- {limit}")), err=form != "table")
     return whole.worst, whole.limits
 
@@ -406,8 +410,10 @@ def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]
         if block["text"] and not begun:
             begun = True
             yield screen.text("\n".join(block.get("heading", ())))
+        # `shown` is the index of the last entry that a block shows. A block may show none.
         last = block.get("shown", 0) or last
         yield screen.text(block["text"])
+    # Nothing was found, so no heading has said where the log begins.
     if not begun and peer.head is not None and (base := peer.head.base.index):
         yield f"-- entries up to {base} may be compacted"
     # `stored_commit` is checked first, because `committed` may have to read the other peers' disks.

@@ -118,6 +118,7 @@ def verify(directories: list[Path], as_json: bool) -> None:
     --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong. Unlike the text, it omits
     what could not be checked; `shardkv inspect DIR --json` has that. A corrupt recent past causes a warning.
     """
+    # A backup or export is checked by itself. All other places are checked together, and against each other.
     files = [path for path in directories if path.is_file()]
     reports = [_verified_file(file) for file in files]
     if others := [path for path in directories if path not in files]:
@@ -160,6 +161,7 @@ def _show_as_text(reports: list[Row], listed: list[Row], *, has_faults: bool) ->
         # A plain "fine" would also vouch for how the place fits the others.
         fine = "fine by itself" if has_faults or unchecked else report.get("fine", "fine")
         for finding in report["findings"] or [fine]:
+            # Some findings, such as the text of an `OSError`, name their place already.
             click.echo(finding if report["place"] in finding else f"{report['place']}: {finding}")
     for line in unchecked:
         click.echo(line)

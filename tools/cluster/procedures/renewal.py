@@ -115,7 +115,7 @@ def _level_in(directories: Iterable[Path]) -> int:
     """The highest level that one of these directories shows."""
     level = FIRST_LEVEL
     for directory in directories:
-        with suppress(StoreError, OSError):
+        with suppress(StoreError, OSError):  # lost and damaged disks are the reason for a renewal
             level = max(level, stamped_level(directory))
     return level
 
@@ -168,6 +168,7 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
     await _require_stopped(old, controllers, set(manifest.controllers).union(*named))
     _check_directories(controllers)
 
+    # A cluster's feature level never falls, so the highest that anything shows is the latest.
     level = max([_level_of([*controllers, *others], without_file), *(status["level"] for status in living)])
     # `cluster.toml` may be old, so a controller's own file or disk may have a later incarnation.
     incarnations = [max(peer.incarnation, own_incarnation(peer) or 0) for peer in controllers]
@@ -205,6 +206,7 @@ def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tu
     """The controllers at `addresses`, or where they were. `named` has what the living peers say about that."""
     old = manifest.groups[0]
     if not addresses:
+        # Without living peers, only the file is known. Otherwise one that knows all of its addresses confirms it.
         if named and not any(set(old.addresses) <= set(there) for there in named):
             raise WrongCall(
                 f"{MANIFEST_FILE} has the controllers at {', '.join(old.addresses)}, but the peers know them at "
@@ -214,6 +216,7 @@ def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tu
     # If `cluster.toml` is old, the living peers may know another number of controllers.
     if len(set(addresses)) != len(addresses) or len(addresses) not in map(len, (old.addresses, *named)):
         raise WrongCall(f"--ctrl: give {len(old.addresses)} addresses, one for each of {', '.join(manifest.names(0))}")
+    # The old controllers' addresses may be used again, as may those of groups that no longer run.
     used = {at for gid, group in manifest.groups.items() if gid and group.active for at in group.addresses}
     if taken := used & set(addresses):
         raise WrongCall(f"--ctrl: {min(taken)} is the address of another peer")
@@ -229,6 +232,7 @@ async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], add
     async with network(manifest.cluster, manifest.token) as rpc:
         while True:
             running = [one.name for one in here if has_owner(one.directory / "state", strict=True)]
+            # A shard group's peer may have one of the old addresses by now.
             running += [status["name"] for status in (await peer_statuses(rpc, asked)).values() if not status["gid"]]
             if not running:
                 return

@@ -176,6 +176,7 @@ def _with_groups(told: Situation, health: Health, groups: Mapping[int, GroupHeal
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
         # Starting is no advice for a group that may be lost, was given up, or was left out by a rebuild.
         stopped=frozenset(with_dead_peers - told.down - told.retired - told.left_out),
+        # Starting peers does not help a group that recovering voters block, even a local one.
         down=maybe_lost | set(map(gid_in, blocking)),
         blocking=blocking,
         controllers={row["name"]: row["address"] for row in groups[0].members},
@@ -202,6 +203,7 @@ def _with_peers(told: Situation, health: Health, old: Mapping[str, PeerStatus]) 
     """Add which peers run, which wait without a disk, and which answer though they were given up."""
     answering = running(row for group in health.groups.values() for row in group.rows)
     empty = [row for row in health.rows if row["state"] == "empty"]
+    # Only shard groups count: the controllers (group 0) are never members of a configuration.
     serving_groups = {row["gid"] for row in answering if row["gid"] and _serves_a_shard(row)}
     given_up = told.retired
     # A later rebuild forgets that a group was given up, but its peers still claim shards. Without a configuration (`num`

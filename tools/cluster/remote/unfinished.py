@@ -256,6 +256,7 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
         )
         return Step("recover", ". ".join(texts), [*_stops(now, lost), again])
 
+    # For groups that are only down, say whether starting their peers can still help.
     blocked = {gid: why for gid in sorted(lost - waiting) if (why := _blocked(now, gid))}
     texts += blocked.values()
     if unsure := lost - waiting - set(blocked):
@@ -276,6 +277,7 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
             when = "Between `group add` and `recover`" if add_target else "Before `recover`"
             texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
     commands.append(command("shardkv recover", *sorted(lost), from_=sources, to=target, dir=now.folder))
+    # While all the groups may come back, a recovery is only advice.
     return Step("recover", ". ".join(texts), commands, is_due=bool(waiting))
 
 
@@ -306,9 +308,11 @@ def _blocked(now: Situation, gid: int) -> str:
 
 def _target(now: Situation) -> tuple[int, list[str]]:
     """The group that takes the shards if no member is left, and the command that makes it."""
+    # A group that is neither a member nor given up saves adding one.
     if spare := now.groups - now.members - now.retired - {0}:
         # Prefer a group with a leader, which need not be started first.
         return min(spare & now.leading or spare), []
+    # `cluster.toml` may be old, so the number must also exceed those that are known otherwise.
     gid = max(now.highest, *now.groups, *now.members, *now.retired) + 1
     add = command("shardkv group add", gid, address=",".join([NEW_ADDRESS] * 3), dir=now.folder)
     return gid, [] if now.local else [add]

@@ -107,6 +107,7 @@ def _check_arguments(
         is_left_out = function is None and name in ("setup", "recover")
         if not callable(function) and not is_left_out:
             raise TypeError(f"check_crashes: {name} must be a function, like `lambda: save(1)`, not {function!r}")
+    # `type` also refuses True and False, and `not ... > 0` refuses NaN.
     if type(runs) is not int or runs < 1:
         raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
     if type(timeout_s) not in (int, float) or not timeout_s > 0:
@@ -122,6 +123,7 @@ def _checked(kinds: Sequence[str]) -> tuple[str, ...]:
         names = [kinds]
     else:
         names = list(kinds) if isinstance(kinds, Iterable) else []
+    # An argument or item of a wrong type becomes empty, and so gets the same error as a wrong name.
     distinct = tuple(dict.fromkeys(name_in(name, KINDS) if isinstance(name, str) else "" for name in names))
     if not distinct or not KINDS.keys() >= set(distinct):
         raise ValueError(f"check_crashes: kinds must be one or more of {', '.join(map(repr, KINDS))}, not {kinds!r}")

@@ -48,9 +48,10 @@ def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], s
     to the same log file, so a key identifies a process by the peer's name and the file's size when the process was
     started.
     """
-    if not process.log_file.exists():
+    if not process.log_file.exists():  # as for a peer that was never started
         return
     is_running, runs = _settled_runs(process)
+    # The last run of a running peer has no exit yet.
     for run in runs[:-1] if is_running else runs:
         orders = (
             how for (name, at), how in ended_by_test.items() if name == process.name and run.after < at <= run.upto
@@ -98,7 +99,9 @@ def _runs(log: bytes) -> list[_Run]:
         kind = (event := _event(line) or {}).get("event")
         # This is the first event that each process logs.
         if kind == "imported":
+            # -1, because the first process was started when the file's size was 0.
             runs.append(_Run(runs[-1].upto if runs else -1, offset, [], []))
+        # Lines before the first start belong to no run.
         if runs and kind is None:
             runs[-1].text.append(line.decode(errors="replace"))
         elif runs:

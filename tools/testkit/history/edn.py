@@ -50,6 +50,7 @@ def read_edn(text: str) -> Iterator[Any]:
                     if len(outer) > DEPTH_MAX:
                         raise ValueError(TOO_DEEP)
                 case "close":
+                    # The bracket is the last character of an opening token such as `#{`.
                     if not outer or CLOSES[outer[-1][0][-1]] != word:
                         raise ValueError(f"{word} closes nothing")
                     opened, before = outer.pop()
@@ -88,7 +89,7 @@ def _collection(opened: str, items: list[Any]) -> Any:
     if len(items) % 2:
         raise ValueError("a map has a key without a value")
     keys = [frozen(key) for key in items[::2]]
-    # Clojure prints {:db/code 1} as #:db{:code 1}.
+    # Clojure prints {:db/code 1} as #:db{:code 1}. A key with a namespace of its own keeps that.
     if space := opened.strip("#:{ \t\r\n"):
         keys = [f"{space}/{key}" if isinstance(key, str) and "/" not in key else key for key in keys]
     return dict(zip(keys, items[1::2], strict=True))
@@ -96,6 +97,7 @@ def _collection(opened: str, items: list[Any]) -> Any:
 
 def _atom(word: str) -> Any:
     if word[0] == '"':
+        # Unlike in JSON, a string may contain raw line breaks.
         return json.loads(word, strict=False)
     if word in CONSTANTS:
         return CONSTANTS[word]
@@ -105,4 +107,5 @@ def _atom(word: str) -> Any:
         return float(word.rstrip("M"))
     if RATIO.fullmatch(word):
         return Fraction(word)
+    # What is left is a character (\c), a keyword or a symbol.
     return word[1:] if word[0] == "\\" else word.lstrip(":")

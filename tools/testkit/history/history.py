@@ -94,6 +94,7 @@ class OpWithDroppedValue(Op):
 
 def _steps(steps: Any) -> str:
     """Format the steps of a transaction, as in "r x [1, 2], append y 3"."""
+    # Errors about malformed steps print them too, so a step may be anything. An unanswered read has None.
     parts = [step if isinstance(step, tuple) else (step,) for step in steps or ()]
     return ", ".join(" ".join(text_of(part) for part in step if part is not None) for step in parts)
 
@@ -325,7 +326,8 @@ def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     value = _bytes(row, "value")
     if value is None and (kind == "put" or (kind, result) == ("get", "ok")):
         raise BadHistory(f"a {kind} needs a value")
-    # A get has no condition that could mismatch, and no effect that could be in doubt.
+    # A get has no condition that could mismatch, and no effect that could be in doubt. Only one without a reply is
+    # "maybe", like every such operation.
     if kind == "get" and result in ("mismatch", "maybe") and end != FOREVER:
         raise BadHistory(f"the result of a get is not {result!r}")
     return Op(client, kind, key, value, _count(row, "version"), start, end, result, _count(row, "now"), happened)
@@ -338,11 +340,13 @@ def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> N
     filled = {name.removesuffix("_hex") for name, value in row.items() if value}
     happened = row.get("happened")
 
-    # `happened` comes from the servers' logs, which can know a result that the client never got.
+    # "maybe" and "failed" have no answer to place in time. `happened` comes from the servers' logs, which can know a
+    # result that the client never got.
     needs_reply = result not in ("maybe", "failed") and not happened
     if needs_reply and end == FOREVER:
         raise BadHistory(f"the result is {result!r}, but there is no end: without one, the answer cannot be checked")
 
+    # Only for a get is `value` a part of the reply. `now` is the version that the reply named.
     reply_fields = {"answer", "now", "value"} if kind == "get" else {"answer", "now"}
     # If a reply came, even 0 or "" may be its answer.
     recorded = reply_fields & (filled if end == FOREVER else given)
@@ -372,6 +376,7 @@ def _time(row: dict[str, Any], name: str) -> float:
     found = row.get(name)
     if isinstance(found, bool) or not isinstance(found, int | float):
         raise BadHistory(f"{name} is a number of seconds, not {found!r:.40}")
+    # Python's JSON decoder accepts NaN and Infinity. This form of the test catches both.
     if not abs(found) < FOREVER:
         raise BadHistory(f"{name} is {found}")
     return float(found)

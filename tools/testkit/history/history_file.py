@@ -74,9 +74,11 @@ def _limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
 
 def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
     """Read our format or Jepsen's, as JSON or EDN. Raises `BadHistory`."""
+    # JSON is tested first, because `EDN` also matches an array of objects.
     if not JSON.match(text):
         if EDN.match(text):
             return _of_jepsen(Events(read_edn(text), model, by_key=by_key), model)
+        # A row of the table has its type near the start, and a file may be one huge line.
         if TABLE.match(text[:200]):
             raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
     # Text of no known format also comes here, and gets the error of the JSON decoder.
@@ -101,6 +103,7 @@ def _left_out(ops: list[Op], model: Model) -> list[str]:
 
 
 def _used_whole(op: Op, model: Model) -> Op:
+    # A user's model, even a subclass of a built-in one, may use the values and answers that are refused below.
     if not is_ours(model):
         return op
     # A value hides no result if it repeats the answer, or is 0 or "" beside one: some programs write all fields of a
@@ -127,6 +130,7 @@ def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each object after its location in words. An object may take one line or several, or be in an array."""
     end = counted_until = 0
     line = 1
+    # `SPACE` always matches, if only the empty text. Its test is for the type checker.
     while (space := SPACE.match(text, end)) and (begin := space.end()) < len(text):
         line += text.count("\n", counted_until, begin)
         counted_until = begin
@@ -143,11 +147,13 @@ def _json_value(text: str, begin: int, line: int) -> tuple[Any, int]:
     """Decode the value at offset `begin`, which is on `line`, and return it with its end. Raises `BadHistory`."""
     try:
         value, end = DECODER.raw_decode(text, begin)
+        # Counting brackets is cheaper than walking through each value.
         may_be_too_deep = text.count("[", begin, end) + text.count("{", begin, end) > DEPTH_MAX
         if may_be_too_deep:
             check_depth(value)
     except json.JSONDecodeError as error:
-        # If a line of JSON Lines is cut off, the decoder may notice only on the next one.
+        # If a line of JSON Lines is cut off, the decoder may notice only on the next one. So its line is used only
+        # for an array or a pretty-printed object.
         may_span_lines = text.startswith(("[", "{\n"), begin)
         raise BadHistory(f"line {error.lineno if may_span_lines else line}: no JSON: {error.msg}") from error
     except RecursionError as error:

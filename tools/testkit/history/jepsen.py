@@ -31,6 +31,7 @@ def _without_nemesis(forms: Iterable[Any]) -> list[tuple[int, Event]]:
     """Number the events, and drop those of Jepsen's fault injector. Raises `BadHistory` if one has no valid type."""
     events: list[Any] = []
     for form in forms:
+        # A file has its events one after another, or all in one list.
         events.extend(form if isinstance(form, tuple | list) else (form,))
     for number, event in enumerate(events, 1):
         if not isinstance(event, dict) or not isinstance(kind := event.get("type"), str) or kind not in EVENTS:
@@ -66,11 +67,13 @@ class Events:
 
     def _event(self, event: Event, time: float) -> None:
         """Begin or end an operation, unless the event is not a client's."""
+        # Events without a process count as one client's.
         process = frozen(event.get("process", 0))
         client = self._clients.of(process)
         ops = self._model.ops
         name = event.get("f", ops[0] if len(ops) == 1 else None)  # histories for Elle may leave it out
         # Jepsen numbers its clients. A process with a name may be a client too, or something like a second nemesis.
+        # If it has begun an operation, its :info must end that one.
         is_surely_client = isinstance(process, int) or client in self._running
         # A nemesis logs :info without an :invoke, or names that the model lacks. Empty `ops` allow every name.
         is_foreign = event["type"] == "info" or (ops and name not in ops)
@@ -78,6 +81,7 @@ class Events:
             self.left_out.add(client)
             return
         name = known_operation(name, ops)
+        # Only an :ok has an answer that could be missed. On other events, such a field is only listed as unused.
         if event["type"] == "ok" and (ours := OURS.intersection(event)):
             raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")
         self.unused.update(map(text_of, event.keys() - USED))
@@ -100,6 +104,8 @@ class Events:
         if time < op.start:
             raise BadHistory("its :time is before that of its :invoke")
         ended = self._ended(replace(op, key=key or op.key), result, time, value)
+        # `_from_file` refuses or drops answers that a built-in model (`is_ours`) cannot check. A user's subclass inherits
+        # it, but may check just those, as a queue does whose enqueue returns the length.
         self.ops[place] = self._model._from_file(ended) if is_ours(self._model) else ended
 
     def _key_and_value(self, event: Event, name: str) -> tuple[bytes | None, Any]:
@@ -112,7 +118,7 @@ class Events:
             key, value = value
             key_parts.append(key)
         elif self._by_key:
-            # A nil says nothing, except as the answer of a read. The value of an :info is never used.
+            # A nil says nothing, except as the answer of a read. An :info has no answer, and its :invoke has the key.
             value_counts = (value is not None or is_answer) and event["type"] != "info"
             if value_counts:
                 raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
@@ -122,10 +128,12 @@ class Events:
         if not key_parts:
             return None, value
         key = key_parts[0] if len(key_parts) == 1 else tuple(key_parts)
+        # An escape in a string can give a lone surrogate, which UTF-8 cannot encode.
         return self._keys.of(key).encode(errors="backslashreplace"), value
 
     def _taken(self, name: str, value: Any) -> Any:
         """Return the argument of an operation whose :invoke has `value`."""
+        # Only the model of keys and values needs bytes. What an operation that takes nothing begins with is a placeholder.
         if not isinstance(self._model, VersionedModel):
             return None if name in self._model._without_value else value
         if name == "put" and value is None:
@@ -146,7 +154,8 @@ class Events:
             return self._ended_key_value(op, value)
         # In Jepsen an operation that returns nothing echoes the value with which it began. A read of nil and a transaction
         # whose lists were all empty look the same, but their values are answers. So is the nil of any operation that
-        # takes nothing (`_without_value`), such as a dequeue from an empty queue.
+        # takes nothing (`_without_value`), such as a dequeue from an empty queue. Any other nil, also in place of a
+        # transaction's steps, means that no answer was recorded.
         always_answers = op.op in (*self._model._without_value, *self._model.reads)
         if always_answers or (op.op == "txn" and value is not None):
             return replace(op, answer=value)
@@ -155,6 +164,7 @@ class Events:
 
     def _ended_key_value(self, op: Op, value: Any) -> Op:
         """Return a get, put or delete whose :ok has `value`. A get of nil has found no key."""
+        # The :ok of a put need not repeat the value.
         if op.op == "put" and value is not None and self._bytes(value) != op.value:
             raise BadHistory(f"a put ends with another :value than it began with: {op}")
         if op.op != "get":
@@ -187,6 +197,7 @@ def _times(events: Sequence[Event]) -> Iterator[float]:
     if not all(type(time) in (int, float) and abs(time) < 1e30 for time in times):
         yield from map(float, range(1, len(events) + 1))
     elif all(one <= other for one, other in pairwise(times)):
+        # Equal times would count as concurrent, so each is made a little later than the one before.
         last = -FOREVER
         for time in times:
             yield (last := max(time / 1e9, math.nextafter(last, FOREVER)))

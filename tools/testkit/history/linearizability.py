@@ -92,7 +92,7 @@ def _why_ignored(op: Op, model: Model) -> str:
     # It had no effect and got no answer, so there is nothing to ignore.
     if op.result == "failed":
         return ""
-    if type(model) is VersionedModel:
+    if type(model) is VersionedModel:  # a subclass may read other fields
         if op.op == "get":
             return _why_get_ignored(op)
         return "" if op.op in OPS else _why_no_put(op)
@@ -105,9 +105,11 @@ def _why_other_model_ignores(op: Op, model: Model) -> str:
     is_known = op.op in model.ops if model.ops else bool(model.reads)
     # An operation that takes nothing, such as a dequeue, is also called for its result.
     is_read = op.op in (*model.reads, *model._without_value)
+    # An unknown outcome has no result to ignore, and a write may have extra details.
     if op.result == "maybe" or (is_known and not is_read):
         return ""
     is_built_in = type(model).__module__.startswith(f"{__package__}.")  # a user's model may read any field
+    # If there is an answer, that is checked, and the other fields are extra details.
     if is_built_in and op.answer is NOT_TOLD:
         # `Model._step` checks the value of a get only if it is bytes.
         takes_no_value = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))
@@ -120,12 +122,14 @@ def _why_other_model_ignores(op: Op, model: Model) -> str:
 
 def _why_get_ignored(op: Op) -> str:
     """Return why the model of keys and values would ignore what a get has read, or ""."""
+    # Here and below, an empty value and version 0 count as not recorded.
     if op.result == "no key" and op.value:
         return "a get that found no key has no value"
     # `version` is a write's condition, which `History.begin` takes. The version that a reply names is `now`.
     if op.result == "ok" and op.version and op.now is None:
         return "the version of a get would be ignored: give it to `end`, not to `begin`"
-    # This model never reads `answer`. That is harmless unless the value that was read is only there.
+    # This model never reads `answer`. That is harmless unless the value that was read is only there: because `value`
+    # is missing, or because the answer is other bytes. An answer of another type is an extra detail, such as the node.
     lacks_value = op.result == "ok" and op.value is None
     answer_may_be_value = lacks_value or isinstance(op.answer, bytes)
     repeats_checked_fields = op.answer in (op.value, op.now, (op.value, op.now))
@@ -260,6 +264,7 @@ class VersionedModel(Model):
             # A get has certainly seen this put only if nothing else wrote the same value.
             witnesses = readers if readers and writers[op.value] == 1 else []
             if op.result == "ok" and _is_put(op):
+                # The more versions are known, the less the search must try: see `VersionedSearch.lazy`.
                 known.append(Known(_versioned(op, witnesses, self._jumps), op))
             elif op.result != "maybe":
                 known.append(Known(op, op))
@@ -273,6 +278,7 @@ class VersionedModel(Model):
                 # The logs tell its version, but not its time.
                 known.append(Known(replace(op, result="ok", end=FOREVER), op))
             else:
+                # No answer can tell unread values apart, so their puts share a class.
                 unknown[op.op, op.version, op.value if readers else OPAQUE].append(op)
         return Sorted.of(known, unknown.values())
 
@@ -285,6 +291,7 @@ class VersionedModel(Model):
                 reads[op.value].append(op)
             elif _is_put(op) and op.result != "failed":
                 writers[op.value] += 1
+        # All have the same key. The search for a conflict may leave none.
         if ops:
             writers[self._start(ops[0].key).value] += 1
         return reads, writers
@@ -318,7 +325,7 @@ def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     if op.op == "get":
         return _known(state, op.now) if state.value == op.value and state.may_be(op.now) else IMPOSSIBLE
     if op.op == "delete":
-        # The reply names the version that was removed, if any.
+        # The reply names the version that was removed, if any. Only if both name one can it contradict the condition.
         reply_fits_condition = op.version is None or not op.now or op.version == op.now
         return effect(state, op) if state.may_be(op.now) and reply_fits_condition else IMPOSSIBLE
     # All else counts as a put. If its reply names the new version, that is exact from here on.
@@ -362,10 +369,11 @@ class _Wanted:
         elif op.result == "mismatch" or op.op == "delete":
             # If neither the reply nor the condition names a version, one more write may help.
             self.versions.append(next((v for v in (op.now, op.version) if v), state.version + 1))
-        elif op.version is not None:
+        elif op.version is not None:  # a conditional put; 0 means "must be missing"
             self.versions.append(op.version)
             self.gone = self.gone or op.version == 0
         elif op.now is not None:
+            # A put that gave this version needs the one before it.
             self.versions.append(op.now - 1)
 
     def wants(self, state: State, op: Op) -> bool:
@@ -402,6 +410,7 @@ class VersionedSearch(Search):
     def step(self, state: State, op: Op) -> State | Impossible:
         """See `Search`."""
         after = step(state, op, self.jumps)
+        # An unchanged state has no new value to replace.
         return after if after is IMPOSSIBLE or after is state else self._plain(after)
 
     def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
@@ -426,12 +435,14 @@ class VersionedSearch(Search):
                 continue  # the class is used up, or a known operation must come before its next one
             op = ops[count]
             after = effect(state, op, self.jumps)
+            # Unless the search is `lazy`, `wanted` may be incomplete, so each possible operation is tried.
             if after is not IMPOSSIBLE and (not self.lazy or wanted.wants(state, op)):
                 options.append((op, (low, bits, with_one_more(counts, number), self._plain(after))))
         return options
 
     def _possible(self, state: State) -> list[int]:
         """Return the numbers of the classes whose condition may hold."""
+        # None is no condition, and 0 needs a missing key. A version that is not exact may also be any higher one.
         found = [*self.by_version.get(None, ()), *self.by_version.get(0 if state.value is None else state.version, ())]
         if not state.exact:
             found += [

@@ -80,6 +80,7 @@ class RegisterModel(Model):
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`. Settle the unknown writes by whether somebody has seen their values."""
         writers, first_seen = self._uses_of_values(ops)
+        # A refused cas shows that the register had another value than expected, but not which.
         any_refused = any(op.result == "refused" or (op.op == "cas" and op.answer is False) for op in ops)
         known: list[Known] = []
         rest: list[Op] = []
@@ -210,9 +211,11 @@ class SetModel(Model):
             is_only_add = op.op == "add" and adds[op.value] == 1
             # -1 is never in `first_seen`. With several adds of a member, a read proves none of them.
             number = self._bits.get(op.value, -1) if is_only_add else -1
+            # If the servers' logs tell whether it `happened`, the base class settles it.
             is_unknown = op.result == "maybe" and op.happened is None
             # A member that was there from the beginning proves no add.
             if is_unknown and number in first_seen and not self.initial >> number & 1:
+                # If the member was seen before the add began, `max` keeps the add possible, so the search blames the read.
                 known.append(Known(replace(op, result="ok", end=max(op.start, first_seen[number])), op))
             elif encoded is not op:
                 known.append(Known(encoded, op))  # the search compares bits, but the verdict shows members
@@ -232,6 +235,7 @@ class SetModel(Model):
         for op in sorted(ops, key=lambda op: op.end):
             encoded = op
             if op.op == "read" and op.result == "ok" and op.answer is not NOT_TOLD:
+                # The answer null stands for the empty set.
                 encoded = replace(op, answer=self._state(op.answer or ()))
                 first_seen |= dict.fromkeys(_ones(encoded.answer & ~seen), op.end)
                 seen |= encoded.answer
@@ -290,10 +294,12 @@ class QueueModel(Model):
         it. Without this the search would notice a wrong order of two values only when they leave."""
         if None in self.initial or any(map(_enqueues_null, ops)):
             return super()._sort_out(ops)  # the rules below take the answer null for an empty queue
+        # Initial values count too: an enqueue of the same value is then not its only source.
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
         # `_unknown_enqueues` sorts those out. One that `happened` according to the servers' logs is known.
         without_unknown_enqueues = [op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened]
         plain = super()._sort_out(without_unknown_enqueues)
+        # A refused dequeue is known too, but has removed nothing.
         dequeues = [op for op, _, _ in plain.known if op.op == "dequeue" and op.result == "ok"]
         # A dequeue can be matched with its enqueue only if the value is unique.
         removed_by = {op.answer: op for op in dequeues if added[op.answer] == 1}
@@ -360,6 +366,8 @@ def _unknown_enqueues(
     for op in ops:
         if op.op == "enqueue" and op.result == "maybe" and op.happened is None:
             if (dequeue := removed_by.get(op.value)) is not None:
+                # If the dequeue ended before the enqueue began, `max` keeps the enqueue possible, so the dequeue is
+                # blamed.
                 done = replace(op, result="ok", end=max(op.start, dequeue.end))
                 stays.append(Stay(done, op, dequeue.start, dequeue.end))
             elif added[op.value] > 1:
@@ -380,6 +388,8 @@ def _in_order(stays: Sequence[Stay]) -> Iterator[Known]:
     latest_start = [*accumulate((stay.came.start for stay in first_out_first), max)]
     left_before = 0  # how many values certainly left before this one
     for stay in sorted(stays, key=lambda stay: stay.out_start):
+        # Equal times count as concurrent. The bound is defensive: the loop stops at `stay` itself, unless its dequeue was
+        # recorded with an end before its start.
         while left_before < len(stays) and first_out_first[left_before].out_end < stay.out_start:
             left_before += 1
         start = max(stay.came.start, latest_start[left_before - 1] if left_before else -FOREVER)
@@ -415,6 +425,7 @@ def _dequeues_possible(stays: Sequence[Stay], added: Mapping[Any, int], left: Ma
         if op.answer is NOT_TOLD:
             return True
         if op.answer is None:
+            # Each value that had certainly come before this dequeue began must be able to leave before it ends.
             before = bisect_left(there, (op.start,))
             return not before or until[before - 1] <= op.end
         # A repeated or initial value has no single enqueue to compare with. The search decides.

@@ -81,6 +81,7 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     near = _window(ops, key)
     # The wrong operations are drawn even outside of the window. `stuck` are those that could not come next.
     shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
+    # There may be nothing to show: the verdict on transactions has the empty key, whatever keys they were recorded with.
     begin = min((op.start for op in shown), default=0.0)
     end = max((op.end if op.end != FOREVER else op.start for op in shown), default=1.0)
     end = max(end, begin + 1e-6)  # the axis needs a length
@@ -89,6 +90,7 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     if key.order:
         # A history of a single object, such as a queue, has the empty key.
         name = f"key {text_of(key.key)}" if key.key else "state"
+        # `_values` begins with the first operation, which may be long before the window.
         lanes.append(Lane(name, [span for span in _values(key, end) if span.until > begin]))
     lanes.extend(_client_lanes(shown, key, end))
     subject = f"Key {text_of(key.key)}" if key.key else "All operations"
@@ -128,6 +130,7 @@ def _values(key: KeyVerdict, end: float) -> Iterator[Span]:
         if after != state:
             yield _value(model._text(state), since, at)
             since, state = at, after
+    # The last value is known only until a stuck operation must have happened. `max` prevents a negative length.
     yield _value(model._text(state), since, max(min([end, *(op.end for op in key.stuck)]), since))
 
 
@@ -143,7 +146,9 @@ def shortened(text: str) -> str:
 def _window(ops: list[Op], key: KeyVerdict) -> list[Op]:
     if len(ops) <= AROUND or not key.stuck:
         return ops[:AROUND]
+    # Stuck transactions may have another key than `ops`, and begin after all of them.
     at = next((i for i, op in enumerate(ops) if op.start >= min(s.start for s in key.stuck)), len(ops))
+    # Two thirds of the window show what led to the failure, and the rest what followed. At either end it stays full.
     first = max(0, min(at - AROUND * 2 // 3, len(ops) - AROUND))
     return ops[first : first + AROUND]
 

@@ -208,12 +208,14 @@ class Model:
         after, answer = applied
         recorded = op.answer
         # A user's model may have a "get", which is recorded as for keys and values: as "no key", or in `value`.
+        # That holds what was read only if the get succeeded and has no `answer`. `History.end` takes it as bytes.
         if op.result == "no key":
             recorded = None
         elif recorded is NOT_TOLD and op.op == "get" and isinstance(op.value, bytes) and op.result == "ok":
             return after if self._got(state, op, answer) else IMPOSSIBLE
         # Recorded answers are frozen, but a model may return a list or a dict.
         answer_fits = recorded is NOT_TOLD or answer == recorded or frozen(answer) == recorded
+        # Any other result claims a refusal, but the object accepts the operation.
         return after if answer_fits and op.result in ("ok", "no key") else IMPOSSIBLE
 
     def _got(self, state: Any, op: Op, answer: Any) -> bool:
@@ -224,6 +226,7 @@ class Model:
         if answer is None or answer is True:
             # Try a wrong value. If the model accepts that too, it compares nothing, and `answer` is its real answer.
             return self.apply(state, replace(op, value=op.value + b"?")) is None
+        # The model may keep a text or a number, which the client has read as bytes.
         return bool(op.value == (answer if isinstance(answer, bytes) else str(answer).encode()))
 
     def _effect(self, state: Any, op: Op) -> Any:
@@ -410,6 +413,7 @@ class Search:
             after = self.step(state, op)
             if after is IMPOSSIBLE:
                 blocked = True
+            # The first of the rules above. A read that reveals something, such as a version, does change the state.
             elif self.silent[index] and (after is state or after == state):
                 return Place(node, [(told, (*_done(low, bits, index), counts, state))], until, False, True)
             else:
@@ -464,6 +468,7 @@ class Search:
         known = self.seen.setdefault((low, bits, state), [])
         if any(all(map(le, before, used)) for before in known):
             return False
+        # An earlier visit that used more unknown operations rules out nothing that this one does not.
         known[:] = [before for before in known if not all(map(le, used, before))]
         known.append(used)
         return True
@@ -510,9 +515,11 @@ class Conflict:
 
     def smallest(self, stuck: Sequence[Op]) -> tuple[Op, ...]:
         """Return the conflict, ordered by start, or () if that takes too long. `stuck` is where the search ended."""
+        # Leaving out whole values works only for some models, such as a queue, whose answers give no anchors.
         if conflict := self._values():
             return conflict
-        # One of the stuck operations had to happen by then, so nothing that began later can help.
+        # One of the stuck operations had to happen by then, so nothing that began later can help. The default is
+        # defensive: a failed search has stuck operations.
         until = min((op.end for op in stuck), default=FOREVER)
         ops = [op for op in self.ops if op.start <= until]
         anchors = self._anchors(ops, until)
@@ -522,11 +529,13 @@ class Conflict:
             if conflict := self._after(anchor, state, ops):
                 return conflict
             place = 2 * place + 1  # each try costs a search, so go back twice as far
-        # The conflict may need the whole history, from the initial state.
+        # The conflict may need the whole history, from the initial state. `_facts` needs one that is shown to be wrong,
+        # which may take more steps than a try gets.
         return self._facts(self.model, [], ops) if self._is_wrong(self.model, [], ops) else ()
 
     def _anchors(self, ops: list[Op], until: float) -> list[tuple[Op, Any]]:
         """Return the operations before `until` whose answers show the whole state, with that state, the latest first."""
+        # A refusal or an unknown outcome shows no state. An anchor is taken as right, so it must not be stuck itself.
         shown = [(op, self.model._shown(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
         return [(op, state) for op, state in shown if state is not IMPOSSIBLE]
 
@@ -551,9 +560,12 @@ class Conflict:
             there = {NOT_TOLD, *kept}
             return [op for op in self.ops if parts[op] in there]
 
+        # See `Model._part`. The history is known to be wrong, but `fewest` is of use only if a try has the steps to show
+        # it.
         if not values or IMPOSSIBLE in values or not self._is_wrong(self.model, [], self.ops):
             return ()
         kept = fewest(values, lambda kept: self._is_wrong(self.model, [], only(kept)))
+        # An unknown operation has no answer that could contradict another.
         return tuple(op for op in only(kept) if op.result != "maybe" or op.happened)
 
     def _facts(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
@@ -583,6 +595,7 @@ class Conflict:
         if self.left <= 0:
             return False
         found = model._search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
+        # A try that fails before its first step must use up the budget too.
         self.left -= found.steps + 1
         return found.verdict == "illegal"
 
@@ -598,5 +611,6 @@ def fewest(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
                 items = fewer
             else:
                 begin += part
+        # Single items are tried again until a whole pass removes none.
         part = part // 2 if part > 1 else int(len(items) < before)
     return items

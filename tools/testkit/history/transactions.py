@@ -118,13 +118,14 @@ class AppendModel(Model):
     def _from_file(self, op: Op) -> Op:
         """See `Model`."""
         if op.result != "ok" or not op.value:
-            return op  # there are no two lists of steps to compare
+            return op  # only a success has an answer, and a file may give the steps in the answer alone
         asked = steps_of(replace(op, answer=op.value))  # as an answer, so that `steps_of` keeps the reads
         if op.answer is NOT_TOLD:
             # A request has null in its reads. Elements there are a result in the wrong field.
             if any(step.found for step in asked):
                 raise ValueError("what a read has in value would not be checked: put what it returned into answer")
         elif _appends(asked) != _appends(steps_of(op)):
+            # Only the answer's steps are checked, so an append that it lacks would be missed.
             raise ValueError("the answer of a transaction has other appends than its value")
         return op
 
@@ -194,10 +195,10 @@ class _Transactions:
         for number, steps in enumerate(self.steps):
             for step in steps:
                 if step.found is None:
+                    # Elements must be unique, because a read identifies the writer by the element alone.
                     known = step.element in initial.get(step.key, ()) or (step.key, step.element) in self.writer
                     if known:
                         raise ValueError(f"{text_of(step.element)} is appended to list {step.key} twice: {ops[number]}")
-                    # Elements must be unique, because a read identifies the writer by the element alone.
                     self.writer[step.key, step.element] = number
                     if (number, step.key) in self.last:
                         self.previous[step.key, step.element] = self.last[number, step.key]
@@ -252,7 +253,8 @@ class _Transactions:
         """Yield what is wrong with one read in any order of the transactions, and update `longest` and `reader`."""
         op = self.ops[number]
         longest = self.longest.get(key, ())
-        # A list only grows from its initial value, so of any two reads one is a prefix of the other.
+        # A list only grows from its initial value, so of any two reads one is a prefix of the other. A read that
+        # lacks initial elements would pass as a prefix, so its length is tested too.
         shorter, longer = sorted((found, longest), key=len)
         if longer[: len(shorter)] != shorter or len(found) < len(self.initial.get(key, ())):
             # Without a reader, `longest` is the initial value.
@@ -269,6 +271,7 @@ class _Transactions:
             yield from self._new_elements(op, key, found, len(longest))
         # What it saw of the others must not end in the middle of a transaction. An initial element has no writer.
         writer = self.writer.get((key, found[others - 1])) if others else None
+        # A transaction may see its own unfinished appends.
         if writer is not None and writer != number and self.last[writer, key] != found[others - 1]:
             why = f"2 read list {key} before 1 had appended {text_of(self.last[writer, key])}, too"
             yield Anomaly("G1b", (self.ops[writer], op), (why,))
@@ -313,6 +316,7 @@ class _Graph:
         """By list: the moment after all its reads, which leads to everybody in `later`."""
         self._add_unread_appends(happened, shown)
         self._add_dependencies(transactions.reads)
+        # Only strict serializability cares when transactions ran.
         if realtime:
             self._add_times(happened)
 
@@ -439,6 +443,7 @@ class _Graph:
         """
         for edge in self.edges[number]:
             if edge.kind == "rw":
+                # An edge to a moment stands for one to each transaction after it.
                 ends = [edge.to] if edge.to < len(self.ops) else self.later[edge.key]
                 for key in self.unread.get(number, ()):
                     yield from (Edge(end, "conflict", edge.key) for end in ends if end in self.later[key])
@@ -452,15 +457,16 @@ class _Graph:
         begins = [
             (self._end(edge.to) - self.ops[number].start, number, edge)
             for number in group
-            if number < len(self.ops)
+            if number < len(self.ops)  # a moment has no start, and no edge with a kind
             for edge in self.edges[number]
             if edge.kind == first and edge.to in group
         ]
         best: list[tuple[int, Edge]] = []
         best_size = len(self.ops) + 1  # in transactions; moments do not count
+        # Each beginning costs a search of the group. At the limit, the best cycle so far has to do, or none.
         visited_limit = self.visited + VISITED_MAX
         for _, number, edge in sorted(begins, key=lambda begin: begin[:2]):
-            # No transaction has an edge to itself.
+            # No transaction has an edge to itself, so a cycle has at least two.
             is_shortest_possible = best_size == 2
             if is_shortest_possible or self.visited > visited_limit:
                 break
@@ -483,6 +489,7 @@ class _Graph:
         """
         # A 0-1 breadth-first search. `length` counts the cycle's transactions so far, with `end` from the start.
         reached_by: dict[int, tuple[int, Edge] | None] = {}
+        # `begin` adds to it unless it is a moment.
         length = 2 if begin < len(self.ops) else 1
         waiting: deque[tuple[int, tuple[int, Edge] | None, int]] = deque([(begin, None, length)])
         while waiting:
@@ -498,6 +505,7 @@ class _Graph:
                 return path[::-1]
             for edge in self.edges[number]:
                 self.visited += 1
+                # No way leads back from outside of the group.
                 if edge.kind not in kinds or edge.to in reached_by or edge.to not in group:
                     continue
                 if edge.to >= len(self.ops) or edge.to == end:  # a moment, or already counted
@@ -526,6 +534,7 @@ def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] |
     on_stack = [False] * count
     stack: list[int] = []  # the visited nodes that are in no group yet
     number = 0
+    # `within` limits the search to these nodes. They are sorted so that no set's order decides which group comes first.
     for root in range(count) if within is None else sorted(within):
         if index[root] >= 0:
             continue
@@ -546,6 +555,7 @@ def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] |
                     on_stack[to] = True
                     work.append((to, iter(graph[to])))
                     break  # descend; the iterator remembers where to go on
+                # A visited node that has left the stack is in a finished group, and does not reach this one.
                 if on_stack[to] and index[to] < low[node]:
                     low[node] = index[to]
             else:  # all edges are done: return to the parent

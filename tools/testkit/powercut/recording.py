@@ -405,6 +405,7 @@ class _Watcher:
             and "_NOFOLLOW" not in call.arguments
         )
         follows |= "AT_SYMLINK_FOLLOW" in call.arguments
+        # A descriptor that the trace has not shown has no path. The empty result counts as outside of the recorded folder.
         return self._resolve(f"{folder}/{text}", follows) if folder else ""
 
     def _resolve(self, path: str, follows_last: bool) -> str:
@@ -501,7 +502,7 @@ class _Watcher:
     def _on_rename(self, call: Call) -> list[Action]:
         old, new = self._two_paths(call)
         source, target = self._parent(old), self._parent(new)
-        if source is None and target is None:
+        if source is None and target is None:  # both are outside of the recorded folder
             return []
         if "RENAME_EXCHANGE" in call.arguments:
             raise BadTrace(f"{old} and {new} were swapped: RENAME_EXCHANGE is not modelled")
@@ -548,10 +549,12 @@ class _Watcher:
     _on_renameat = _on_renameat2 = _on_rename
 
     def _all(self) -> list[_Process]:
+        # Threads have ids of their own, but share one `_Process`.
         return list({id(process): process for process in self._processes.values()}.values())
 
     def _two_paths(self, call: Call) -> tuple[str, str]:
         """The two paths of a rename or link. Each may have a directory of its own."""
+        # Only renameat, renameat2 and linkat have a directory's descriptor before each path.
         if "at" not in call.name:
             return self._path(call, 0), self._path(call, 1)
         _, second = call.arguments.split('", ', 1)

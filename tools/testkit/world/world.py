@@ -292,6 +292,7 @@ class World:
             # period that no concurrent call has taken.
             due = [fault for fault in self._plan.faults if begin_s <= fault.begin_s < begin_s + seconds]
             faults = [fault for fault in due if fault not in self.faults]
+        # Raises `ValueError` if a plan names a host that this run does not have.
         self.net._all_known(fault.host for fault in faults)
         self.faults += faults
         await inject(self, faults, overlapping=kinds if overlap else ())
@@ -301,7 +302,7 @@ class World:
         """Return the names from which each fault draws its host, repeated to weight them. Raise `ValueError` if none."""
         # A single name must not be split into its letters.
         chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
-        # The test's own host cannot go down, but its connections can break.
+        # The test's own host cannot go down, but its connections can break. That needs its name in `hosts`.
         may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
         names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]
         if not names:

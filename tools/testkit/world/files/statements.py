@@ -68,7 +68,8 @@ def _by_statement(moments: Moments, real: Method, cursor: Any, script: Any, /) -
     connection, commits = cursor.connection, cursor.connection.in_transaction
     _whole(moments, real, cursor, "")  # it commits an open transaction
     for number, statement in enumerate(_statements(script), 1):
-        # The call's own point covers the first statement, unless a commit has come in between.
+        # The call's own point covers the first statement, unless a commit has come in between. Inside a transaction, all
+        # crashes before the commit leave the same data.
         if (number > 1 or commits) and (not connection.in_transaction or MAY_COMMIT.search(statement)):
             moments.about_to(f"in executescript of SQLite, before statement {number}")
         moments.log(f"SQLite: {_short(statement)}")
@@ -128,6 +129,7 @@ def _no_waiting(owner: Any) -> Iterator[None]:
     except sqlite3.OperationalError as error:
         if getattr(error, "sqlite_errorname", "") == "SQLITE_BUSY":
             connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
+            # The timeout is in milliseconds. With 0, SQLite has not waited.
             if 0 < pragma(connection, "busy_timeout")[0][0] <= 1000 * (_real_time() - began):
                 instead = "run each transaction in one function, or hold an asyncio.Lock around it"
                 raise refuse("a thread that waits for a lock of SQLite", instead) from error
@@ -143,6 +145,7 @@ def _uses_foreign(host: HostFiles, database: str, written: str = "") -> None:
     """A program uses a database that no crash closes. `check_crashes` does not let it write to that file."""
     __tracebackhide__ = True
     host.moments.no_point(f"calls of {database} on a database that the program did not open itself")
+    # `owns_last_cut` is set only by `check_crashes`.
     if written and (play := host.disks.sweep) and play.owns_last_cut:
         text = f"{host.name} writes to the database {written}, which was opened before the call and outlives each crash"
         host.warn([Doubt(f"{text}: open it in `setup`, and again in `check`")])
@@ -215,6 +218,7 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
 
     def with_points(host: HostFiles, /, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
+        # A thread also comes here if nobody needs points. `method` has tested `disk`: here that is for the type checker.
         if host.disk is None or not (moments := host.moments).watched:
             return real(*args, **options)
         # A sweep must report a connection that this host has not opened, since no crash closes it.
@@ -225,6 +229,7 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
             _uses_foreign(host, database)
             return real(*args, **options)
         moments.about_to(f"in {call} of {database}")
+        # A script may be long, and in a sweep its statements are logged one by one. Without SQL, `real` raises the error.
         has_statement = name in ("execute", "executemany") and args[1:]
         moments.log(f"{database}: {_short(args[1]) if has_statement else call}")
         # A database writes its files in C, unseen by the simulated disk. The summary must admit that gap.

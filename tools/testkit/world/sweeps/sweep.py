@@ -304,17 +304,18 @@ class Sweep:
 
     def summary(self) -> str:
         """Say what was tried and what was not, in one line."""
-        if not self._stages:
+        if not self._stages:  # `run` has ended after the run without a fault
             fault = "crash" if tuple(self.kinds) == ("crash",) else "fault"
             if self.first.error:
                 return f"no point was tried: the test fails before any {fault} of the sweep"
             if self.first.skipped:
                 return f"no point was tried: the test is skipped before any {fault} of the sweep"
-            return "no point was tried"
+            return "no point was tried"  # `problem` says why
         # The second stage exists only if the recoveries are swept too.
         names = (", ".join(self._names), "the recoveries, each up to its first send")
         points = ", and ".join(stage.text(of) for stage, of in zip(self._stages, names, strict=False))
         has_untried = any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
+        # More runs help only if the bound was reached, and the last one did not happen to finish the sweep.
         is_out_of_runs = self._runs == self._bound() and has_untried
         extent = "all " if self.is_whole else ""
         if is_out_of_runs:
@@ -336,12 +337,13 @@ class Sweep:
         """Say how many disk states and other faults were tried, and in how many runs if that number differs."""
         faults = self._faults.total()
         counts = []
-        if self._states or not faults:
+        if self._states or not faults:  # "0 disk states" only if the text would be empty otherwise
             counts.append(_some(self._states, "disk state"))
         if faults:
             by_kind = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
             counts.append(f"{_some(faults, 'fault')} ({by_kind})")
         text = " and ".join(counts)
+        # Not every run counts: for example, it may skip itself or repeat a state.
         if self._runs != self._states + faults:
             text += f", in {_some(self._runs, 'run')}"
         return text
