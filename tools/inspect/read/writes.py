@@ -28,6 +28,7 @@ from shardkv.protocol import (
     Transact,
     keys_of,
 )
+from shardkv.protocol import Step as TransactionStep
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.types import Entry
 from shardkv.store.records import prefix_stop
@@ -142,10 +143,11 @@ def _may_write(command: KeyCommand) -> dict[bytes, bytes | None]:
     )
 
 
-def _to_delete(command: Command | None) -> set[str]:
+def _to_delete(command: Command | TransactionStep | None) -> set[str]:
     """Return the keys that a command may delete, in hex."""
-    steps = (*command.steps, *command.otherwise) if isinstance(command, Transact) else (command,)
-    return {step.key.hex() for step in steps if isinstance(step, Delete | DeleteStep)}
+    if isinstance(command, Transact):  # its steps may be transactions too
+        return {key for step in (*command.steps, *command.otherwise) for key in _to_delete(step)}
+    return {command.key.hex()} if isinstance(command, Delete | DeleteStep) else set()
 
 
 class _Stretches:

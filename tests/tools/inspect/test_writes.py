@@ -1,0 +1,21 @@
+"""What one peer's past tells `inspect lost` about the writes to a shard."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from shardkv.protocol import Check, DeleteStep, Install, Transact
+from shardkv.shard_copy import EMPTY_SUMMARY
+from shardkv.tools.inspect.read.writes import writes
+from tests.tools.inspect.made import Made, command
+
+UNLOCK = Transact((Check(b"lock", value=b"holder"),), (DeleteStep(b"lock"),))
+
+
+@pytest.mark.parametrize("unlock", [UNLOCK, Transact((), (UNLOCK,))], ids=["plain", "nested"])
+def test_a_delete_that_finds_no_key_is_reported(tmp_path: Path, unlock: Transact) -> None:
+    log = [command(2, 2, Install(0, 1, EMPTY_SUMMARY)), command(3, 2, unlock)]
+    rows = [row for page in writes(Made(0, log, 3).write(tmp_path), 1) for row in page["batch"]]
+    assert [row["spared"] for row in rows if "spared" in row] == [[b"lock".hex()]]
