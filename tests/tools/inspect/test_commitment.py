@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.raftlog.types import ZERO, LogId
+import pytest
+
+from shardkv.raftlog.codec import dumps, pack_membership
+from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Member, Membership
 from shardkv.tools.inspect.commitment import Commitment, LogShape
-from tests.tools.inspect.helpers import commitment_of
-from tests.tools.inspect.made import CLUSTER, Made, commands, noop
+from tests.tools.inspect.helpers import commitment_of, run
+from tests.tools.inspect.made import CLUSTER, MEMBERS, Made, commands, noop
 
 
 def log(peer: int, terms: str, term: int, commit: int = 1, voters: int = 3, base: int = 0, **more: object) -> LogShape:
@@ -81,3 +84,17 @@ def test_while_members_change_the_proof_must_hold_for_the_voters_of_each_holder(
     assert Commitment([log(peer, "122", 2, **four) for peer in (0, 1, 3)]).of((2, 3)) == "yes"
     now = [replace(log(peer, "122", 2), voters=((3, 1), (4, 1), (5, 1))) for peer in (3, 4)]
     assert Commitment([*now, log(0, "1", 1)]).of((2, 3)) == "yes", "the disk of a removed peer has no say"
+
+
+@pytest.mark.parametrize(("incarnation", "is_old"), [(102, True), (103, False)])
+def test_a_disk_that_has_heard_of_its_replacement_is_still_the_old_one(
+    tmp_path: Path, incarnation: int, is_old: bool
+) -> None:
+    members = Membership((*MEMBERS.voters[:2], Member(2, 103)))
+    replacement = Entry(LogId(2, 3), EntryKind.MEMBERSHIP, dumps(pack_membership(members)))
+    entries = [noop(2, 2, 0), replacement, *commands(4, 4, 2)]
+    peers = [Made(0, entries, 3), Made(1, entries[:-1], 3), Made(2, entries, 3, incarnation=incarnation)]
+    places = [peer.write(tmp_path) for peer in peers]
+    fate = commitment_of(places, CLUSTER.hex(), 1).of((2, 4))
+    _, out, _ = run(*places)
+    assert (fate, "server-1-2 that was replaced" in out) == ("unknown" if is_old else "yes", is_old), out

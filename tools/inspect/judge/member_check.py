@@ -218,8 +218,7 @@ def _newest_incarnations(
 def _replaced(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
     """Yield the place and the fault of each undamaged disk whose peer has a greater incarnation by now."""
     for disk, owner in owned:
-        # The shape also counts an incarnation that the disk's own log has committed for this peer, which may be greater.
-        own = disk.facts.shape.incarnation if disk.facts and disk.facts.shape else owner.incarnation
+        own = owner.incarnation
         number, source = newest.get(owner.name, (0, ""))
         # A damaged disk is left to the check of damage, which skips old disks.
         if number > own and not disk.damage:

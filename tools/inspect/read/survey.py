@@ -219,7 +219,8 @@ def _shape(
     commit = min(max(hard.commit, base.index), ends[-1].index)
     agreed = [members, *(membership for index, membership in unapplied.members.items() if index <= commit)][-1]
     latest = [members, *unapplied.members.values()][-1]
-    incarnation = max(peer.stamp.incarnation, agreed.incarnation_of(peer.stamp.peer) or 0)
+    # Only the stamp says which disk this is. A replaced one may have the entry that names its successor.
+    incarnation = peer.stamp.incarnation
     # A recovering or forming peer counts for no majority.
     counts = hard.mode is Mode.VOTER
     result = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
