@@ -42,7 +42,6 @@ class LogTail:
         self._highest = 0
         with engine.read() as txn:
             self.next = first if first is not None else (indexes(txn)[1] or read_base(txn)[0].index) + 1
-        self._wait_for = self.next
 
     def continue_in(self, engine: LmdbEngine) -> None:
         """Go on in a log that was opened again."""
@@ -88,9 +87,7 @@ class LogTail:
         base, _ = read_base(txn)
         # The peer has compacted entries before they could be shown.
         if base.index >= self.next:
-            # Entries before the first one that was asked for are not missed.
-            if self._wait_for <= base.index:
-                news.append({"event": "compacted", "from": self.next, "to": base.index})
+            news.append({"event": "compacted", "from": self.next, "to": base.index})
             self.next = base.index + 1
         last = indexes(txn)[1]
         batch = batch_from(txn, self.next, last) if self.next <= last else []

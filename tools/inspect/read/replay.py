@@ -146,7 +146,7 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
         summary = _summary(then, reached, max(here.committed, target.committed))
         if peer.is_controller:
             summary["config"] = configuration_at(then, target.shards)
-        yield then, {**summary, **_comparison(peer, here, then, from_stored)}
+        yield then, {**summary, **_comparison(peer, here, player, from_stored)}
 
 
 def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | None:
@@ -293,18 +293,18 @@ def _summary(then: Moment, reached: _Reached, committed: int) -> Row:
 # --- compare with the stored state -----------------------------------------------------------------------------------
 
 
-def _comparison(peer: OpenPeer, here: Reach, then: Moment, from_stored: bool) -> Row:
+def _comparison(peer: OpenPeer, here: Reach, player: Player, from_stored: bool) -> Row:
     """Compare the replayed state with the stored one, if both have the same index.
 
     If the replay has started from that state, only its hash is compared.
     """
     row: Row = {"stored": list(here.stored), "stored_hash": here.stored_hash.hex(), "compared": "nothing"}
     findings: list[str] = []
-    if then.at is None or then.at.index != here.stored.index:
+    if player.at.index != here.stored.index:
         return {**row, "findings": findings}
-    if then.at != here.stored:
-        findings.append(f"applied is {position(here.stored)}, but the log has {position(then.at)} there")
-    found = then.machine.state_hash(then.txn)
+    if player.at != here.stored:
+        findings.append(f"applied is {position(here.stored)}, but the log has {position(player.at)} there")
+    found = player.machine.state_hash(player.view)
     if here.stored_hash:  # there is none before the first state is written
         row["compared"] = "hash"
         if found != here.stored_hash:
@@ -315,7 +315,7 @@ def _comparison(peer: OpenPeer, here: Reach, then: Moment, from_stored: bool) ->
         with peer.view() as view:
             if read_applied(view.meta)[0] == here.stored:  # else a running peer has written its state again
                 row["compared"] = "rows"
-                findings += islice(differences(then.machine, then.txn, view.state), DIFFERENCES_MAX)
+                findings += islice(differences(player.machine, player.view, view.state), DIFFERENCES_MAX)
     return {**row, "findings": findings}
 
 

@@ -52,10 +52,7 @@ def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes
         for piece in pieces_before(DiskFiles(peer.directory / FOLDER), stored):
             # The other frames of a piece, such as its old rows, hold no entries.
             for payload in (payload for kind, payload in reversed(piece.frames) if kind == Kind.ENTRIES):
-                # A frame is a CBOR array of fewer than 65,536 entries. It begins with 0x80 plus their count, or with 0x98
-                # or 0x99 and the count in one or two more bytes.
-                head_bytes = max(payload[0] - 0x96, 1)
-                count = int.from_bytes(payload[1:head_bytes], "big") or payload[0] - 0x80
+                head_bytes, count = _array_head(payload)
                 first = last - count + 1
                 if bisect_right(edges, first) == bisect_right(edges, last):
                     yield first, count, payload[head_bytes:]
@@ -66,3 +63,12 @@ def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes
                 if last < edges[0]:
                     return
     yield from logged(low, last)  # the log may reach further back than the recent past
+
+
+def _array_head(frame: bytes) -> tuple[int, int]:
+    """Return the length of the head of a frame's CBOR array, and its number of entries."""
+    if frame[0] < 0x98:  # a count below 24 is part of the first byte
+        return 1, frame[0] - 0x80
+    # After 0x98 the count has one byte, and after 0x99 two. No frame has more entries (`peer.past.FRAME_ITEMS`).
+    head_bytes = 2 if frame[0] == 0x98 else 3
+    return head_bytes, int.from_bytes(frame[1:head_bytes], "big")

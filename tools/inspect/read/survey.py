@@ -240,7 +240,7 @@ def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
     def ends(first: int, last: int) -> Iterator[LogId]:
         while first <= last:
             term = term_at(first)
-            first += max(1, bisect_right(range(first, last + 1), term, key=term_at))
+            first += bisect_right(range(first, last + 1), term, key=term_at)
             yield LogId(term, first - 1)
 
     newest = log.last("entries", index_key(base.index + 1))

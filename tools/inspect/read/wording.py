@@ -454,8 +454,9 @@ class _Records:
             return f"change {num}: {named('shard', new)} may now be installed"
         # Moves can be named only if the preceding configuration is known. Its entry may be compacted, or not read.
         old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
-        known = old is not None and old.num == num - 1
-        return f"change {num} posted: {_moves(old, change.config) if old and known else _owners(change.config)}"
+        if old is not None and old.num == num - 1:
+            return f"change {num} posted: {_moves(old, change.config)}"
+        return f"change {num} posted: {_owners(change.config)}"
 
 
 def _owners(config: ShardConfig) -> str:
