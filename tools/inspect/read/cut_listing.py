@@ -28,7 +28,7 @@ def cut_log(file: Path, form: str, **options: Any) -> Iterator[Row]:
     """
     saved = read_cut_entries(file)
     wanted = Wanted(**{one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options})
-    # Authors are named only to filter by them. The names of tokens are in the peer's directory, beside this file.
+    # As in a peer's log, authors are shown only if one is asked for. The names of tokens are beside this file.
     author = None if wanted.by is None else partial(token_name, directory=file.parent)
     style = Style(**options, controller=saved.gid == 0, author=author, brief=form == "table")
     # A key's shard depends on the number of shards. The keys of the controllers (group 0) are in no shard.
@@ -61,6 +61,7 @@ def _chosen(entries: Iterable[Entry], wanted: Wanted, style: Style) -> list[Entr
     """Return the entries that meet the conditions, cut first to `tail` and then to `limit`."""
     chosen = [entry for entry in entries if _is_in_range(entry, wanted) and wanted.matches(entry, style)]
     if wanted.tail is not None:
+        # `chosen[-tail:]` would keep all entries for a tail of 0.
         chosen = chosen[max(len(chosen) - wanted.tail, 0) :]
     return chosen[: wanted.limit]
 

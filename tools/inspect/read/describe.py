@@ -26,6 +26,7 @@ from shardkv.tools.inspect.words import Row, safe, shown
 
 KIND_NAMES = {kind: kind.name.lower() for kind in EntryKind}
 TOKEN_ID_BYTES = 8
+"""The length of a token's id. The words for other authors, such as "admin", are all shorter."""
 COMMAND_NAMES = {kind: kind.__name__.lower() for kind in get_args(Command)}
 
 
@@ -33,8 +34,9 @@ COMMAND_NAMES = {kind: kind.__name__.lower() for kind in get_args(Command)}
 class Style:
     """How to show entries. `raw` shows the data in hex, not decoded. `in_hex` shows keys and values in hex, complete.
     `salt` (hex) shows each key and value as a salted hash and its length. `machine` is MODULE:CLASS of the state machine
-    whose commands these are, None for our own. `brief` leaves out the fields of commands. With `exact`, only
-    the fields are in hex, and not the words. With `keep_keys`, the `salt` hides only the values in the words.
+    whose commands these are, None for our own. `brief` leaves out tokens and the fields of commands, which a table does not
+    show. With `exact`, only the fields are in hex, and not the words. With `keep_keys`, the `salt` hides only the values
+    in the words.
 
     Keys get their shard only with the number of `shards`. The values of a `controller` are records of the configuration.
     `author` words the token of each operation. For `members`, see `Narrator`.
@@ -165,6 +167,7 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
         row |= {"command": "undecodable", "why": "" if style.salt is not None else why}
         return row | {"data": plain(operation.command, style), "text": narrator.encoded(operation.command)}
     row["command"] = COMMAND_NAMES[type(command)]
+    # All keys of a put, a delete or a transaction are in one shard.
     # Any other command has its shard as a field, or is for the whole group.
     if style.shards is not None and isinstance(command, KeyCommand):
         row["shard"] = shard_of(command.key, style.shards)
@@ -210,6 +213,7 @@ def _describer(machine: str) -> Callable[[bytes], Any]:
     sys.path.insert(0, str(Path.cwd()))
     try:
         made = getattr(import_module(module), name)()
+    # An empty MODULE gives a `ValueError`, and a CLASS that needs arguments a `TypeError`.
     except (ImportError, AttributeError, ValueError, TypeError) as error:
         raise NotThere(f"--machine {machine}: {error}") from error
     finally:

@@ -82,6 +82,7 @@ def _paths(directory: Path) -> dict[str, Path]:
         if not directory.exists():
             raise NotThere(f"{directory} does not exist")
         raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
+    # Without this right, nothing in the directory can be looked up.
     if not os.access(directory, os.X_OK):
         raise NotThere(f"this user may not read {directory}")
     # If a running peer's files were deleted, its disk may be a copy that it has rescued into this directory.
@@ -95,11 +96,12 @@ def _paths(directory: Path) -> dict[str, Path]:
     # There is a rescued copy, and it is in doubt which files are the peer's disk.
     if not disk.databases:
         raise NotThere(f"{directory}: {disk.refusal}. To read a copy, give its path")
-    if not present:
+    if not present:  # the message names what every peer has, even a kvsrv
         raise NotThere(f"{directory} is not the directory of a peer: it has no state/")
     # The first release had another format.
     refuse_old_peer(directory)
     # A kvsrv has neither log/ nor slots. So a state with slots ("rows@0") shows that there was a log/, even if it is gone.
+    # There is a set of names for each of the last two commits.
     has_slots = any("@" in name for names in table_names(disk.databases["state"]) for name in names)
     kinds = ("log", "state") if "log" in present or has_slots else ("state",)
     return {kind: disk.databases[kind] for kind in kinds}
@@ -122,6 +124,7 @@ def _must_take_locks(path: Path) -> None:
 
     On a read-only file system, LMDB would silently go on without its table of readers.
     """
+    # LMDB creates the file if it is missing.
     if not os.access(path / LOCK_FILE if (path / LOCK_FILE).exists() else path, os.W_OK):
         raise NotThere(
             f"{path.parent} belongs to a running peer, and this user may not write {path.name}/{LOCK_FILE}: "
@@ -356,6 +359,7 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
         for kind, path in paths.items():
             try:
                 _must_be_there(path)
+                # A file that is cut off costs a copy and a warning. If it is not needed, it just counts as unusable.
                 source, cut_text = _source(stack, path, stopped=stopped, cut=cut and kind in needed)
                 with _because(cut_text):
                     stamps[kind], engines[kind] = _opened(stack, path, source, not stopped, with_log="log" in paths)
@@ -403,7 +407,7 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
     For a stopped peer whose file is too short, that is a copy which is filled up with zeros. To read a missing page in the
     file itself would kill the process.
     """
-    if not stopped:
+    if not stopped:  # its file changes meanwhile, so a plain copy would not be consistent
         _must_take_locks(path)
         check_structure(path)
         return path, ""
@@ -435,6 +439,7 @@ def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log:
     try:
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:
             stamp = read_stamp(txn, str(path))
+        # Only the tables of state/ depend on the state machine, which may be a user's.
         tables = LOG_TABLES if path.name == "log" else _own_tables(source) or tables_of(stamp, with_log=with_log)
         return stamp, stack.enter_context(closing(open_tables(tables)))
     except CannotOpen as error:

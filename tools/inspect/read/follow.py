@@ -144,9 +144,10 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
         name = peer.name
         style = style_of(peer)
         running = peer.running
-        narrator = replace(style, members=None).narrator()  # the log may get a new file
+        # `style.members` looks up earlier entries in `peer.log`, which `_open_again` closes.
+        narrator = replace(style, members=None).narrator()
         tail = LogTail(peer.log, first)
-        check_all()
+        check_all()  # what was read of a stopped peer counts only if it has not started meanwhile
         yield {"event": "following", "peer": name, "from": tail.next, "running": running}
         parent = os.getppid()
         checked_at = time.monotonic()

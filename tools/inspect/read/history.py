@@ -61,6 +61,7 @@ def history(
             count = now.machine.shard_count(now.txn)
             head = {**now.heading(), "key": key_text(name, in_hex), "shard": shard_of(name, count)}
             present = key_row(now, name, in_hex)
+        # The controllers' only shard is none of the cluster's, so their operations are shown without it.
         style = Style(in_hex=in_hex, shards=shards if peer.stamp.gid else None, controller=peer.stamp.gid == 0)
         subject = _Subject(name, head["shard"], count, here, style, style.narrator(), directory)
         past = Past(peer, shards, None if export is None else Path(export))
@@ -189,14 +190,15 @@ class _Subject:
                 is_idle_step = not isinstance(command, KeyCommand) and outcome["effect"] == "none"
                 if not is_idle_step or outcome["code"] != "OK":
                     rows.append(self._row(entry, number, decoded, outcome | {"version_after": self._version(player)}))
-                    # The words of an addition have only the amount, and not the sum.
+                    # The words of an addition have only the amount, and not the sum. A later step may have removed the key.
                     if outcome["effect"] == "applied" and self._adds(command) and (now := self._stored(player)):
                         rows[-1]["outcome"]["text"] += f", now {quoted(now.value)}"
             else:
                 player.do(operation)
-            # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire.
+            # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire. 0 means never.
             if before is not None and 0 < before.expires_ms <= player.machine.record(player.view, self.shard).time_ms:
-                # A key arrives with its install, and expires then. Any other operation finds it already expired.
+                # A copied key is served only from its install on, so its expiry is shown after that. Any other operation
+                # finds it already expired.
                 rows.insert(len(rows) if isinstance(command, Install) else 0, self._expiry(entry, number))
             yield from rows
         player.settle()
@@ -204,10 +206,12 @@ class _Subject:
     def remembered(self, step: Step) -> Iterator[Row]:
         """Yield the operations on the key in an entry whose state is not known."""
         for number, one in enumerate(operations_of(step.entry)):
+            # Unlike in `played`, commands to the whole group (None) are left out. They neither name the key nor move its
+            # shard, and only a replay can tell what they did.
             if one.command is None or shard_for(one.command, self.shards) != self.shard:
                 continue
             if self._touches(one.command):
-                outcome = remembered(step.later, one.operation, one.command)
+                outcome = remembered(step.later, one.operation, one.command)  # None if no session has the reply
                 yield self._row(step.entry, number, one, outcome and outcome | {"version_after": None})
 
     def _touches(self, command: Command) -> bool:
@@ -221,7 +225,7 @@ class _Subject:
             parts = (command.patches, command.entries) if isinstance(command, LiveChunk) else (command.entries,)
             try:
                 return any(name == ROW + self.key for part in parts for name, _ in decode_entries(part))
-            except CodecError:
+            except CodecError:  # nothing shows that it has the key
                 return False
         # `played` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores nothing.
         return not isinstance(command, Expire | Note)
@@ -238,7 +242,7 @@ class _Subject:
         return 0 if row is None else row.version
 
     def _stored(self, player: Player) -> versioned.StoredRow | None:
-        """Return the key's row, if the group holds it and it has not expired."""
+        """Return the key's row, unless it has expired. A shard is also `HELD` while it arrives or is frozen."""
         record = player.machine.record(player.view, self.shard)
         if record.state not in HELD:
             return None

@@ -143,7 +143,7 @@ def heading(peer: OpenPeer) -> Row:
             row |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
             if applied_members.voters:  # an empty state has no membership, and then that of the log's base counts
                 members = applied_members
-    # These are the members that `peer add` has brought, with the address in each request.
+    # These are the members that `peer add` has brought, with the address in each request. Null if there are none.
     row["additions"] = [[one.id, one.address] for one in members.additions] or None
     return row | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
@@ -156,6 +156,7 @@ def _log_heading(log: ReadTxn) -> Row:
         "term": hard.term,
         "vote": hard.vote,
         "mode": hard.mode.name.lower(),
+        # A recovering peer may vote again when its log reaches this position. In other modes it means nothing.
         "recover_to": list(hard.recover_to) if hard.mode is Mode.RECOVERING else None,
         "highest": list(hard.highest),
         "hard_copies": len(hard_copies(log)[0]),
@@ -221,7 +222,8 @@ def configuration_at(now: Moment, shards: int | None) -> Row:
     from shardkv.ctrler.service import configuration  # which imports all of a peer
 
     found = configuration(now.txn, shards or NSHARDS)
-    return found | {"json": ""} if shards is None and found["num"] == 0 else found  # only a number of shards is in it
+    # Configuration 0 is made up from the number of shards alone. If that is a guess, it is not shown.
+    return found | {"json": ""} if shards is None and found["num"] == 0 else found
 
 
 # --- what a start would recover --------------------------------------------------------------------------------------

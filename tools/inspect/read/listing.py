@@ -162,7 +162,7 @@ class Wanted:
             return False
         if self.prefix is not None and not any(key.startswith(self._prefixes) for key in keys):
             return False
-        # All keys of a transaction are in one shard.
+        # All keys of a transaction are in one shard. `style.shards` is None for the controllers, whose keys are in none.
         return self.shard is None or (style.shards is not None and shard_of(command.key, style.shards) == self.shard)
 
 
@@ -259,6 +259,7 @@ def log(
     """
     conditions = {one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options}
     with open_log(directory, cut=True) as peer:
+        # The recent past is loaded back to the first wanted index, and with None not at all.
         source = EntrySource(peer, conditions.get("first", 0) if kept else None)
         members = partial(change_of_members, source.members_before, peer.stamp.gid)
         style = style_of(peer, **options, members=members, brief=form in ("table", "brief", "page"))
@@ -282,6 +283,8 @@ def log(
         writer = _Writer(peer.name, wanted, style, form)
         # A controller's record is worded by what is new in it, so the narrator needs the earlier ones.
         if style.controller:
+            # One block bounds the cost. Without an older record, it says what the new one holds instead of what has
+            # changed.
             writer.overhear(source.forwards(max(source.low, first - BLOCK), first - 1))
         if outcomes:  # all at once: a state stays open meanwhile, and a slow reader must not pin its pages
             yield from list(writer.block(_with_outcomes(peer, style, first, last, form), last))
@@ -341,7 +344,7 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: st
         elif step.entry.id.index >= first:
             yield step.entry, outcomes_with_values(step, style) if form == "page" else outcomes_of(step)
         elif step.player is not None:
-            # The entry is not shown, but later outcomes depend on it.
+            # The entry is not shown, but later outcomes depend on it. Without a player, its state is not known anyway.
             step.player.play(step.entry)
 
 
@@ -384,7 +387,7 @@ class _Writer:
             entry, outcomes = item
             if not self._wanted.matches(entry, self._style):
                 if self._style.controller:
-                    self._narrator.lines(entry)
+                    self._narrator.lines(entry)  # as in `overhear`
                 continue
             counts[KIND_NAMES[entry.kind]] += 1
             self.left, shown = self.left - 1, entry.id.index
@@ -413,7 +416,7 @@ class _Writer:
         if self._form == "diag":
             return diagnostic(showable(entry, self._style), in_hex=self._style.in_hex or self._style.raw)
         row = describe(entry, self._style, self._narrator)
-        # Only a command entry that was decoded and is not empty has operations.
+        # Only a command entry that was decoded has "operations". For any other entry, `outcomes` is empty too.
         if outcomes is not None:
             for operation_row, outcome in zip(row.get("operations", ()), outcomes, strict=True):
                 operation_row["outcome"] = outcome
@@ -429,7 +432,7 @@ class _Writer:
                     continue
                 fitting.append(operation_row)
                 command = operation.command
-                # A line may be cut, so the words of a transaction begin with the wanted keys.
+                # A line may be cut, so a transaction that also has other keys gets new words, with the wanted ones first.
                 if text := self._narrator.for_keys(command, wanted.wants):
                     operation_row["text"] = text
                 if outcomes is not None:

@@ -66,6 +66,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
         change = value(NEXT)
         scope = scope_of(0, view.machine.record(player.view, 0))
         # The search goes from the newest configuration back. If none was in force yet, `past` ends as the oldest one.
+        # It stays None only if the history is empty.
         in_force = past = None
         for key, payload in player.view.scan(versioned.ROWS, scope + PAST, prefix_stop(scope + PAST), reverse=True):
             past = unpack_past(versioned.decode_row(scope, key, payload).value)
@@ -141,6 +142,7 @@ def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) 
     if may_start_too_late:
         if window.first.index:
             # The history before `start` is gone. A state without a time is no later than the next entry that has one.
+            # If no entry has one either, nothing shows that the state is too late.
             times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
             if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
                 return GroupAt(earliest_ms=earliest_ms)

@@ -37,7 +37,7 @@ def outline(directory: Path, shards: int | None) -> Row:
         last_command = time_ms = 0
         last = first - 1
         for last, entry in enumerate(source.forwards(first, here.last), first):
-            # The digests carry no indexes, so no entry may be missing.
+            # The digests carry no indexes, so no entry may be missing, whether or not the source reports a gap.
             if isinstance(entry, Gap) or entry.index != last:
                 raise CorruptLog(f"entry {last} cannot be read")
             digests += digest(entry)

@@ -233,7 +233,7 @@ class Past:
         elif self._done == 0 and low == 1:  # the log is complete, so it needs no stored state
             self._player = self._held.enter_context(own_state(source, self._shards))
             self.start = "an empty state"
-            if source is not self._peer:
+            if source is not self._peer:  # the user is told that an export was used, and which
                 self.start += f", then {name}, as of index {there.stored.index}"
         # The recent past can restore the state at `kept`, so the entries from there to the stored state get outcomes.
         if kept < there.stored.index:
@@ -259,8 +259,11 @@ class Past:
 
         It is that of the stored state if a replay from an export or from entry 1 is at hand, and no work can be saved.
         """
+        # The log goes on where the replay stands, no unwanted entries are left to skip, and the state there is known: it
+        # is that of the player, or the empty one.
         if self._done + 1 >= max(low, self._since) and (self._player is not None or self._done == 0):
             return there.stored.index
+        # The last state that can be restored before the next wanted entry, or else the earliest one.
         kept = window.start_for(max(self._done, self._since - 1)).index
         # A complete log is replayed from entry 1, unless a kept state before `since` is a shorter way.
         return there.stored.index if low == 1 and not 0 < kept < self._since else kept
@@ -277,7 +280,7 @@ class Past:
     def _check_joint(self, view: View, there: Reach, name: str) -> None:
         """Check that the entries so far lead to this log. If not, note damage, or raise `CorruptLog` for a named export."""
         assert view.log is not None
-        if self._player is None:
+        if self._player is None:  # no replay goes on into this log
             return
         # The log can confirm the replay's position with its base, or with a readable entry at that index.
         at = self._player.at
@@ -309,6 +312,7 @@ class Past:
         if quietly:
             with source.log.read() as txn:
                 low, high = indexes(txn)
+            # An empty log has low > high. Then all entries up to `last` are skipped.
             first = max(first, low) if low <= high else last + 1
             self._skip_to(min(first - 1, last))
         for item in readable_entries(source.log, first, last):

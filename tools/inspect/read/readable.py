@@ -64,6 +64,7 @@ def ends(txn: ReadTxn) -> tuple[LogId, LogId] | None:
 
 
 def _first_readable(txn: ReadTxn, among: range) -> LogId | None:
+    # A damaged key can make the range huge. After `TRIES_MAX` failures, the rest counts as unreadable.
     for index in among[:TRIES_MAX]:
         with suppress(StoreError):
             for entry in read_entries(txn, index, index):

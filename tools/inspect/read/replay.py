@@ -116,6 +116,7 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     index = _index(target, here)
     # While a snapshot is replacing the log, the old entries up to its index may differ from those that led to it.
     is_replaced = here.replaced and index <= here.stored.index
+    # The log must have all entries from 1 to `index`. `_index` lets that of the stored state pass even beyond its end.
     log_suffices = here.base.index == 0 and index <= here.last and not is_replaced
     if target.export is None and not log_suffices:
         target = replace(target, export=_export_to_check_with(peer, here, index))
@@ -156,6 +157,7 @@ def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | Non
     """
     from shardkv.peer.exports import kept_exports  # which loads Trio
 
+    # The log cannot continue an export from before its base. One as of `index` would leave nothing to replay.
     earlier = [path for number, path in kept_exports(peer.directory).items() if here.base.index <= number < index]
     # While a snapshot is being installed, the log may end before the stored state, or not lead to it.
     if earlier and index == here.stored.index <= here.last and not here.replaced:
@@ -169,6 +171,7 @@ def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
     here = reach(peer)
     to = _index(target, here)
     earliest = None
+    # The wanted state is the one before entry `to` + 1, so the walk may begin at the last state that leads there.
     past = Past(peer, target.shards, since=to + 1)
     with closing(past.walk()) as steps:
         for step in steps:
@@ -333,6 +336,7 @@ def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -
             texts = [_row_text(scope, key, row) for scope, row in zip(scopes, (ours, theirs), strict=True)]
             yield f"shard {shard}, key {key_text(key, False)}: stored is {texts[1]}, the log gives {texts[0]}"
         for key, _, _ in _unequal(sessions.SESSIONS, (replayed, stored), scopes):
+            # The scope alone is the key of the counters.
             what = f"session of client {key.hex()}" if key else "count of the sessions"
             yield f"shard {shard}: the log gives another {what}"
 

@@ -199,6 +199,7 @@ def _shape(
     applied = stored[0]
     base, members = read_base(log)
     first, ends = _terms(log, base)
+    # `holds` looks only at `first` and `ends`, so the other fields are placeholders.
     in_log = LogShape(peer.stamp.peer, 0, hard.term, 0, first, ends, ()).holds(applied)
     # Installing a snapshot stores an intent in log/, then replaces the state, and empties the log last. In between, the old
     # log may not lead to the state. The shape is then the one that the next start will leave.
@@ -208,7 +209,9 @@ def _shape(
         first = applied
         ends = (applied,)
         unapplied = Unapplied()
-    elif applied > base and in_log:  # the state has the membership up to there, so fewer entries must be read
+    elif applied > base and in_log:
+        # The state has the membership up to there, so fewer entries must be read. A state that the log does not lead to,
+        # as when log/ is an old copy, says nothing about this log.
         base, members = stored
     if unapplied is None:
         unapplied = Unapplied()

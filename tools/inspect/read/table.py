@@ -106,6 +106,7 @@ def fitted(line: str, width: int, *, fold: bool = False) -> str:
 
     words, _, after = line.partition("\t")
     if line.startswith("--"):  # a remark, and no operation
+        # On a tiny screen, the minimum leaves room for some words after each "-- ".
         return "\n".join(wrap(line, max(width, 20), subsequent_indent="-- ", break_on_hyphens=False))
     parts = [part for part in after.split("  ") if part]
     if not fold:

@@ -116,6 +116,7 @@ def trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared:
 
 def _last_unknown(known: Sequence[tuple[int, int, int]], gid: int, base: int) -> int:
     """Return the last compacted index that the caller lacks, or 0. Only a known range that reaches `base` counts."""
+    # The recent past is read from its beginning, so only its end can be left out.
     return min([base, *(first - 1 for group, first, last in known if group == gid and last >= base)])
 
 

@@ -268,6 +268,7 @@ def _check_log(
     unapplied = Unapplied()
     last = base
     # What the log has at the applied index, and at the end that the hard state remembers.
+    # A compacted end is no fault. A state from before the base is one, so the base does not stand in for that.
     at_applied = base if base.index == applied.index else None
     at_end = base if hard.log_end.index <= base.index else None
     # See `Compared`. An applied entry is committed even if the stored commit index lags.
@@ -320,7 +321,10 @@ def _revokes(entry: Entry) -> bool:
 
 
 def _past(directory: Path, view: View, revokes: bool) -> Row:
-    """Return the facts `kept`, and `revokes` also for the recent past. Damage ends the search: see `past_damage`."""
+    """Return `kept`, the range of compacted entries that are still on disk, and `revokes`, now also for the recent past.
+
+    Damage ends the search, and `past_damage` reports it.
+    """
     # A kvsrv has neither a log nor a recent past.
     if view.log is None:
         return {}

@@ -420,7 +420,7 @@ class _Records:
             # `why` is empty unless the change was cancelled.
             return f"change {num}: request {rest[:8]} " + (f"failed: {why}" if why else "succeeded")
         if kind == "addresses":
-            addresses, identity = store.unpack_group(value, None)
+            addresses, identity = store.unpack_group(value, None)  # None: whichever cluster has written it
             # The identity is 0 if none is recorded.
             known = f"; its identity is {identity:016x}" if identity else ""
             return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}{known}"
@@ -443,6 +443,7 @@ class _Records:
         if before is not None and before.config.num != num:
             before = None
         if change.cancelled:
+            # An operator's plain cancellation needs no further words.
             why = {
                 "SILENCE": ": a group did not accept its shard, or has lost it",
                 "ACCEPT_LOSS": ", accepting the loss of writes",
@@ -516,6 +517,7 @@ def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Calla
     reply = outcome["fields"][0]
     if not isinstance(reply, list):  # of a long reply, a session shows only the length
         return outcome
+    # `_steps_done` also yields the steps inside each one-key transaction. Only those transactions are parts of the batch.
     own = [
         (step, result)
         for step, result in _steps_done(command, reply)
@@ -537,8 +539,8 @@ def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str
     # If a session has not kept a reply, such as a long one, a text stands in for it.
     if not isinstance(reply, list):
         return "answered, the reply is no longer known"
-    # The effect is "none" if a replay saw no change. It is None for a reply that a session remembers, and then the reply
-    # alone decides.
+    # The effect is "none" if a replay saw no change in the shard, which outranks what the steps have replied. It is None for
+    # a reply that a session remembers, and then the reply alone decides.
     wrote = effect != "none" and has_written(command, reply)
     checks_held = reply[0]
     if checks_held:
@@ -546,7 +548,7 @@ def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str
     else:
         # After a failed check the steps of `otherwise` run, and they may write too.
         text = "check failed, else done" if wrote else "check failed"
-    # An inner transaction can fail its checks while the outer one goes on.
+    # An inner transaction can fail its checks while the outer one goes on. Only those with checks are numbered.
     inner = [result[0] for step, result in _steps_done(command, reply) if isinstance(step, Transact) and step.checks]
     failed = [number for number, held in enumerate(inner, 1) if not held]
     return f"{text}, but {named('inner check', failed)} failed" if failed else text

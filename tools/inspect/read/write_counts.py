@@ -93,6 +93,7 @@ def write_counts(
             if entry.time_ms and term < entry.term:
                 term = entry.term
                 rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
+            # The other entries change no wanted key. `replay.before` makes up for them when it needs a later state.
             if wanted in entry.data:
                 rows += _counted(replay.before(entry.index), entry, wanted, watched, author)
             if len(rows) >= PAGE_ROWS:
@@ -142,9 +143,11 @@ class _Replay:
 
     def _is_faster_to_undo(self, reached: int, wanted: int) -> bool:
         """Compare a replay from `reached` with undoing the stored state back to the last flush before `wanted`."""
-        if reached == wanted:
+        if reached == wanted:  # nothing is left to replay, so the search for a flush is saved
             return False
         flushed = self._window.start_for(wanted).index
+        # Undoing saves the replay of the entries up to `flushed`, and costs about those from there to the end. If no flush
+        # is early enough, `start_for` gives a later one, which is of no use.
         return reached < flushed <= wanted and (flushed - reached) * UNDO_SPEEDUP > self._last - flushed
 
     def close(self) -> None:
@@ -171,6 +174,7 @@ def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:
     # If no state is old enough, `start_at` and `start_for` give the earliest one. Time 0 means unknown.
     if around and 0 < (found := window.start_at(around[0])).time_ms <= around[0]:
         return found.at.index
+    # For 0, `start_for` would read all of the recent past. `first` does not if the log is complete.
     return after if after and window.start_for(after).index <= after else window.first.index
 
 

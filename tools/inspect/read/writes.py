@@ -220,6 +220,8 @@ class _Stretches:
         self, player: Player, shard: int | None, command: Command | None
     ) -> dict[bytes, versioned.StoredRow | None]:
         """Return the rows of a command's keys, also those that have expired."""
+        # Only clients' commands write keys, and only within a stretch are rows compared. Such a command always has a
+        # shard.
         if shard is None or shard not in self._open or not isinstance(command, KeyCommand):
             return {}
         scope = scope_of(shard, player.machine.record(player.view, shard))
