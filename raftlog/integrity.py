@@ -320,8 +320,10 @@ class Scrub:
                 self._submit(lambda txn: write_base(txn, base, membership))
             case b"boot":
                 self._submit(lambda txn: txn.put("meta", key, dumps(state.boot)))
-            # An intent matters only during an installation, and none is under way.
-            case b"intent" | b"disks":  # a voter does not need the disk ids
+            # An intent matters only during an installation, and none is under way. A peer needs the disk ids only while
+            # its group forms (`membership.read_disk_ids`). The mode is not checked: a forming peer is left with those
+            # in its memory.
+            case b"intent" | b"disks":
                 self._submit(lambda txn: txn.delete("meta", key))
                 return _DELETED
             case _ if key == KEY and stamp is not None:

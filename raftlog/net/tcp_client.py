@@ -774,7 +774,8 @@ class TcpRpcClient:
     def _count_if_lost(self, ended: _Connection) -> None:
         """Count the peer in `peers_lost`, unless another connection to it is open."""
         is_failed_dial_of_controller = ended.gid == 0 and ended.stream is None  # clients repeat these again and again
-        # The count tells a router that a peer of its groups may restart. A connection without a gid calls no group.
+        # After each loss, a router asks a group for new controllers (`LOOKS_AFTER_LOSS`), so needless counts would keep
+        # a second connection open. A connection without a gid calls no group.
         if ended.gid is None or is_failed_dial_of_controller:
             return
         to_same_peer = (other for other in self._all() if (other.address, other.gid) == (ended.address, ended.gid))

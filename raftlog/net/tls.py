@@ -82,7 +82,7 @@ class TlsStream(trio.abc.AsyncResource):
                 async with queue if queue is not None and self._incoming.pending else nullcontext():
                     self._tls.do_handshake()
                 ready = True
-            except ssl.SSLWantReadError:  # it needs the other side's next message
+            except ssl.SSLWantReadError:
                 pass
             except ssl.SSLCertVerificationError as error:
                 raise WrongCertificate(f"its certificate is not accepted: {_reason(error)}") from error

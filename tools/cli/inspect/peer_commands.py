@@ -236,7 +236,6 @@ def log(
     --format diag: each record in CBOR's diagnostic notation: [term, index, kind, version, time_ms, data].
     """
     _check_options(directory, form, rest, redact=redact, count=count, stats=stats)
-    # --json replaces only the default format.
     form = "jsonl" if as_json and form == "table" else form
     # With a new salt for each run, nobody can test a guess against what --redact prints.
     wanted = _conditions(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
@@ -328,6 +327,7 @@ def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> lis
         blocks = _counted(log_lines(peer.place, form, **wanted), counts, progress)
         screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
         _write(_table(blocks, peer, screen) if form == "table" else (block["text"] for block in blocks), form)
+    # With --last, the heading omits compacted entries. With --from, only `gaps` say why the recent past lacks them.
     in_heading = form == "table" and counts and wanted["tail"] is None and not wanted["first"]
     # Compacted entries need no warning if the heading mentions them, or if --last has found all that it wants.
     limits += [] if in_heading or counts.total() == wanted["tail"] else gaps

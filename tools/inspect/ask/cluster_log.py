@@ -155,7 +155,7 @@ class ClusterLog:
         # Compacted entries are in KEPT runs, unless the pasts differed and were decoded: then they have real terms, and
         # only the index shows them. A past is never decoded over the network, and a peer before 0.7.0 fails on "kept".
         needs_past = any(run.term == KEPT for run in runs) or (not is_address(place) and begins_before_log)
-        if first > last:  # these runs are outside the wanted range
+        if first > last:
             return
         options = wanted | {"first": first, "last": last, "kept": needs_past}
         done = first - 1

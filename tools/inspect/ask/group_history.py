@@ -123,7 +123,7 @@ class GroupHistory:
         # Logs may rightly differ after their commit index.
         ends = {min(log.commit, last_kept) + 1 for log in self.shapes.values()}
         edges = sorted(starts | ends)
-        if len(local) < 2 or len(edges) < 2:  # no two peers, or no range
+        if len(local) < 2 or len(edges) < 2:
             return
         if not self._differ(local, edges):
             # A peer without any checksums could not be read, so it has not agreed.
@@ -136,8 +136,8 @@ class GroupHistory:
                 self._unread.discard(name)
                 # A peer that installs a snapshot still has its old log, which may never have been committed.
                 if not trace.head.installing:
-                    # A commit index that `of` has noted stays. Only the digests are replaced, by those that include the
-                    # past.
+                    # Prefer the index from `of`: `durable` trusts the state even if the log does not lead to it, as when
+                    # log/ is an old copy, whose uncommitted end would then look like a fork.
                     committed = self.read[name][0] if name in self.read else trace.durable
                     self.read[name] = committed, trace.digests
 

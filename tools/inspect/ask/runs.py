@@ -172,7 +172,6 @@ def _read_group(
     `options` are arguments for `read.write_counts.write_counts`. What cannot be read is noted in `listing`. The peer
     that reaches back furthest is read first, and the others add only later entries, so each entry counts once.
     """
-    # None of its logs can be read.
     if not (shapes := group.shapes):
         return None
     newest = max(shapes.values(), key=attrgetter("last"))

@@ -223,7 +223,6 @@ def _apply(player: Player, operation: Operation, prefix: bytes, watched: bytes |
         return None
     to_key = ""
     if watched in changed:
-        # Overwriting destroys the old value just as removing does.
         to_key = "created" if watched in created else "destroyed"
     counts = map(len, (keys, created, overwritten, removed))
     return [*_kind(command), *counts, min(changed).hex(), max(changed).hex(), to_key]

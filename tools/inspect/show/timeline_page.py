@@ -205,7 +205,7 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
 
     # One that is only posted has no such time.
     in_force = [config for config in configs if config.in_force_ms]
-    ends_ms = [successor.in_force_ms for successor in in_force[1:]]  # the last one has no end
+    ends_ms = [successor.in_force_ms for successor in in_force[1:]]
     spans = [
         Span("config", at(config.in_force_ms), at(end_ms), f"{config.num} is in force", str(config.num))
         for config, end_ms in zip(in_force, [*ends_ms, None], strict=False)

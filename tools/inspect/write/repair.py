@@ -305,8 +305,7 @@ def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
         return f"it has entry {at.index}"
     survey.last_id = at
     if survey.base is not None and index <= survey.base[0].index:
-        return ""  # the installation of a snapshot was going to remove it
-    # In a Raft log, indexes have no gaps and terms never fall.
+        return ""  # compacted but kept for peers that are behind, or left by the installation of a snapshot
     follows_good = at.index == survey.good.index + 1 and at.term >= survey.good.term
     if follows_good:
         survey.good = at

@@ -538,7 +538,7 @@ def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] |
     for root in range(count) if within is None else sorted(within):
         if index[root] >= 0:
             continue
-        work = [(root, iter(graph[root]))]  # in place of the call stack
+        work = [(root, iter(graph[root]))]
         index[root] = low[root] = number
         number += 1
         stack.append(root)
