@@ -33,7 +33,7 @@ from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.rsm import Maintenance, Rsm
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
-from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
+from shardkv.raftlog.types import ZERO, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.scrub import Scrubber
@@ -320,9 +320,10 @@ class Scrub:
                 self._submit(lambda txn: write_base(txn, base, membership))
             case b"boot":
                 self._submit(lambda txn: txn.put("meta", key, dumps(state.boot)))
-            # An intent matters only during an installation, and none is under way. A peer needs the disk ids only while
-            # its group forms (`membership.read_disk_ids`). The mode is not checked: a forming peer is left with those
-            # in its memory.
+            # A forming peer needs its disk ids. Its next start must see the damage, and refuse (`read_disk_ids`).
+            case b"disks" if state.mode is Mode.FORMING:
+                return _LEFT
+            # An intent matters only during an installation, and none is under way. A formed peer needs no disk ids.
             case b"intent" | b"disks":
                 self._submit(lambda txn: txn.delete("meta", key))
                 return _DELETED

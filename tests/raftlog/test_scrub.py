@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from shardkv.raftlog.integrity import Scrub, ScrubPace, StateDiffers
-from shardkv.raftlog.membership import write_disk_ids
+from shardkv.raftlog.membership import read_disk_ids, write_disk_ids
 from shardkv.raftlog.messages import Heartbeat, StateHash
-from shardkv.raftlog.storage import HARD_COPY, format_of, index_key, write_intent
-from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.raftlog.storage import HARD_COPY, CorruptLog, format_of, index_key, write_intent
+from shardkv.raftlog.types import LEVEL, LogId, Mode
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.store.stamp import KEY, Stamp, write_stamp
 from tests.raftlog.lone_node import LoneNode, commands
@@ -172,3 +172,12 @@ async def test_the_scrub_hurries_once_rests_between_rounds_and_ends_with_its_pee
         await peer.wait()
         peer.log.engine.fence()
     assert rounds == [0, 1, 1, 2] and scrub.records == records > 0
+
+
+async def test_the_next_start_of_a_forming_peer_still_sees_that_its_disk_ids_are_damaged(autojump_clock):
+    peer = await used()
+    peer.state.mode = Mode.FORMING
+    peer.log.disk.corrupt("meta", b"disks")
+    await scrubbed(peer)
+    with peer.log.engine.read() as txn, pytest.raises(CorruptLog, match="a new peer may not vote"):
+        read_disk_ids(txn, Mode.FORMING)
