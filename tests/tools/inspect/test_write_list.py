@@ -18,6 +18,7 @@ from shardkv.config import shard_of
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.inspect import progress
+from shardkv.tools.inspect.ask import reader
 from shardkv.tools.inspect.ask.peer_history import Question
 from shardkv.tools.inspect.judge import key_history
 from shardkv.tools.inspect.judge.write_list import write_list
@@ -381,3 +382,24 @@ def test_the_history_of_a_key_has_both_sides_of_a_fork_in_the_recent_past(tmp_pa
     shutil.rmtree(ours / "server-2-1")
     shutil.copytree(theirs / "server-2-1", ours / "server-2-1")
     assert "put order = lost" in text(ours, "order")
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path, monkeypatch, replicas: int) -> None:
+    async def story(world, cluster) -> None:
+        kv = cluster.client()
+        for number in range(10):
+            await kv.put(f"key/{number}", b"")
+
+    def ask(verb, place, **options):
+        for page in reader.ask(verb, place, **options):
+            yield page
+            if verb == "write_counts" and page.get("rows") and not failed:
+                failed.append(place)
+                raise reader.Unreadable(place, "the connection was lost", 3)
+
+    failed = []
+    folder = played(tmp_path, story, replicas=replicas)
+    monkeypatch.setattr("shardkv.tools.inspect.ask.runs.ask", ask)
+    runs, _ = listed(folder)
+    assert failed and totals(runs) == [10, 0, 0]

@@ -177,11 +177,16 @@ def _read_group(
     newest = max(shapes.values(), key=attrgetter("last"))
     committed = group.commitment().last.index
     done = 0
+    done_offsets = [0] * len(files)
     complete_after: int | None = None
     # A quick look saves the time to ask each peer how far back it reaches.
     for place, last in _sources(group, whole_past=not options["around"]):
         if last <= done:  # earlier peers had all of its entries
             continue
+        # If the previous peer has failed in the middle of its answer, this one sends those rows again.
+        for file, offset in zip(files, done_offsets, strict=True):
+            file.seek(offset)
+            file.truncate()
         reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option
         answer = ask("write_counts", place, after=done, last=last, **options, **reporting)
         try:
@@ -194,7 +199,7 @@ def _read_group(
                 # The first peer to answer sets the time in any case: to 0 if it has counted from the first entry.
                 if follows_a_gap or not done:
                     complete_after = page["start_ms"]
-                done = page["end"]
+                done, done_offsets = page["end"], [file.tell() for file in files]
         except Unreadable as error:
             listing.limits.append(error.message)
             # UNREACHABLE is a disk out of reach, which may be intact.
