@@ -384,14 +384,16 @@ def test_the_history_of_a_key_has_both_sides_of_a_fork_in_the_recent_past(tmp_pa
     assert "put order = lost" in text(ours, "order")
 
 
-@pytest.mark.parametrize("replicas", [1, 3])
-def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path, monkeypatch, replicas: int) -> None:
+@pytest.mark.parametrize("others_answer", [False, True])
+def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path, monkeypatch, others_answer) -> None:
     async def story(world, cluster) -> None:
         kv = cluster.client()
         for number in range(10):
             await kv.put(f"key/{number}", b"")
 
     def ask(verb, place, **options):
+        if failed and not others_answer and place.name.startswith("server-1-"):
+            raise reader.Unreadable(place, "no answer", 3)
         for page in reader.ask(verb, place, **options):
             yield page
             if verb == "write_counts" and page.get("rows") and not failed:
@@ -399,7 +401,7 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
                 raise reader.Unreadable(place, "the connection was lost", 3)
 
     failed = []
-    folder = played(tmp_path, story, replicas=replicas)
+    folder = played(tmp_path, story, replicas=3)
     monkeypatch.setattr("shardkv.tools.inspect.ask.runs.ask", ask)
     runs, _ = listed(folder)
     assert failed and totals(runs) == [10, 0, 0]

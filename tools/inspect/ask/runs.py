@@ -183,14 +183,13 @@ def _read_group(
     for place, last in _sources(group, whole_past=not options["around"]):
         if last <= done:  # earlier peers had all of its entries
             continue
-        # If the previous peer has failed in the middle of its answer, this one sends those rows again.
-        for file, offset in zip(files, done_offsets, strict=True):
-            file.seek(offset)
-            file.truncate()
         reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option
         answer = ask("write_counts", place, after=done, last=last, **options, **reporting)
         try:
-            for page in without_reports(answer, progress):
+            for number, page in enumerate(without_reports(answer, progress)):
+                # If an earlier peer has failed in the middle of its answer, this one now sends those rows again.
+                if number == 0:
+                    _truncate(files, done_offsets)
                 if "rows" in page:
                     _spool(page["rows"], files)
                     continue
@@ -223,6 +222,12 @@ def _spool(rows: Sequence[Sequence[object]], files: Sequence[IO[str]]) -> None:
     """Append the batches among these rows of `Write` to the first file, and the other writes to the second."""
     for file, is_batch in zip(files, (True, False), strict=True):
         file.write(json.dumps([row for row in rows if row[2] is is_batch]) + "\n")
+
+
+def _truncate(files: Sequence[IO[str]], offsets: Sequence[int]) -> None:
+    for file, offset in zip(files, offsets, strict=True):
+        file.seek(offset)
+        file.truncate()
 
 
 def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[Path, int]]:
