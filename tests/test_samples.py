@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.samples import CODE, MACHINE, RUN, assert_is_excerpt
 
-OUTPUT = "12 peers  started in /tmp/a\nhash 3fa9c2 at 1.250\nall is well\n"
+OUTPUT = "12 peers  started in /tmp/a\nhash 3fa9c2 at 1.250\nall is well\nconfiguration 12 in term 7\n"
 
 
 @pytest.mark.parametrize(
@@ -13,7 +13,8 @@ OUTPUT = "12 peers  started in /tmp/a\nhash 3fa9c2 at 1.250\nall is well\n"
         ("12 peers  started in /srv\n...\nall is well", MACHINE),
         ("hash ... at 1.250\nall ...", MACHINE),
         ("hash 00ab11 at 1.999", CODE),
-        (" 3 peers started ...", RUN),
+        (" 12 peers started ...", RUN),
+        ("configuration 12 in term 31", RUN),
     ],
 )
 def test_a_sample_may_have_cuts_and_differ_in_what_varies(sample, varies):
@@ -28,7 +29,9 @@ def test_a_sample_may_have_cuts_and_differ_in_what_varies(sample, varies):
         ("is well", RUN),
         ("all is well\n...\nhash ...", RUN),
         ("12 peers ...\nall is well", RUN),
-        ("3 peers ...", CODE),
+        ("22 peers ...", RUN),
+        ("configuration 13 in term 7", RUN),
+        ("configuration 12 in term 31", CODE),
         ("hash 00ab11 at 1.250", MACHINE),
     ],
 )
