@@ -19,18 +19,22 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
 from shardkv.errors import NoKey, VersionMismatch
 from shardkv.protocol import Method
+from shardkv.raftlog.types import LogId
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.demos import stories
-from shardkv.tools.inspect.ask.beside import heading_of
+from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.ledger import Ledger
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.judge.lost import _Search
 from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.reconfiguration import Operator
 from tests.support.recovery import IN, SHARDS, disk_of, recover
+from tests.tools.inspect.made import Made, command, noop
 
 pytestmark = pytest.mark.virtual
 
@@ -434,6 +438,20 @@ def test_a_removed_peer_that_shares_no_entry_is_doubted_only_if_its_group_may_ha
     (tmp_path / "old" / "server-1-2").rename(folder / "server-1-2.removed")
     code, text = lost(folder)
     assert (code != 0, "server-1-2.removed" in text) == (rolled_back > 0, rolled_back > 0), text
+
+
+@pytest.mark.parametrize("shares_a_command", [False, True])
+def test_a_command_proves_a_common_past_only_if_both_logs_have_it(tmp_path, monkeypatch, shares_a_command):
+    """Both sides of a fork can write the same no-op."""
+    monkeypatch.setattr(AtHand, "shards", SHARDS)  # these disks have no settings file
+    shared = command(4, 3) if shares_a_command else noop(4, 3, 0)
+    entries = [noop(2, 2, 0), command(3, 2), shared]
+    behind = Made(2, [*entries, command(5, 3)], commit=4).write(tmp_path)
+    for peer in (0, 1):
+        Made(peer, [*entries, noop(5, 4, 1)], commit=5, compact=LogId(2, 3)).write(tmp_path)
+    search = _Search(scope_of([tmp_path]))
+    search.run(lambda done, total: None)
+    assert (behind in search.past) == shares_a_command
 
 
 @pytest.mark.slow

@@ -33,14 +33,14 @@ class Copy(NamedTuple):
 class Outline:
     """The summary of a disk that has the entries `first` to `last`, and the states from `replays_from` on.
 
-    `last_command` is the index of its last command, and `time_ms` the time of that; both are 0 if it has none.
+    `first_command` is the index of its first command, and `time_ms` the time of its last; both are 0 if it has none.
     `has_exports`: its exports may reach further back.
     """
 
     first: int
     replays_from: int
     last: int
-    last_command: int
+    first_command: int
     time_ms: int
     has_exports: bool
     steps: tuple[MoveStep, ...]

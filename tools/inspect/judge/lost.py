@@ -332,12 +332,13 @@ class _Search:
         """
         ours, theirs = self.outlines[one.place], self.outlines[other.place]
         # `differs` is the first index with different entries, and `equal` the last shared one before it. 0 means none.
-        first, (equal, differs) = max(ours.first, theirs.first), one.digests.compare(other.digests, through)
+        equal, differs = one.digests.compare(other.digests, through)
         # Logs that end at one index with different shards have forked, even if the differing entries are compacted.
         if differs or through > theirs.last or (through == ours.last == theirs.last and ours.copies != theirs.copies):
             return False
         # Equal entries prove it if they go back to the first one, or include a command.
-        return True if equal and (first == 1 or first <= ours.last_command) else None
+        begins_later = max(ours, theirs, key=lambda outline: outline.first)
+        return True if equal and (begins_later.first == 1 or 0 < begins_later.first_command <= equal) else None
 
     def _is_repaired(self, shard: int) -> bool:
         """Return whether the shard may have gone on from an older copy."""

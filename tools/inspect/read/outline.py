@@ -34,7 +34,7 @@ def outline(directory: Path, shards: int | None) -> Row:
             first = min(source.low, first)
         digests = bytearray()
         steps: set[tuple[str, int, int]] = set()
-        last_command = time_ms = 0
+        first_command = time_ms = 0
         last = first - 1
         for last, entry in enumerate(source.forwards(first, here.last), first):
             # The digests carry no indexes, so no entry may be missing, whether or not the source reports a gap.
@@ -46,7 +46,7 @@ def outline(directory: Path, shards: int | None) -> Row:
                     # Steps that only copy rows hand no shard over.
                     if isinstance(event, Move) and event.step not in COPYING:
                         steps.add((event.step, event.shard, event.num))
-                last_command = entry.index
+                first_command = first_command or entry.index
                 time_ms = entry.time_ms
         deque(view.state.scan(versioned.ROWS), 0)  # reads each row, so that a damaged one raises
         with window.player_at(here.last) as player:
@@ -56,7 +56,7 @@ def outline(directory: Path, shards: int | None) -> Row:
             "last": last,
             "replays_from": window.first.index,
             "digests": digests.hex(),
-            "last_command": last_command,
+            "first_command": first_command,
             "time_ms": time_ms,
             # Exports matter only if they may reach further back than the window.
             "has_exports": window.first.index > 0 and bool(kept_exports(directory)),
