@@ -4,7 +4,9 @@ import pytest
 
 from tests.support.samples import CODE, MACHINE, RUN, assert_is_excerpt
 
-OUTPUT = "12 peers  started in /tmp/a\nhash 3fa9c2 at 1.250\nall is well\nconfiguration 12 in term 7\n"
+OUTPUT = (
+    "12 peers  started in /tmp/a\nhash 3fa9c2 at 1.250\nall is well\nconfiguration 12 in term 7\nserver-0-1 restarted\n"
+)
 
 
 @pytest.mark.parametrize(
@@ -15,6 +17,7 @@ OUTPUT = "12 peers  started in /tmp/a\nhash 3fa9c2 at 1.250\nall is well\nconfig
         ("hash 00ab11 at 1.999", CODE),
         (" 12 peers started ...", RUN),
         ("configuration 12 in term 31", RUN),
+        ("server-0-2 restarted", RUN),
     ],
 )
 def test_a_sample_may_have_cuts_and_differ_in_what_varies(sample, varies):

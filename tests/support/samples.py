@@ -8,9 +8,11 @@ MACHINE = re.compile(r"(?<= )/\S+|(?<=h11_impl\.py:)\d+")
 """Absolute paths, and line numbers in the installed release of uvicorn."""
 CODE = re.compile(rf"{MACHINE.pattern}|\b[0-9a-f]{{6,}}\b|\.\d{{3}}\b")
 """Also hashes and milliseconds, which any change of the code changes in a simulated run."""
-_COUNTED = r" (?:of \d|peer|controller|shard|key|disk|restart|more failure|are served|committed write|fault|passed)"
+_COUNTED = (
+    r" (?:of \d+ peer|peer|controller|shard|key|disk|restarts|more failure|are served|committed write|fault|passed)"
+)
 RUN = re.compile(rf"{CODE.pattern}|(?<!\d)(?<!configuration )(?<!version )\d++(?!{_COUNTED})")
-"""Also the numbers that differ from run to run with real peers: all but configurations, versions and the counts above."""
+"""Also the numbers that differ from run to run with real peers: all but `configuration N`, `version N` and counts."""
 
 CUT_LINES = re.compile(r"E? *\.\.\.")
 
