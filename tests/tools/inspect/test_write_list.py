@@ -405,3 +405,18 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
     monkeypatch.setattr("shardkv.tools.inspect.ask.runs.ask", ask)
     runs, _ = listed(folder)
     assert failed and totals(runs) == [10, 0, 0]
+
+
+def test_the_text_warns_that_a_command_may_save_the_whole_store(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        kv = cluster.client()
+        for key in ("apple", "berry", "zoo"):
+            await kv.put(key, b"")
+        await trio.sleep(1)
+        for key in ("apple", "berry"):
+            await kv.delete(key)
+
+    folder = played(tmp_path, story)
+    runs, _ = listed(folder)
+    assert set(saved(runs[-1]["command"])) == {"apple", "berry", "zoo"}
+    assert "the whole store" in text(folder) and "the whole store" in text(folder, "apple")

@@ -31,7 +31,10 @@ SAVE = " > before.part && mv before.part before.jsonl"
 """The end of a saving command. A rerun fails once the past has expired, and must not destroy the file."""
 
 WITH_PREFIX = "-- To undo an accident, paste the command under its FIRST run. It saves all keys with the prefix."
-WITHOUT_PREFIX = "-- Each command saves only the range of its own run. If an accident has several runs, add --prefix."
+WHAT_IS_SAVED = (
+    "-- For a run of several keys, the command saves ALL keys with their common prefix, even the whole store."
+)
+WITHOUT_PREFIX = f"{WHAT_IS_SAVED}\n-- To choose the keys, or if an accident has several runs, add --prefix."
 HOW_TO_LOAD = """\
 -- Then `shardkv load before.jsonl` restores the keys. It overwrites later writes to them, which --dry-run lists.
 -- Keys that were created after the saved time stay, also those that the accident created."""
@@ -289,7 +292,8 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
     if not runs:
         yield "-- This lists the writes to this key's range, with the commands that undo them:"
     else:
-        yield "-- An accident can have several runs, and a run's command saves only that run's range. This lists them all:"
+        yield WHAT_IS_SAVED
+        yield "-- An accident can have several runs with different prefixes. This lists them all:"
     yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
 
 
