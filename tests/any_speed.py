@@ -1,10 +1,11 @@
-"""A plugin that keeps real time out of tests in two places where it gets in unnoticed: Hypothesis and Trio's fixtures."""
+"""A plugin that keeps real time out of tests where it gets in unnoticed: Hypothesis, Trio's fixtures and timeouts."""
 
 import inspect
 
 import pytest
 
 CLOCKS = {"autojump_clock", "mock_clock"}
+LONG_TIMEOUT_S = 3600
 
 
 def pytest_collection() -> None:
@@ -14,6 +15,12 @@ def pytest_collection() -> None:
 
     settings.register_profile("any speed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
     settings.load_profile("any speed")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """A campaign takes minutes of CPU time, so on a busy machine the usual timeout would end it without a hang."""
+    if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,9 +1,9 @@
-"""Neither Hypothesis nor a Trio fixture lets a test depend on the machine's speed."""
+"""Neither Hypothesis, a Trio fixture nor a timeout lets a test depend on the machine's speed."""
 
 import hypothesis
 import pytest
 
-from tests.any_speed import pytest_runtest_setup
+from tests.any_speed import LONG_TIMEOUT_S, pytest_itemcollected, pytest_runtest_setup
 
 AT_IMPORT = hypothesis.settings(max_examples=1)
 
@@ -18,3 +18,15 @@ def test_a_virtual_clock_that_the_test_does_not_name_is_refused(
     monkeypatch.setattr(request.node, "fixturenames", [*request.node.fixturenames, "autojump_clock"])
     with pytest.raises(pytest.fail.Exception, match="add autojump_clock to its own arguments"):
         pytest_runtest_setup(request.node)
+
+
+@pytest.mark.parametrize(
+    ("marks", "timeout"),
+    [([], None), ([pytest.mark.long], (LONG_TIMEOUT_S,)), ([pytest.mark.long, pytest.mark.timeout(400)], (400,))],
+)
+def test_a_long_test_gets_more_time_unless_it_has_its_own_timeout(request, marks, timeout) -> None:
+    item = pytest.Function.from_parent(request.node.parent, name="test_any", callobj=lambda: None)
+    for mark in marks:
+        item.add_marker(mark)
+    pytest_itemcollected(item)
+    assert getattr(item.get_closest_marker("timeout"), "args", None) == timeout
