@@ -6,6 +6,7 @@ from tests.support.samples import CODE, MACHINE, RUN, assert_is_excerpt
 
 OUTPUT = (
     "12 peers  started in /tmp/a\nhash 3fa9c2 at 1.250\nall is well\nconfiguration 12 in term 7\nserver-0-1 restarted\n"
+    'version 1\nversion=1\n"version": 1\n'
 )
 
 
@@ -33,6 +34,9 @@ def test_a_sample_may_have_cuts_and_differ_in_what_varies(sample, varies):
         ("all is well\n...\nhash ...", RUN),
         ("12 peers ...\nall is well", RUN),
         ("22 peers ...", RUN),
+        ("version 2", RUN),
+        ("version=2", RUN),
+        ('"version": 2', RUN),
         ("configuration 13 in term 7", RUN),
         ("configuration 12 in term 31", CODE),
         ("hash 00ab11 at 1.250", MACHINE),

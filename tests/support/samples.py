@@ -11,8 +11,9 @@ CODE = re.compile(rf"{MACHINE.pattern}|\b[0-9a-f]{{6,}}\b|\.\d{{3}}\b")
 _COUNTED = (
     r" (?:of \d+ peer|peer|controller|shard|key|disk|restarts|more failure|are served|committed write|fault|passed)"
 )
-RUN = re.compile(rf"{CODE.pattern}|(?<!\d)(?<!configuration )(?<!version )\d++(?!{_COUNTED})")
-"""Also the numbers that differ from run to run with real peers: all but `configuration N`, `version N` and counts."""
+_NOT_NAMED = r'(?<!configuration )(?<!version[ =])(?<!"version": )'
+RUN = re.compile(rf"{CODE.pattern}|(?<!\d){_NOT_NAMED}\d++(?!{_COUNTED})")
+"""Also the numbers that differ from run to run with real peers: all but configurations, versions and counts."""
 
 CUT_LINES = re.compile(r"E? *\.\.\.")
 
