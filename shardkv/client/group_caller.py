@@ -199,7 +199,7 @@ class GroupCaller:
         """The round trips by method: a page of a shard takes longer than a get."""
         self._repeats = REPEATS_MAX
         """How many requests may be repeated now."""
-        self.why = "nobody was asked yet"
+        self.why = "no reply yet"
         """Why the last attempt got no reply."""
         self.wrong_servers: dict[str, str] = {}
         """Addresses where a peer of another group or cluster replied last, and what it said."""

@@ -241,3 +241,23 @@ def test_reports_that_come_together_cost_one_entry_each_also_on_slow_disks() -> 
         assert peer.node.core.state.log.last.index == before + len(names)
 
     simulate(body)
+
+
+def test_a_slow_change_blames_a_missing_leader_only_if_there_is_none() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, groups=2, replicas=1, shards=2)
+        await cluster.kill("server-2-0")
+        operator = cluster.controller_client()
+        request = operator.request_id()
+
+        async def cause(deadline_s: float) -> str:
+            with pytest.raises(KvError) as late:
+                await operator.leave([2], request=request, deadline_s=deadline_s)
+            return str(late.value.__cause__ or late.value)
+
+        assert "no reply yet" in await cause(3)
+        assert "the request may still be running" in await cause(12)
+        await cluster.crash_group(0)
+        assert "found no leader" in await cause(12)
+
+    simulate(body)
