@@ -109,6 +109,7 @@ def test_a_peer_of_serve_whose_commit_has_failed_is_started_again(site: Advised)
     assert "a commit to log/ failed" in died.text and "crashed" not in {one.kind for one in notes}
     site.follow("died")
     assert site.keys_with(b"old") == KEYS
+    assert "everything was seen" not in headline(site.verdict(lost={}))
     for name in site.served:
         file = Path(re.search(rf"for {name} in (\S+)\.$", site.found("no-log")[0].advice)[1])
         file.parent.mkdir(exist_ok=True)

@@ -83,6 +83,29 @@ def test_of_many_conditional_puts_only_that_of_the_key_is_worded_with_its_own_ou
     assert "and steps on 189 other keys  -> done, but inner check 1 failed" in told
 
 
+def test_each_transaction_that_writes_the_key_names_its_version(tmp_path: Path) -> None:
+    put = p.SetStep(b"k", b"1")
+    transactions = [
+        p.Transact((), (put,)),
+        p.Transact((p.Check(b"k", 0),), (), (put,)),
+        p.Transact((), (p.AddStep(b"k", 4),)),
+        p.Transact((), (p.GetStep(b"k"), p.SetStep(b"other", b""))),
+    ]
+    Made(0, log(p.Install(0, 1, NEW(1)), *transactions), 7).write(tmp_path)
+    rows, _ = told(tmp_path, "k", "--shards", 1)
+    said = [row["outcome"]["text"] for row in rows[1:]]
+    assert said == ["done, version 1", "check failed, else done, version 2", "done, version 3, now 5", "done"]
+
+
+def test_one_disk_does_not_say_what_a_key_is_now(tmp_path: Path) -> None:
+    entries = log(p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Put(b"k", b"2"))
+    behind = Made(0, entries[:-1], 4).write(tmp_path)
+    for peer in (1, 2):
+        Made(peer, entries, 5).write(tmp_path)
+    assert "-- on this disk, at index 4 of server-1-0: k: version 1" in run("history", behind, "k", "--shards", 1)[1]
+    assert "-- now, at index 5 of server-1-1: k: version 2" in run("history", tmp_path, "k", "--shards", 1)[1]
+
+
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
     Made(0, log(posted(FIRST, 0), in_force(FIRST, 0)), 4, gid=0).write(tmp_path)
     Made(0, log(), 2, gid=9).write(tmp_path)

@@ -409,7 +409,7 @@ def test_a_folder_is_no_kvsrv_and_has_no_group(tmp_path: Path) -> None:
     folder = tmp_path / "log" / " is missing"  # no word of a message decides
     with shardkv.open_sync(folder) as kv:
         kv.put("key", b"a value to damage")
-    for verb in ("log", "diff"):
+    for verb in ("log", "diff", "timeline", "shiviz", "config-history"):
         assert "is a folder of `shardkv.open`, which has no log" in run(verb, folder)[2]
     file = folder / "state" / "data.mdb"
     for data in (file.read_bytes().replace(b"to damage", b"is broken"), b"", None):

@@ -160,6 +160,10 @@ def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], dict[int, Gro
     traces, worst = read_traces(directories)
     if not traces:
         sys.exit(worst)
+    for trace in traces:
+        # A folder of `shardkv.open` has no cluster id. Without this line, its empty answer would read as "nothing happened".
+        if not any(cluster := bytes.fromhex(trace.head.cluster)):
+            warn(has_no_log(str(trace.place), cluster))
     groups = groups_of(traces)
     for gap in (gap for group in groups.values() for gap in group.gaps(damaged=False)):
         warn(f"may be incomplete: {gap}")

@@ -15,7 +15,6 @@ from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, progress_bar, show
 from shardkv.tools.cli.inspect.state_commands import EXPORT, SHARDS, key_line
 from shardkv.tools.cli.inspect.time_options import understood
-from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 from shardkv.tools.inspect import times
 from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_runs_of_key
@@ -70,8 +69,9 @@ def history(
 
     DIR is the directory of a cluster or of one peer, or a peer's address. Without KEY, the writes to the whole store or to
     --prefix are listed as runs. A run is one client's writes of one kind, without a long pause. A run that removed or
-    overwrote keys has a command that saves them from before it, for `shardkv load`. The last lines say since when the list is
-    complete. --since, --until and --group select whole runs, and never cut one.
+    overwrote keys has a command that saves them from before it, for `shardkv load`. That command saves ALL keys with their
+    common prefix, or with --prefix. The last lines say since when the list is complete. --since, --until and --group select
+    whole runs, and never cut one.
 
     With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
     from group to group. If a delete or a batch touched it, the runs around it are named.
@@ -262,8 +262,7 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
         show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
         return found.damaged
     screen = Screen(whole=question.in_hex, fold=True)
-    name = directory.absolute().name
-    for lines in _history_lines(found, is_old_disk=name == INSIDE or name.endswith((REPLACED, REMOVED))):
+    for lines in _history_lines(found, is_cluster=bool(scope.folders)):
         click.echo(screen.text(lines))
     if found.writes is not None:
         click.echo("\n".join(_lines_of_runs_around(found.writes, directory, question)))
@@ -297,7 +296,7 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
     yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
 
 
-def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
+def _history_lines(found: KeyHistory, *, is_cluster: bool) -> Iterable[str]:
     from shardkv.tools.inspect.judge.key_history import what_concerns_the_key
 
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
@@ -317,7 +316,8 @@ def _history_lines(found: KeyHistory, *, is_old_disk: bool) -> Iterable[str]:
     else:
         if found.now["at"][1] > found.head["last"]:
             yield f"-- the log grew while it was read: operations after index {found.head['last']} may be missing"
-        when = "now" if found.now["state"] == "serving" and not is_old_disk else "on this disk"
+        # One peer cannot tell whether its group has gone on without it.
+        when = "now" if found.now["state"] == "serving" and is_cluster else "on this disk"
         yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
     yield from (safe(f"-- not known: {limit}") for limit in found.limits)
     if found.is_borrowed:

@@ -190,9 +190,8 @@ class _Subject:
                 is_idle_step = not isinstance(command, KeyCommand) and outcome["effect"] == "none"
                 if not is_idle_step or outcome["code"] != "OK":
                     rows.append(self._row(entry, number, decoded, outcome | {"version_after": self._version(player)}))
-                    # The words of an addition have only the amount, and not the sum. A later step may have removed the key.
-                    if outcome["effect"] == "applied" and self._adds(command) and (now := self._stored(player)):
-                        rows[-1]["outcome"]["text"] += f", now {quoted(now.value)}"
+                    if isinstance(command, Transact):
+                        rows[-1]["outcome"]["text"] += self._what_it_wrote(command, before, self._stored(player))
             else:
                 player.do(operation)
             # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire. 0 means never.
@@ -230,9 +229,15 @@ class _Subject:
         # `played` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores nothing.
         return not isinstance(command, Expire | Note)
 
-    def _adds(self, command: Command) -> bool:
-        steps = command.steps if isinstance(command, Transact) else ()
-        return any(isinstance(step, AddStep) and step.key == self.key for step in steps)
+    def _what_it_wrote(
+        self, command: Transact, before: versioned.StoredRow | None, after: versioned.StoredRow | None
+    ) -> str:
+        """Return what a transaction's outcome does not say: the key's new version, and the sum after an addition."""
+        if after is None or after == before:  # it has removed the key, or has not written it
+            return ""
+        steps = (*command.steps, *command.otherwise)
+        adds = any(isinstance(step, AddStep) and step.key == self.key for step in steps)
+        return f", version {after.version}" + (f", now {quoted(after.value)}" if adds else "")
 
     def _version(self, player: Player) -> int | None:
         """Return the key's version: 0 if it is missing, None if the group does not hold the shard."""
@@ -270,9 +275,6 @@ class _Subject:
         # A transaction or a live page may have many keys, so its words are narrowed to this one.
         if text := self.narrator.for_key(one.command, self.key):
             said["text"], outcome = text, outcome_for_keys(one.command, outcome, self.key.__eq__)
-            # Unlike a put's outcome, theirs names no version. A key that is missing afterwards has none.
-            if outcome and outcome["text"] == "done" and outcome["version_after"]:
-                outcome = outcome | {"text": f"done, version {outcome['version_after']}"}
         return {
             "index": index,
             "term": entry.id.term,

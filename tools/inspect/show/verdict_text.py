@@ -48,8 +48,8 @@ def _result(verdict: Verdict, kinds: Container[str]) -> str:
     # Only damage in past/ gets here. Anything else that is unreadable makes the result partial or faulty.
     if "unreadable" in kinds:
         return "Fine: the logs and states that were read show no loss. Some of the recent past is unreadable."
-    # The cluster's directory has further folders with peers, so not everything was seen.
-    if "not-read" in kinds:
+    # Not everything was seen: the cluster's directory has further folders with peers, or a peer's log of events is missing.
+    if "not-read" in kinds or "no-log" in kinds:
         return "Fine: the disks that were read show no loss."
     return "Fine: everything was seen and checked, and the disks show no loss."
 
