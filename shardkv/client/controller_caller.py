@@ -75,8 +75,8 @@ class ControllerCaller(GroupCaller):
         """Whether the addresses come from a file or a command line, and may not be those of controllers."""
         self._guides: set[str] = set()
         """The given addresses at which a peer of a shard group has named the controllers."""
-        self._failures: dict[str, Attempt] = {}
-        """The last failed attempt at each address, since the last reply."""
+        self._failures: dict[str, str] = {}
+        """Why each address has given no reply, since the last reply."""
         self.epoch = 0
         """The highest epoch that a controller has told `ask_all`."""
         self._epochs: dict[str, int] = {}
@@ -131,21 +131,19 @@ class ControllerCaller(GroupCaller):
 
     def _explain_failures(self, *, may_take_any_time: bool) -> None:
         """List the failure of each address in `why`, if the last failure alone does not tell the whole story."""
-        failures = [self._failures[address] for address in self.addresses if address in self._failures]
-        involves_several_peers = len(failures) + len(self._guides) > 1
+        reasons = [self._failures[address] for address in self.addresses if address in self._failures]
+        involves_several_peers = len(reasons) + len(self._guides) > 1
         # If a handshake was refused (`_turned_away`), `refusal` builds its message on the unchanged `why`.
-        if failures and involves_several_peers and not self._turned_away:
+        if reasons and involves_several_peers and not self._turned_away:
             named_by = f" that {min(self._guides)} names" if self._guides else ""
-            summary = f"found no leader among the controllers{named_by}"
-            # A leader answers a change only when it has ended, so a silent peer may well be the leader.
-            if may_take_any_time and any(failure.timed_out for failure in failures):
-                summary = "the request may still be running"
-            self.why = f"{summary}: {'; '.join(failure.why for failure in failures)}"
+            # A leader answers a change only when it has ended, so the lack of a reply does not show that nobody leads.
+            summary = "" if may_take_any_time else f"found no leader among the controllers{named_by}: "
+            self.why = summary + "; ".join(reasons)
 
     async def answer(self, request: _Request, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
         """See `GroupCaller.answer`."""
         attempt = await super().answer(request, server, began, reply)
-        self._failures = {**self._failures, server: attempt} if attempt.reply is None else {}
+        self._failures = {**self._failures, server: attempt.why} if attempt.reply is None else {}
         return attempt
 
     async def _follow(self, address: str) -> Sequence[str]:

@@ -243,7 +243,8 @@ def test_reports_that_come_together_cost_one_entry_each_also_on_slow_disks() -> 
     simulate(body)
 
 
-def test_a_slow_change_blames_a_missing_leader_only_if_there_is_none() -> None:
+@pytest.mark.parametrize("seed", range(4))
+def test_a_slow_change_does_not_blame_a_missing_leader(seed: int) -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=2, replicas=1, shards=2)
         await cluster.kill("server-2-0")
@@ -256,8 +257,12 @@ def test_a_slow_change_blames_a_missing_leader_only_if_there_is_none() -> None:
             return str(late.value.__cause__ or late.value)
 
         assert "no reply yet" in await cause(3)
-        assert "the request may still be running" in await cause(12)
-        await cluster.crash_group(0)
-        assert "found no leader" in await cause(12)
+        assert "no leader" not in await cause(12)
+        operator = cluster.controller_client()
+        await operator.query()
+        await cluster.kill(operator._group.likely_leader)  # the change meets failures before the new leader
+        await trio.sleep(5)
+        assert "no leader" not in (said := await cause(3)) and "unreachable" in said
+        assert (await operator.routing()).next is not None
 
-    simulate(body)
+    simulate(body, seed=seed)
