@@ -146,6 +146,29 @@ def test_random_faults_that_meet_no_connection_get_a_remark(tmp_path) -> None:
     assert "test_it: the random faults reset have met no connection" in suite(tmp_path, test)
 
 
+UNHANDLED = """
+import asyncio, pytest, trio
+
+@pytest.mark.parametrize("divisor", [0, 1])
+async def test_it(world, divisor):
+    async def divide():
+        return 1 / divisor
+
+    async def main():
+        task = asyncio.create_task(divide())
+        await asyncio.Event().wait()
+
+    world.host("server", main, backend="asyncio")
+    await trio.sleep(1)
+"""
+
+
+def test_an_exception_that_asyncio_only_logs_gets_a_remark(tmp_path) -> None:
+    report = suite(tmp_path, UNHANDLED)
+    assert "2 passed" in report and "test_it[0]: server had an unhandled ZeroDivisionError" in report, report
+    assert "test_it[1]:" not in report
+
+
 BACKENDS = """
 import pytest
 
