@@ -230,7 +230,7 @@ class Verdict:
     """What the disks say together, as `shardkv inspect DIR` prints it."""
 
     result: Literal["fine", "partial", "faulty"]
-    """``"fine"`` only if everything was seen and checked; ``"partial"`` if there is no fault in what could be."""
+    """``"fine"`` only if every peer's log and state was checked; ``"partial"`` if there is no fault in what could be."""
     findings: tuple[Finding, ...]
     """The faults come first, and the notes last."""
     suspects: tuple[str, ...]

@@ -221,4 +221,6 @@ def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_
     code, out, err = run("timeline", tmp_path)
     assert (code, err) == (0, "") and "configuration 2 is in force" in out
     assert run("shiviz", tmp_path)[::2] == (0, "")
+    code, out, err = run("history", tmp_path, "--shards", 1)
+    assert (code, err) == (0, "") and "-- group 1: the list is complete" in out
     assert run("log", store) == (3, "", f"shardkv: {store} belongs to a kvsrv, which has no log\n")

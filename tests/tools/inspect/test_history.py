@@ -89,21 +89,34 @@ def test_each_transaction_that_writes_the_key_names_its_version(tmp_path: Path) 
         p.Transact((), (put,)),
         p.Transact((p.Check(b"k", 0),), (), (put,)),
         p.Transact((), (p.AddStep(b"k", 4),)),
+        p.Transact((), (p.Transact((), (p.AddStep(b"k", 1),)),)),
+        p.Transact((p.Check(b"k", 4),), (put,), (p.AddStep(b"k", 1),)),
+        p.Transact((), (p.ExpireStep(b"k", 60_000),)),
         p.Transact((), (p.GetStep(b"k"), p.SetStep(b"other", b""))),
     ]
-    Made(0, log(p.Install(0, 1, NEW(1)), *transactions), 7).write(tmp_path)
+    Made(0, log(p.Install(0, 1, NEW(1)), *transactions), 10).write(tmp_path)
     rows, _ = told(tmp_path, "k", "--shards", 1)
     said = [row["outcome"]["text"] for row in rows[1:]]
-    assert said == ["done, version 1", "check failed, else done, version 2", "done, version 3, now 5", "done"]
+    assert said == [
+        "done, version 1",
+        "check failed, else done, version 2",
+        "done, version 3, now 5",
+        "done, version 4, now 6",
+        "done, version 5",
+        "done",
+        "done",
+    ]
 
 
-def test_one_disk_does_not_say_what_a_key_is_now(tmp_path: Path) -> None:
+def test_a_minority_of_the_disks_may_lack_the_newest_writes(tmp_path: Path) -> None:
     entries = log(p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Put(b"k", b"2"))
     behind = Made(0, entries[:-1], 4).write(tmp_path)
-    for peer in (1, 2):
-        Made(peer, entries, 5).write(tmp_path)
-    assert "-- on this disk, at index 4 of server-1-0: k: version 1" in run("history", behind, "k", "--shards", 1)[1]
-    assert "-- now, at index 5 of server-1-1: k: version 2" in run("history", tmp_path, "k", "--shards", 1)[1]
+    assert "-- last known, at index 4 of server-1-0: k: version 1" in run("history", behind, "k", "--shards", 1)[1]
+    doubt = "the newest writes of group 1: only 1 of 3 voters were read"
+    assert doubt in told(tmp_path, "k", "--shards", 1)[1]["limits"]
+    Made(1, entries, 5).write(tmp_path)
+    out = run("history", tmp_path, "k", "--shards", 1)[1]
+    assert "-- last known, at index 5 of server-1-1: k: version 2" in out and "newest writes" not in out
 
 
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
@@ -177,7 +190,7 @@ def test_a_write_of_the_key_after_its_operations_were_read_is_mentioned(
 
     monkeypatch.setattr(peer_history, "maybe", write_before_the_get)
     out = run("history", tmp_path, "k")[1]
-    assert "now, at index 4" in out
+    assert "last known, at index 4" in out
     assert "operations after index 3 may be missing" in out
     assert "may be missing" not in run("history", tmp_path, "k")[1]
 
@@ -204,7 +217,8 @@ def test_peers_that_have_committed_different_writes_are_named(tmp_path: Path) ->
     assert limit.startswith("server-0-0 and server-0-1 have committed different things at index 3")
     for name in ("a", "b"):
         Made(0, log(p.Put(b"k" if name == "a" else b"other", b"1")), 3, gid=0).write(tmp_path / "both" / name)
-    (limit,) = told(tmp_path / "both", "k", code=1)[1]["limits"]
+    limit, minority = told(tmp_path / "both", "k", code=1)[1]["limits"]
+    assert "only 1 of 3 voters" in minority  # two copies of one peer
     assert limit.startswith(f"{tmp_path}/both/a/server-0-0 and {tmp_path}/both/b/server-0-0 have committed")
 
 
@@ -365,13 +379,13 @@ def test_no_disk_speaks_for_keys_that_it_does_not_serve(used_disks) -> None:
         json.loads(run("scan", folder / f"server-{gid}-1", "--json")[1].splitlines()[1])["key"] for gid in (1, 2)
     )
     _, out, err = run("history", folder, key)
-    assert "-- now, " in out and "server-1-0.removed" in err and "inspect log DIR --key KEY" in err
+    assert "server-1-0.removed" in err and "inspect log DIR --key KEY" in err
     assert key in run("log", folder, "--key", key)[1]
     for words in (("get", folder, key), ("sessions", folder)):
         assert f"such as {folder / 'server-1-1'}" in run(*words)[2]
     assert "no such key here (this peer is a controller)" in run("get", folder / "server-0-1", key)[1]
-    assert "-- on this disk, " in run("history", folder / "server-1-1", other)[1]
-    assert "-- on this disk, " in run("history", (folder / "server-1-1").rename(folder / "server-1-1.replaced"), key)[1]
+    assert "-- last known, " in out and "no such key here" not in out
+    assert "no such key here" in run("history", folder / "server-1-1", other)[1]
 
 
 def test_a_cluster_with_a_corrupt_past_is_not_called_wholly_checked(used_disks) -> None:

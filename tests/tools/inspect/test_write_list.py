@@ -420,3 +420,4 @@ def test_the_text_warns_that_a_command_may_save_the_whole_store(tmp_path) -> Non
     runs, _ = listed(folder)
     assert set(saved(runs[-1]["command"])) == {"apple", "berry", "zoo"}
     assert "the whole store" in text(folder) and "the whole store" in text(folder, "apple")
+    assert "deleted on purpose" in text(folder)

@@ -36,6 +36,7 @@ WHAT_IS_SAVED = (
 WITHOUT_PREFIX = f"{WHAT_IS_SAVED}\n-- To choose the keys, or if an accident has several runs, add --prefix."
 HOW_TO_LOAD = """\
 -- Then `shardkv load before.jsonl` restores the keys. It overwrites later writes to them, which --dry-run lists.
+-- It also brings back keys that were deleted on purpose since, and old ttls. --dry-run does not list those.
 -- Keys that were created after the saved time stay, also those that the accident created."""
 NO_CLUSTER = (
     "-- For DIR, give a directory with peers of all groups. Check its list: a run may begin earlier in another group."
@@ -69,9 +70,9 @@ def history(
 
     DIR is the directory of a cluster or of one peer, or a peer's address. Without KEY, the writes to the whole store or to
     --prefix are listed as runs. A run is one client's writes of one kind, without a long pause. A run that removed or
-    overwrote keys has a command that saves them from before it, for `shardkv load`. That command saves ALL keys with their
-    common prefix, or with --prefix. The last lines say since when the list is complete. --since, --until and --group select
-    whole runs, and never cut one.
+    overwrote keys has a command that saves them from before it, for `shardkv load`. If they are several, it saves ALL keys
+    with their common prefix; with --prefix, all keys with that prefix. The last lines say since when the list is complete.
+    --since, --until and --group select whole runs, and never cut one.
 
     With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
     from group to group. If a delete or a batch touched it, the runs around it are named.
@@ -262,7 +263,7 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
         show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
         return found.damaged
     screen = Screen(whole=question.in_hex, fold=True)
-    for lines in _history_lines(found, is_cluster=bool(scope.folders)):
+    for lines in _history_lines(found):
         click.echo(screen.text(lines))
     if found.writes is not None:
         click.echo("\n".join(_lines_of_runs_around(found.writes, directory, question)))
@@ -296,7 +297,7 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
     yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
 
 
-def _history_lines(found: KeyHistory, *, is_cluster: bool) -> Iterable[str]:
+def _history_lines(found: KeyHistory) -> Iterable[str]:
     from shardkv.tools.inspect.judge.key_history import what_concerns_the_key
 
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
@@ -316,9 +317,8 @@ def _history_lines(found: KeyHistory, *, is_cluster: bool) -> Iterable[str]:
     else:
         if found.now["at"][1] > found.head["last"]:
             yield f"-- the log grew while it was read: operations after index {found.head['last']} may be missing"
-        # One peer cannot tell whether its group has gone on without it.
-        when = "now" if found.now["state"] == "serving" and is_cluster else "on this disk"
-        yield f"-- {when}, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
+        # Not "now": the disks may be old copies, or the group may have gone on without them.
+        yield f"-- last known, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
     yield from (safe(f"-- not known: {limit}") for limit in found.limits)
     if found.is_borrowed:
         yield "-- not checked: each replica's own state. Equal entries were replayed once; `inspect verify` checks all"

@@ -34,7 +34,8 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     """Say what happened to a cluster, a peer or a folder, and what to do next. `shardkv inspect DIR` is the same.
 
     It checks every record, compares the peers of each group, and the groups with the configuration and with each other.
-    Each finding has its evidence, its likely cause and the next step. "Fine" means that everything was seen and checked.
+    Each finding has its evidence, its likely cause and the next step. "Fine" means that every peer's log and state
+    was checked.
 
     Exit code 1 if there is a fault. Otherwise 3 if something could not be read, or a cluster's directory does not have all
     its peers.

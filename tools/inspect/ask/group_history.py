@@ -165,6 +165,17 @@ class GroupHistory:
         """Return the shape of the log at one of the places, or None if it is not among `shapes`."""
         return next((log for name, log in self.shapes.items() if self.places[name] == place), None)
 
+    def unread_majority(self) -> Iterator[str]:
+        """Yield a limit if the voters that were not read are a majority, which can commit alone."""
+        if not self.shapes:
+            return
+        voters = dict(max(self.shapes.values(), key=lambda shape: shape.last).voters)
+        # A recovering or forming peer may lack committed entries, so it does not count.
+        # Nor does a learner or a removed peer.
+        read = len({shape.peer for shape in self.shapes.values() if shape.counts} & voters.keys())
+        if 2 * read < len(voters):
+            yield f"the newest writes of group {self.gid}: only {read} of {len(voters)} voters were read"
+
     def commitment(self, *names: str) -> Commitment:
         """Return what these logs prove together, by default all."""
         if names not in self._proofs:

@@ -204,12 +204,7 @@ def _read_group(
             # UNREACHABLE is a disk out of reach, which may be intact.
             listing.damaged |= error.exit_code != UNREACHABLE
 
-    voters = len(newest.voters)
-    # A recovering or forming peer may lack committed entries, so it does not count.
-    # Nor does a learner or a removed peer.
-    read = len({shape.peer for shape in shapes.values() if shape.counts} & dict(newest.voters).keys())
-    if 2 * read < voters:  # the others are a majority, and can commit alone
-        listing.limits.append(f"the newest writes of group {group.gid}: only {read} of {voters} voters were read")
+    listing.limits += group.unread_majority()
     # The newest log is read to its end, which may have acknowledged writes that no disk proves committed.
     if done > committed:
         listing.limits.append(f"whether group {group.gid} committed its entries after {committed}: they are counted")

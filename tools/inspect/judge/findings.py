@@ -68,8 +68,8 @@ class Verdict:
     """What the disks say together.
 
     `result` is `faulty` if a finding is a fault, `partial` if there is none but not everything was seen, and `fine` only
-    if everything was seen and checked. `cluster` is the cluster's id in hex, and `configuration` the number of the one in
-    force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which entries
+    if every peer's log and state was checked. `cluster` is the cluster's id in hex, and `configuration` the number of the
+    one in force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which entries
     could not be compared.
     """
 

@@ -110,6 +110,9 @@ def _of_cluster(
     # If no group at hand has had the shard, any answer will do to say so.
     owner = max((holders or groups).values(), key=_claim)
     answer = _across_groups(owner, list(holders.values()), limits, errors)
+    for history in histories:
+        if holders.get(history.gid) is owner:  # only the shard's last owner can have newer writes
+            answer.limits += history.unread_majority()
     if not shard_gids:  # the key is a record of the controllers, which is in no shard
         return answer
 

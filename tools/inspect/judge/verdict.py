@@ -1,6 +1,6 @@
 """The verdict, which `shardkv inspect DIR` and `verify` print. `_run_checks` lists its checks in their order.
 
-**The rule**: "fine" means that everything was seen and checked. What could not be is a finding too.
+**The rule**: "fine" means that every peer's log and state was checked. What could not be is a finding too.
 """
 
 from __future__ import annotations

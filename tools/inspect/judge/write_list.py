@@ -40,12 +40,12 @@ def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress
     errors: list[Unreadable] = []
     heads = dict(read_each(lambda place: (place, heading_of(place)), scope.places, errors.append)[0])
     one_cluster(list(heads.values()), UNREACHABLE)
-    for place, head in heads.items():
-        # The writes are read from Raft logs, and a kvsrv or a folder has none.
-        if head.store == "kvsrv":
-            fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
-    # Group 0 is the controllers. A peer that could not be read may be of a shard group, so its error comes first.
+    # Group 0 is the controllers, or the kvsrv that stands in for them.
     if not any(head.gid for head in heads.values()):
+        for place, head in heads.items():
+            if head.store == "kvsrv":  # or a folder of `shardkv.open`
+                fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
+        # A peer that could not be read may be of a shard group, so its error comes first.
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
 
     known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))

@@ -30,7 +30,7 @@ from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.state import HELD, Player, key_row, key_text, moment, record_in
 from shardkv.tools.inspect.read.token_names import token_name, without_verifiers
 from shardkv.tools.inspect.read.window import past_damage
-from shardkv.tools.inspect.read.wording import ROW, Narrator, outcome_for_keys
+from shardkv.tools.inspect.read.wording import ROW, Narrator, outcome_for_keys, steps_done
 from shardkv.tools.inspect.words import Row, quoted
 
 
@@ -190,8 +190,8 @@ class _Subject:
                 is_idle_step = not isinstance(command, KeyCommand) and outcome["effect"] == "none"
                 if not is_idle_step or outcome["code"] != "OK":
                     rows.append(self._row(entry, number, decoded, outcome | {"version_after": self._version(player)}))
-                    if isinstance(command, Transact):
-                        rows[-1]["outcome"]["text"] += self._what_it_wrote(command, before, self._stored(player))
+                    if isinstance(command, Transact) and outcome["effect"] == "applied":
+                        rows[-1]["outcome"]["text"] += self._what_it_wrote(command, outcome, before, player)
             else:
                 player.do(operation)
             # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire. 0 means never.
@@ -230,14 +230,17 @@ class _Subject:
         return not isinstance(command, Expire | Note)
 
     def _what_it_wrote(
-        self, command: Transact, before: versioned.StoredRow | None, after: versioned.StoredRow | None
+        self, command: Transact, outcome: Row, before: versioned.StoredRow | None, player: Player
     ) -> str:
         """Return what a transaction's outcome does not say: the key's new version, and the sum after an addition."""
-        if after is None or after == before:  # it has removed the key, or has not written it
+        after = self._stored(player)
+        # It has removed the key, changed only its ttl, or written only other keys.
+        if after is None or (before is not None and before.version == after.version):
             return ""
-        steps = (*command.steps, *command.otherwise)
-        adds = any(isinstance(step, AddStep) and step.key == self.key for step in steps)
-        return f", version {after.version}" + (f", now {quoted(after.value)}" if adds else "")
+        reply = outcome["fields"][0]
+        done = steps_done(command, reply) if isinstance(reply, list) else ()  # a text stands in for a long reply
+        has_added = any(isinstance(step, AddStep) and step.key == self.key for step, _ in done)
+        return f", version {after.version}" + (f", now {quoted(after.value)}" if has_added else "")
 
     def _version(self, player: Player) -> int | None:
         """Return the key's version: 0 if it is missing, None if the group does not hold the shard."""

@@ -517,11 +517,9 @@ def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Calla
     reply = outcome["fields"][0]
     if not isinstance(reply, list):  # of a long reply, a session shows only the length
         return outcome
-    # `_steps_done` also yields the steps inside each one-key transaction. Only those transactions are parts of the batch.
+    # `steps_done` also yields the steps inside each one-key transaction. Only those transactions are parts of the batch.
     own = [
-        (step, result)
-        for step, result in _steps_done(command, reply)
-        if isinstance(step, Transact) and wanted(step.key)
+        (step, result) for step, result in steps_done(command, reply) if isinstance(step, Transact) and wanted(step.key)
     ]
     # A single part is worded as a transaction of its own: "check failed", and not "inner check 1 failed".
     if len(own) == 1:
@@ -549,20 +547,20 @@ def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str
         # After a failed check the steps of `otherwise` run, and they may write too.
         text = "check failed, else done" if wrote else "check failed"
     # An inner transaction can fail its checks while the outer one goes on. Only those with checks are numbered.
-    inner = [result[0] for step, result in _steps_done(command, reply) if isinstance(step, Transact) and step.checks]
+    inner = [result[0] for step, result in steps_done(command, reply) if isinstance(step, Transact) and step.checks]
     failed = [number for number, held in enumerate(inner, 1) if not held]
     return f"{text}, but {named('inner check', failed)} failed" if failed else text
 
 
-def _steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:
+def steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:
     """Yield the steps that a transaction has done, each with its result. Those of inner transactions are among them."""
     held, *results = reply
     for step, result in zip(command.steps if held else command.otherwise, results, strict=False):
         yield step, result
         if isinstance(step, Transact):
-            yield from _steps_done(step, result)
+            yield from steps_done(step, result)
 
 
 def has_written(command: Transact, reply: list[Any]) -> bool:
     """Return whether a step of the transaction has written, by its reply."""
-    return any(STEPS[type(step)].writes(result) for step, result in _steps_done(command, reply))
+    return any(STEPS[type(step)].writes(result) for step, result in steps_done(command, reply))
