@@ -111,7 +111,8 @@ def _of_cluster(
     owner = max((holders or groups).values(), key=_claim)
     answer = _across_groups(owner, list(holders.values()), limits, errors)
     for history in histories:
-        if holders.get(history.gid) is owner:  # only the shard's last owner can have newer writes
+        # Newer writes can be in the shard's last owner on these disks, or in the group to which that has given it.
+        if holders.get(history.gid) is owner or history.gid == _latest(owner)["gid"]:
             answer.limits += history.unread_majority()
     if not shard_gids:  # the key is a record of the controllers, which is in no shard
         return answer
