@@ -1,6 +1,6 @@
-"""Run the `atexit` handlers that a fork has registered, and none that it has inherited from the test.
+"""Run the `atexit` handlers that the action has registered, and none of the test or its `setup`.
 
-Python runs the newest handler first. So the fork begins by registering one that never returns. `atexit._clear()` would be
+Python runs the newest handler first. So one that never returns is registered before the action. `atexit._clear()` would be
 shorter, but it finalizes the objects that only a handler holds, and thus deletes temporary files of the test.
 """
 

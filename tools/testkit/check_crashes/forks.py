@@ -21,7 +21,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
 from shardkv.tools.testkit.check_crashes.folder import is_in, restore_signals
 from shardkv.tools.testkit.check_crashes.functions import OUR_FILES, Failure, forget_event_loops, noted_errors, refusal
 from shardkv.tools.testkit.check_crashes.injector import Injector
@@ -123,11 +122,10 @@ class Forks:
             _answer(result, outcome)
             os.kill(os.getpid(), signal.SIGSTOP)  # an exit would cut off the calls of other threads
 
-        handlers = ExitHandlers()
         outcome = self._inside(function, result, marks)
-        if injector and injector.is_exiting and not result.closed:  # it is closed in a fork of the program
+        if injector and injector.due_handlers and not result.closed:  # it is closed in a fork of the program
             _mark(marks, EXITING)
-            handlers.run(then=answer_and_stop)
+            injector.due_handlers.run(then=answer_and_stop)
         else:
             answer_and_stop()
 

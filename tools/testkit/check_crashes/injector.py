@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.buffered import ANNOUNCEMENT, BufferedWrites, WritePoint
+from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
 from shardkv.tools.testkit.check_crashes.folder import is_in
 from shardkv.tools.testkit.check_crashes.functions import Misuse, noted_errors
 from shardkv.tools.testkit.check_crashes.seccomp import Request, install_filter, receive
@@ -125,8 +126,8 @@ class Injector:
         self.fault, self._folder = fault, str(folder)
         self.calls: list[FileCall] = []
         self.write_points: list[WritePoint] = []
-        self.is_exiting = False
-        """In the fork: whether the fault ends the program, so that its `atexit` handlers are due."""
+        self.due_handlers: ExitHandlers | None = None
+        """In the fork: the program's `atexit` handlers, if the fault ends the program."""
         self._lists_writes = lists_writes
         self._writes: BufferedWrites | None = None
         self.struck: FileCall | None = None
@@ -170,6 +171,7 @@ class Injector:
         summary, of what could not be tested about the program's exit.
         """
         pid, raised, gaps = os.getpid(), "", list[str]()
+        handlers = ExitHandlers()  # only now: a handler of `setup` may be the test's own cleanup of the folder
         try:
             try:
                 self._flags[_ARMED] = True
@@ -186,7 +188,7 @@ class Injector:
             raised = Ending.of(error).error
         if self.fault and self._flags[_STRUCK]:
             if raised or self.fault.kind == "interrupt":
-                gaps, self.is_exiting = _end_as_python_does(runner), True
+                gaps, self.due_handlers = _end_as_python_does(runner), handlers
             noted_errors.clear()
         return raised, gaps
 

@@ -165,6 +165,15 @@ def test_the_exit_handlers_of_the_program_run_and_those_of_the_test_do_not(sweep
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.parametrize("register", [atexit.register, partial(weakref.finalize, sys)])
+def test_a_cleanup_that_setup_has_registered_does_not_run_before_the_check(sweep, register):
+    def setup():
+        register(lambda: list(map(os.unlink, os.listdir())))
+        rename(OLD)
+
+    assert sweep(setup, lambda: rename(NEW), lambda: from_json() in (OLD, NEW)).startswith("interrupt: all")
+
+
 def test_an_exit_handler_that_writes_elsewhere_gets_only_a_remark(sweep, tmp_path):
     def action():
         atexit.register((tmp_path / "history").write_text, "bye")
