@@ -119,18 +119,27 @@ def test_a_minority_of_the_disks_may_lack_the_newest_writes(tmp_path: Path) -> N
     assert "-- last known, at index 5 of server-1-1: k: version 2" in out and "newest writes" not in out
 
 
-def test_a_minority_of_the_disks_may_lack_the_move_to_their_group(tmp_path: Path) -> None:
+def test_if_no_disk_serves_the_shard_any_minority_may_lack_its_arrival(tmp_path: Path) -> None:
+    def limits() -> list[str]:
+        return told(tmp_path, "k", "--shards", 1)[1]["limits"]
+
+    Made(0, log(), 2, gid=3).write(tmp_path)
+    assert "the newest writes of group 3: only 1 of 3 voters were read" in limits()
     for peer in range(3):
         Made(peer, log(p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Freeze(0, 2, 2, ())), 5).write(tmp_path)
+    assert "the shard is given to group 2, and none of its peers can be read here" in limits()
     Made(0, log(), 2, gid=2).write(tmp_path)
-    Made(0, log(), 2, gid=3).write(tmp_path)
-    doubts = [limit for limit in told(tmp_path, "k", "--shards", 1)[1]["limits"] if "voters" in limit]
-    assert doubts == ["the newest writes of group 2: only 1 of 3 voters were read"]
+    assert "the newest writes of group 2: only 1 of 3 voters were read" in limits()
+    for peer in range(3):
+        Made(peer, log(p.Install(0, 2, NEW(2))), 3, gid=2).write(tmp_path / "served")
+    Made(0, log(), 2, gid=3).write(tmp_path / "served")
+    assert not any("voters" in limit for limit in told(tmp_path / "served", "k", "--shards", 1)[1]["limits"])
 
 
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
     Made(0, log(posted(FIRST, 0), in_force(FIRST, 0)), 4, gid=0).write(tmp_path)
-    Made(0, log(), 2, gid=9).write(tmp_path)
+    for peer in range(2):
+        Made(peer, log(), 2, gid=9).write(tmp_path)
     (limit,) = told(tmp_path, "k")[1]["limits"]
     gid = FIRST.shards[FIRST.shard_of("k")]
     assert limit == f"a configuration gives the shard to group {gid}, and none of its peers can be read here"

@@ -89,7 +89,7 @@ def history(
     prefix (hex) groups first_ms last_ms whole (it did not begin earlier) command (or null); last: complete [{gid after_ms
     (0: from the beginning, null: never)}] limits [text] damaged.
     With KEY: one object per line: first peer at through_log stored, as of `get`, key shard first last commit start (the
-    state that the log was applied to), in a cluster of the key's last known peer; then for each operation: peer
+    state that the log was applied to), for a cluster all from the key's last owner; then for each operation: peer
     index term operation (its number in the entry) time_ms committed fate (whether it is committed: yes no unknown)
     applied client seq token (from level 3 on) by (the token in words) command and its fields, text, outcome: null if it is
     not known, or effect (applied none duplicate refused, null if not known) code fields tick version_after told_by

@@ -111,14 +111,14 @@ def _of_cluster(
     owner = max((holders or groups).values(), key=_claim)
     answer = _across_groups(owner, list(holders.values()), limits, errors)
     for history in histories:
-        # Newer writes can be in the shard's last owner on these disks, or in the group to which that has given it.
-        if holders.get(history.gid) is owner or history.gid == _latest(owner)["gid"]:
+        # If no disk serves the shard, it may have arrived in any group since that group's disks ended.
+        if groups.get(history.gid) is owner or _latest(owner)["state"] != "serving":
             answer.limits += history.unread_majority()
     if not shard_gids:  # the key is a record of the controllers, which is in no shard
         return answer
 
     known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
-    answer.limits += _groups_lacking(known, groups, owner.head["shard"])
+    answer.limits += _groups_lacking(known, groups, owner.head["shard"], _latest(owner)["gid"])
     answer.limits += _name_recoveries(known, answer.operations, owner.head["shard"])
 
     # Listing the runs takes another replay, so it is done only if a mass write may have touched the key.
@@ -203,7 +203,7 @@ def _latest(found: KeyHistory) -> Row:
 
 
 def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
-    """Rank a group, highest the one that has the key now. A copy that is still arriving does not count."""
+    """Rank a group, highest the key's last known owner. A copy that is still arriving does not count."""
     state, num = _latest(found)["state"], _latest(found)["num"]
     # During a move, the frozen source and the serving target have the same number.
     return state in ("serving", "frozen"), num, state == "serving"
@@ -345,10 +345,18 @@ def _name_recoveries(known: Sequence[Configuration], operations: Sequence[Row], 
             )
 
 
-def _groups_lacking(known: Sequence[Configuration], groups: dict[int, KeyHistory], shard: int) -> Iterator[str]:
-    """Yield a limit for each group that a configuration gives the shard to, and of which no peer has answered."""
+def _groups_lacking(
+    known: Sequence[Configuration], groups: dict[int, KeyHistory], shard: int, target: int | None
+) -> Iterator[str]:
+    """Yield a limit for each group that is given the shard, and of which no peer has answered.
+
+    `target` is the group to which the shard's last known owner has given it. The controllers' disks may be too old to know.
+    """
     if not known:
         yield "no controller at hand has a configuration, so other groups may have had the shard too"
     # The slice is empty for a configuration that lacks this shard. The owner 0 stands for no group.
-    for gid in sorted({gid for config in known for gid in config.shards[shard : shard + 1]} - {0, *groups}):
+    owners = {gid for config in known for gid in config.shards[shard : shard + 1]}
+    for gid in sorted(owners - {0, *groups}):
         yield f"a configuration gives the shard to group {gid}, and none of its peers can be read here"
+    if target and target not in {*owners, *groups}:
+        yield f"the shard is given to group {target}, and none of its peers can be read here"

@@ -19,6 +19,6 @@ lines      puts source lines into the trace
 memory     the variables and caches that a fork inherits
 folder     moves the user's folder aside, and writes states at its path
 
-exit_handlers  runs the `atexit` handlers of the program, and not those of the test
+exit_handlers  runs the `atexit` handlers of the action, and not those of the test or its `setup`
 side_effects   explains the failures that the tool itself can cause
 """
