@@ -20,7 +20,7 @@ from tests.measure.figures import markdown
 from tests.measure.questions import command, prepare, running
 from tests.tools.installed import has_commit, install_release, install_wheel
 
-LAST_RELEASE = "ed7a4d5"
+LAST_RELEASE = "e416081"
 Pairs = list[tuple[float, float]]
 
 CLUSTER_TEST = """

@@ -34,6 +34,7 @@ LEVELS = {
     "d585126": 7,
     "023e727": 8,
     "ed7a4d5": 8,
+    "e416081": 8,
 }
 
 LOAD = """
@@ -244,7 +245,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5"])
+@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081"])
 def test_processes_of_two_versions_share_a_store(tmp_path, released):
     folder, counts, mine = tmp_path / "store", {}, []
     program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
