@@ -94,14 +94,18 @@ SCRIPTS = ("chaos.py", "count_exactly.py", "count_runs.py", "notes.py")
 
 def projects() -> list[tuple[str, str]]:
     """Each version of each project, with the last release that has it. A new script makes no new version.
-    The slow `controllers` is left out while the docs have the same version, which `test_both.py` runs."""
+    The slow `controllers` and `library` are left out while the docs have the same version, which `test_both.py` and
+    `test_library_example.py` run."""
     versions = {
         str({file: text for file, text in example(release, name).items() if file not in SCRIPTS}): (release, name)
         for release in LATER
         for name in PROJECTS
     }
-    current = {file.name: file.read_text(encoding="utf-8") for file in ROOT.glob("docs/examples/controllers/*.py")}
-    versions.pop(str(current), None)
+    for name in ("controllers", "library"):
+        current = {
+            file.name: file.read_text(encoding="utf-8") for file in sorted(ROOT.glob(f"docs/examples/{name}/*.py"))
+        }
+        versions.pop(str(current), None)
     return [(release, name) for release, name in versions.values() if example(release, name)]
 
 

@@ -13,8 +13,6 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.write.export import restore_peer
 from tests.releases.stored import FIRST, RELEASES, call, expected, unpack, use
 
-pytestmark = pytest.mark.real_starts
-
 WITHOUT_A_FLOOR = (FIRST, "68f5d17", "e46a157", "1c59ec7")
 WITH_A_BACKUP = [release for release in RELEASES if release not in (*WITHOUT_A_FLOOR, "0df18e5")]
 

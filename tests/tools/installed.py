@@ -134,15 +134,18 @@ def has_commit(commit: str) -> bool:
 
 
 def install_release(folder: Path, release: str) -> Path:
-    """Install an earlier release from git into a new environment. Returns its Python."""
+    """Install an earlier release from git into a new environment, without the script `shardkv`. Returns its Python."""
     if not has_commit(release):
         pytest.skip(f"this checkout does not have the commit {release}")
-    make_environment(folder)
-    (source := folder / "source").mkdir()  # from a git URL, pip would copy the whole history
+    site = make_environment(folder)
+    (source := folder / "source").mkdir()
     files = subprocess.run(["git", "-C", CHECKOUT, "archive", release], stdout=subprocess.PIPE, check=True).stdout
     subprocess.run(["tar", "-x", "-C", source], input=files, check=True)
-    options = ("--no-deps", "--no-build-isolation", "--no-compile")  # we have setuptools, and use few modules
-    subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", *options, source], check=True)
+    # pip would take three times as long for the same modules.
+    build = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
+    subprocess.run([folder / "bin/python", "-P", "-c", build], cwd=source, stdout=subprocess.DEVNULL, check=True)
+    (wheel,) = source.glob("dist/*.whl")
+    shutil.unpack_archive(wheel, site, "zip")
     return folder / "bin/python"
 
 

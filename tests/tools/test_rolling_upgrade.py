@@ -21,8 +21,6 @@ from tests.releases.stored import call
 from tests.support.waiting import until
 from tests.tools.installed import install_release, made_once
 
-pytestmark = pytest.mark.real_starts
-
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
 LEVELS = {
@@ -65,7 +63,8 @@ class Program:
         self.python, self.folder = python, folder
 
     def run(self, *words):
-        command = [self.python, "-P", "-c", "from shardkv.tools.cli.main import main; main()", *map(str, words)]
+        # In this form, today's commands and the peers that they start are forks, which saves their imports.
+        command = [self.python, "-P", "-m", "shardkv.tools.cli.main", *map(str, words)]
         return subprocess.run(command, cwd=self.folder.parent, capture_output=True, text=True, timeout=120)
 
     def __call__(self, *words):
@@ -85,9 +84,11 @@ class Program:
         return status
 
     def restart(self, *names):
+        """Both writers must get on after each restart."""
         for name in names:
             self("peer", "stop", name)
             self("peer", "start", name)
+            wait_for_writers(self.folder)
 
     @contextmanager
     def load(self, name, counts, program=LOAD):
@@ -100,6 +101,17 @@ class Program:
                 counts[name] = int(writer.communicate("end\n", timeout=90)[0])
             finally:
                 writer.kill()
+
+
+def wait_for_writers(folder):
+    """Wait until both writers have begun and finished a write."""
+    with shardkv.connect_sync(folder, deadline_s=60) as kv:
+
+        def counts():
+            return [int(row.value) if (row := kv.get(f"{name}/count", None)) else 0 for name in ("old", "new")]
+
+        before = counts()
+        until(lambda: all(now > then + 1 for now, then in zip(counts(), before, strict=True)))
 
 
 @pytest.fixture
@@ -219,6 +231,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
             new.restart(names[3])
             assert formats(new, names) == [level + 1] * 4
             assert new("upgrade") == f"the cluster is at level {LEVEL} {'now' if level < LEVEL else 'already'}\n"
+            wait_for_writers(folder)
             if moves:
                 old("ctrl", "leave", 2)
             assert new.run("upgrade", "--dir", folder).stderr == ""
