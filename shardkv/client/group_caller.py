@@ -489,9 +489,13 @@ class GroupCaller:
                     self.waits.warn(f"group {self.gid} is silent: {self.why}", self.refusal(), silent_since)
                 attempt_s = next_attempt_s(attempt_s, attempt)
                 await trio.sleep(self.pause(failures))
-        raise self._timed_out(Maybe if effect and uncertain else Unavailable, deadline_s)
+        raise self._timed_out(
+            Maybe if effect and uncertain else Unavailable, deadline_s, may_take_any_time=late_s is not None
+        )
 
-    def _timed_out(self, kind: type[Maybe | Unavailable], deadline_s: float | None) -> Maybe | Unavailable:
+    def _timed_out(
+        self, kind: type[Maybe | Unavailable], deadline_s: float | None, *, may_take_any_time: bool = False
+    ) -> Maybe | Unavailable:
         """Make the error at a deadline.
 
         A refusal is its cause, if there was one: that does not show that the group is lost."""
@@ -499,6 +503,8 @@ class GroupCaller:
             error = kind(f"calls to group {self.gid} were refused for {deadline_s:g} s: {self.refusal()}")
             error.__cause__ = failed
             return error
+        if may_take_any_time and kind is Maybe:  # a healthy leader may be working on it
+            return kind(f"no outcome in {deadline_s:g} s, and a leader replies only when it has one; last: {self.why}")
         return kind(f"group {self.gid} did not answer in {deadline_s:g} s; last: {self.why}")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:

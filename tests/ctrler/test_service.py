@@ -257,7 +257,7 @@ def test_a_slow_change_does_not_blame_a_missing_leader(seed: int) -> None:
             return str(late.value.__cause__ or late.value)
 
         assert "no reply yet" in await cause(3)
-        assert "no leader" not in await cause(12)
+        assert "no leader" not in (said := await cause(12)) and "did not answer" not in said
         operator = cluster.controller_client()
         await operator.query()
         await cluster.kill(operator._group.likely_leader)  # the change meets failures before the new leader
