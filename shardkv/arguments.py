@@ -11,7 +11,7 @@ from typing import Any
 
 from shardkv.errors import Refused
 from shardkv.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES, checked_int, checked_key, checked_value
-from shardkv.protocol import Check, Step, Transact
+from shardkv.protocol import NESTED_TOO_DEEP, Check, Step, Transact
 from shardkv.raftlog.codec import CodecError
 
 MAX_VERSION = (1 << 64) - 1
@@ -83,6 +83,10 @@ def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Itera
     for step in command.otherwise:
         if not isinstance(step, Step):
             raise TypeError(f"`otherwise` must be a list of steps, such as [txn.get(key)], not {otherwise!r:.60}")
+    for step in (*steps, *command.otherwise):
+        # The servers refuse this too, but to encode it would need a recursion of any depth.
+        if isinstance(step, Transact) and Transact in map(type, (*step.checks, *step.steps, *step.otherwise)):
+            raise Refused(NESTED_TOO_DEEP)
     return command
 
 

@@ -238,6 +238,7 @@ class Transact(NamedTuple):
 
 Step = GetStep | SetStep | DeleteStep | AddStep | AppendStep | ExpireStep | ExpireIfStep | ExpiryStep | Transact
 """What a transaction does with a key."""
+NESTED_TOO_DEEP = "a transaction inside of another one has only simple steps"
 
 
 def keys_of(parts: Iterable[Check | Step]) -> Iterator[bytes]:
@@ -450,7 +451,7 @@ def _step(value: Any) -> Step:
 
 def _simple_step(value: Any) -> Step:
     if array(value)[:1] == [STEPS[Transact].code]:
-        raise CodecError("a transaction inside of another one has only simple steps")
+        raise CodecError(NESTED_TOO_DEEP)
     return _step(value)
 
 

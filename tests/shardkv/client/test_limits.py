@@ -16,10 +16,11 @@ from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Method
+from shardkv.protocol import Method, Transact
 from shardkv.raftlog.net.base import Request, TooLong
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -235,5 +236,23 @@ def test_a_lock_goes_first_also_if_writes_wait_behind_many_reads(
             await trio.sleep(0.01)
             assert await kv.here().put("lock", b"renewed", deadline_s=0.3) == 1
             nursery.cancel_scope.cancel()
+
+    simulate(body)
+
+
+@pytest.mark.parametrize("depth", [3, 3000])
+def test_a_transaction_that_is_nested_too_deeply_is_refused_before_it_is_sent(depth: int) -> None:
+    async def body(world: SimWorld) -> None:
+        kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)).client()
+        allowed = in_steps = in_otherwise = Transact((), (txn.put("key", b"value"),))
+        for _ in range(depth - 2):
+            in_steps, in_otherwise = Transact((), (in_steps,)), Transact((), (), (in_otherwise,))
+        for step in (in_steps, in_otherwise):
+            with pytest.raises(Refused, match="inside of another one has only simple steps"):
+                await kv.txn(step)
+            with pytest.raises(Refused, match="inside of another one has only simple steps"):
+                await kv.txn(when=[txn.check("key")], otherwise=[step])
+        assert kv.requests_sent == 0
+        assert await kv.txn(allowed)
 
     simulate(body)
