@@ -44,7 +44,7 @@ Others:
     places        the names of peers, and the files in a cluster's directory
     user_files    reads the text files and paths that people give
     shell         builds the commands that messages suggest
-    systems       refuses what needs Linux on other systems
+    systems       refuses what needs Linux on other systems; signals during a start
     version       the version number
 
 PYTEST_DONT_REWRITE: without this word, pytest warns if a program has imported shardkv before it starts pytest.
@@ -52,11 +52,12 @@ PYTEST_DONT_REWRITE: without this word, pytest warns if a program has imported s
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 from shardkv.version import VERSION as _VERSION
 
+TYPE_CHECKING = False  # `typing` is slow to load, and the command can deal with Ctrl-C only after this module
 if TYPE_CHECKING:
+    from typing import Any
+
     from shardkv import client as client
     from shardkv import client_watch as client_watch
     from shardkv import lock as lock

@@ -13,8 +13,9 @@ The peer writes its events to standard output, one per line. With `--json` they 
     removed     text: its group has removed the peer, which now ends normally
     stopped     nothing else: the peer ended normally
 
-After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal it ends at once. SIGHUP ends only a
-peer that has a terminal. Output that nobody reads never blocks the peer (`shardkv.peer.output`).
+After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal, or while it is still loading, it
+ends at once. SIGHUP ends only a peer that has a terminal. Output that nobody reads never blocks the peer
+(`shardkv.peer.output`).
 
 Exit codes: 0 the peer ended normally; 1 a bug, with a traceback; 2 the call or the settings file is wrong; 3 the data
 cannot be used, for example because it is missing, damaged or from another peer; 4 the peer cannot listen on its
@@ -27,6 +28,11 @@ uses no command line library.
 """
 
 from __future__ import annotations
+
+if __name__ == "__main__":  # before the imports, which take most of the start
+    from shardkv.systems import end_on_sigint
+
+    end_on_sigint()
 
 import ctypes
 import gc
@@ -50,7 +56,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner
-from shardkv.systems import end_on_sigterm
+from shardkv.systems import end_on_sigint, end_on_sigterm, raise_on_sigint
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
 from shardkv.tools.cluster.files.toml_file import SettingsError, exposure
 
@@ -193,15 +199,19 @@ def serve(
     """
     report = EventWriter(as_json, file.stem if isinstance(file, Path) else "")
     run = partial(_check_and_serve, file, report, new, failpoints, host)
-    with _surviving_hangups():
+    with _signals_of_a_peer():
         return run_with_queued_output(run, lambda text: report.line({"event": "trouble", "text": text}), _error_line)
 
 
 @contextmanager
-def _surviving_hangups() -> Iterator[None]:
-    """Ignore SIGHUP, unless the process has a terminal that could hang up. Otherwise the signal comes from a hook that means
+def _signals_of_a_peer() -> Iterator[None]:
+    """Let SIGINT end the process at once, as SIGTERM does, while `_until_told` does not receive them.
+
+    Ignore SIGHUP, unless the process has a terminal that could hang up. Otherwise the signal comes from a hook that means
     "reload", and systemd would take the peer's death for a clean exit."""
     with ExitStack() as undo:
+        if end_on_sigint():
+            undo.callback(raise_on_sigint)
         try:
             os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
         except OSError:

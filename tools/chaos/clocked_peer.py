@@ -9,6 +9,11 @@ libfaketime does the same for any program, but it makes our peers slow.
 
 from __future__ import annotations
 
+if __name__ == "__main__":  # before the imports, which take most of the start
+    from shardkv.systems import end_on_sigint
+
+    end_on_sigint()
+
 import sys
 import time
 from collections.abc import Callable

@@ -1,6 +1,11 @@
-"""The entry point of `shardkv`."""
+"""The list of the commands of `shardkv`, and how one is run."""
 
 from __future__ import annotations
+
+if __name__ == "__main__":  # before the imports, which take most of the start
+    from shardkv.systems import end_on_sigint
+
+    end_on_sigint()
 
 import atexit
 import gc
@@ -8,7 +13,7 @@ import sys
 
 import click
 
-from shardkv.systems import WrongSystem, end_on_sigterm, need_linux
+from shardkv.systems import WrongSystem, end_on_sigterm, need_linux, raise_on_sigint
 from shardkv.tools.cli.common import INTERRUPTED
 from shardkv.tools.cli.legacy import WithOldCommands
 from shardkv.tools.cli.streams import OutputLost, guard_streams
@@ -112,6 +117,7 @@ def cli() -> None:
     Exit codes: 0 done, 1 negative result (no such key, problems found), 2 wrong options or file, 3 cannot be opened,
     reached or done in time, 4 the outcome of a write is unknown. SHARDKV_DIR sets the cluster's directory for all commands.
     """
+    raise_on_sigint()  # the command is loaded now, and may have to clean up after Ctrl-C
 
 
 def main(command: click.Command = cli) -> None:

@@ -14,6 +14,11 @@ cannot import this module. `shardkv.peer.disk_views` describes their messages.
 
 from __future__ import annotations
 
+if __name__ == "__main__":  # before the imports, which take most of the start
+    import signal
+
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the programs
+
 import atexit
 import gc
 import json
@@ -160,7 +165,6 @@ def _end() -> None:
 def main() -> int:
     """Fork for each message until the socket closes. Each fork then runs its program."""
     gc.set_threshold(100_000)  # loading makes fewer objects, and hardly any garbage
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the programs
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how they ended
     *program, number = sys.argv[1:]
     with socket.socket(fileno=int(number)) as launcher:

@@ -7,6 +7,11 @@ its client.
 
 from __future__ import annotations
 
+if __name__ == "__main__":  # before the imports, which take most of the start
+    from shardkv.systems import end_on_sigint
+
+    end_on_sigint()
+
 import sys
 from collections.abc import Callable
 from importlib import import_module

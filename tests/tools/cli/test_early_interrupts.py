@@ -1,0 +1,70 @@
+"""Ctrl-C while the command or a peer is still loading ends it without a traceback."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardkv.tools.cluster.files.settings import write_peer_settings
+from shardkv.tools.cluster.local import Layout
+
+pytestmark = [pytest.mark.real_starts, pytest.mark.process, pytest.mark.slow]
+
+SITECUSTOMIZE = """
+import signal, sys
+
+class Interrupt:
+    def __del__(self):  # Python prints an exception from here, as from the import system's own callbacks
+        signal.raise_signal(signal.SIGINT)
+
+sys.addaudithook(lambda event, args: event == "import" and args[0] == {module!r} and Interrupt())
+"""
+SCRIPT = str(Path(sys.executable).with_name("shardkv"))
+
+
+def interrupted_at(module: str, folder: Path, *words: str, **options: object) -> tuple[int, str]:
+    """Run Python with these words, and press Ctrl-C when it imports `module`. Return its exit code and standard error."""
+    (folder / "sitecustomize.py").write_text(SITECUSTOMIZE.format(module=module))
+    env = os.environ | {"PYTHONPATH": str(folder)}
+    done = subprocess.run(
+        [sys.executable, "-P", *words], cwd=folder, env=env, capture_output=True, text=True, timeout=60, **options
+    )
+    return done.returncode, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "module"),
+    [
+        ((SCRIPT, "serve"), "typing"),
+        ((SCRIPT, "serve"), "shardkv.tools.cluster.files.setting_table"),
+        ((SCRIPT, "serve"), "shardkv.ctrler.service"),
+        (("-m", "shardkv", "serve"), "typing"),
+        (("-m", "shardkv.tools.cli.main", "serve"), "typing"),
+        (("-m", "shardkv.tools.serve"), "typing"),
+        (("-m", "shardkv.tools.serve"), "shardkv.ctrler.service"),
+        (("-m", "shardkv.tools.chaos.clocked_peer", "clock", "shardkv.tools.serve"), "typing"),
+        (("-m", "shardkv.tools.testkit.state_machines.machine_peer", "a:B"), "shardkv.codes"),
+    ],
+)
+def test_it_ends_silently_with_130(tmp_path: Path, words: tuple[str, ...], module: str) -> None:
+    write_peer_settings(tmp_path, Layout(ctrl_peers=1).local_manifest().settings(tmp_path, 0, 0), tmp_path)
+    assert interrupted_at(module, tmp_path, *words, "server-0-0.toml") == (130, "")
+
+
+def test_a_command_that_was_started_with_sigint_ignored_goes_on(tmp_path: Path) -> None:
+    def ignore() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    assert interrupted_at("click", tmp_path, SCRIPT, "--version", preexec_fn=ignore) == (0, "")
+
+
+def test_the_fork_server_leaves_ctrl_c_to_its_programs(tmp_path: Path) -> None:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    ours.close()
+    with theirs:
+        words = "-m", "shardkv.tools.cluster.fork_server", str(theirs.fileno())
+        assert interrupted_at("subprocess", tmp_path, *words, pass_fds=[theirs.fileno()]) == (0, "")
