@@ -185,7 +185,7 @@ class Checkout:
             test
             for test in self.test_files
             if test.startswith(f"{folder_of(conftest.path)}/")
-            and any(isinstance(node, ast.arg) and node.arg in fixtures for node in self._sources[test].nodes)
+            and any(node.arg in fixtures for node in self._sources[test].nodes(ast.arg))
         }
 
 

@@ -42,16 +42,15 @@ def is_by_hand(node: ast.AST) -> bool:
             return True
         case ast.Call(func=func, args=[ast.JoinedStr(), *_]) if called(func) == "command":  # this one is not quoted
             return True
-    return BY_HAND.search(template(node)) is not None
+    text = template(node)
+    return text != FIELD and BY_HAND.search(text) is not None
 
 
 def one_function_builds_commands(tree: Tree) -> list[str]:
     found = (
         source.found(node.lineno, "a command is built by hand: use shardkv.shell.command")
         for source in tree.houses
-        for node in source.nodes
-        if isinstance(node, (ast.JoinedStr, ast.BinOp, ast.Call, ast.ImportFrom))
-        and is_by_hand(node)
-        and "# tidy: " not in source.line(node.lineno)
+        for node in source.nodes(ast.JoinedStr, ast.BinOp, ast.Call, ast.ImportFrom)
+        if is_by_hand(node) and "# tidy: " not in source.line(node.lineno)
     )
     return list(dict.fromkeys(found))

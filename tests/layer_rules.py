@@ -96,14 +96,11 @@ def has_layers(source: Source) -> bool:
 
 
 def layers_are_kept(tree: Tree) -> list[str]:
-    wrong = [
-        source.found(1, "has no place in LAYERS")
-        for source in tree.houses
-        if has_layers(source) and not layer_of(source)
-    ]
+    layers = {source: layer_of(source) for source in tree.houses if has_layers(source)}
+    wrong = [source.found(1, "has no place in LAYERS") for source, layer in layers.items() if not layer]
     for source, line, target in imported(tree):
-        if has_layers(source) and has_layers(target) and source.top == target.top:
-            own, other = layer_of(source), layer_of(target)
+        if source in layers and target in layers and source.top == target.top:
+            own, other = layers[source], layers[target]
             if own and other and own != other and other[0] >= own[0]:
                 wrong.append(source.found(line, f"{own[1]} imports {other[1]}, which is not below it"))
     return wrong

@@ -1,5 +1,7 @@
 """The tidy rules hold for this checkout, and each of them sees a planted violation."""
 
+import ast
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -54,7 +56,7 @@ Files = dict[str, str]
 def checkout() -> Tree:
     tree = Tree(CHECKOUT)
     with without_collections():
-        assert all(source.nodes for source in tree.sources)
+        assert all(source.nodes(ast.Module) for source in tree.sources)
     return tree
 
 
@@ -357,6 +359,12 @@ def test_an_allowed_length_must_be_needed(tmp_path: Path) -> None:
 
     short = plant(tmp_path / "short", {"store/a.py": HEAD + "def _f(): pass\n"})
     assert files_and_functions_are_short(short, allowed) == ["store/a.py::_f: allowed to be long, and is not"]
+
+
+def test_a_source_has_the_nodes_that_ast_walk_finds() -> None:
+    source = tidy_rules.Source(CHECKOUT, "tests/tidy_rules.py")
+    walked = [node for node in ast.walk(source.syntax) if not isinstance(node, ast.expr_context)]
+    assert Counter(source.nodes(*set(map(type, walked)))) == Counter(walked)
 
 
 def test_files_that_git_ignores_are_not_judged(checkout: Tree) -> None:

@@ -9,7 +9,9 @@ import ast
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -131,17 +133,17 @@ class Source:
     def syntax(self) -> ast.Module:
         return ast.parse(self.text, filename=self.path)
 
-    @property
+    @cached_property
     def top(self) -> str:
         return self.path.partition("/")[0]
 
-    @property
+    @cached_property
     def house(self) -> str:
         if self.module == MAIN:
             return "tools"
         return {TESTING: TESTING, DISKS: TESTING, LEGACY: "tools"}.get(self.module, self.top)
 
-    @property
+    @cached_property
     def module(self) -> str:
         return ".".join(self._parts).removesuffix(".__init__")
 
@@ -157,8 +159,25 @@ class Source:
         return self.lines[number - 1]
 
     @cached_property
-    def nodes(self) -> list[ast.AST]:
-        return list(ast.walk(self.syntax))
+    def _nodes_by_kind(self) -> dict[type[ast.AST], list[ast.AST]]:
+        """Sorted once for all rules. `ast.walk` would take several times as long."""
+        by_kind = defaultdict(list)
+        nodes: list[ast.AST] = [self.syntax]
+        for node in nodes:
+            by_kind[type(node)].append(node)
+            if type(node) is ast.Name or type(node) is ast.Constant:  # the most frequent kinds, with nothing inside
+                continue
+            for field in node._fields:
+                value = getattr(node, field)
+                if type(value) is list:
+                    nodes += [one for one in value if isinstance(one, ast.AST)]
+                elif isinstance(value, ast.AST):
+                    nodes.append(value)
+        return by_kind
+
+    def nodes(self, *kinds: type[ast.AST]) -> list[ast.AST]:
+        """All nodes of exactly these classes."""
+        return [node for kind in kinds for node in self._nodes_by_kind[kind]]
 
     @cached_property
     def imports(self) -> list[Import]:
@@ -166,9 +185,8 @@ class Source:
         return list(self._imports())
 
     def _imports(self) -> Iterator[Import]:
-        for node in self.nodes:
-            if not isinstance(node, (ast.Import, ast.ImportFrom, ast.Call)):  # much faster than three patterns
-                continue
+        calls = self.nodes(ast.Call) if "import_module" in self.text or "__import__" in self.text else []
+        for node in (*self.nodes(ast.Import, ast.ImportFrom), *calls):
             match node:
                 case ast.Import(names=names):
                     for alias in names:
@@ -218,15 +236,22 @@ class Tree:
     def houses(self) -> list[Source]:
         return [source for source in self.sources if source.top in HOUSES]
 
-    def texts(self) -> Iterator[tuple[str, int, str]]:
-        """Every line of every text file, as (path, line number, line)."""
+    @cached_property
+    def _texts(self) -> dict[str, str]:
+        texts = {}
         for path in self.paths:
-            try:
-                text = (self.root / path).read_text(encoding="utf-8")
-            except UnicodeDecodeError:
-                continue
-            for number, line in enumerate(text.splitlines(), 1):
-                yield path, number, line
+            with suppress(UnicodeDecodeError):
+                texts[path] = (self.root / path).read_text(encoding="utf-8")
+        return texts
+
+    def lines_containing(self, words: Sequence[str]) -> Iterator[tuple[str, int, str]]:
+        """The lines of all text files that have one of these lower-case words in any case, as (path, line number, line).
+        To try a rule's pattern on every line would take ten times as long."""
+        for path, text in self._texts.items():
+            if present := list(filter(text.lower().__contains__, words)):
+                for number, line in enumerate(text.splitlines(), 1):
+                    if any(map(line.lower().__contains__, present)):
+                        yield path, number, line
 
 
 Rule = Callable[[Tree], list[str]]
@@ -271,15 +296,14 @@ def there_is_one_import_name(tree: Tree) -> list[str]:
     count too: they start processes, plant bugs and patch modules."""
     modules = {source.module.removeprefix("shardkv.") for source in tree.houses if source.top in LINKED}
     named = re.compile(rf"(?<![\w./-])(?:{'|'.join(LINKED)})(?:\.[a-z_]\w*)+(?!\w*\()")
-    dotted = re.compile("|".join(rf"{name}\." for name in LINKED))  # much faster, and few lines have it
     wrong = {
         (source.path, found.line): found.module
         for source in tree.sources
         for found in source.imports
         if found.top in LINKED
     }
-    for path, number, line in tree.texts():
-        for name in named.findall(line) if dotted.search(line) else ():
+    for path, number, line in tree.lines_containing([f"{name}." for name in LINKED]):
+        for name in named.findall(line):
             if ".".join(name.split(".")[:2]) in modules and not path.startswith(OLD_IMPORT_NAMES):
                 wrong[path, number] = name
     return [f"{path}:{line}: {name} without `shardkv.`" for (path, line), name in wrong.items()]
@@ -328,7 +352,7 @@ def chance_in(source: Source) -> Iterator[str]:
     for found in source.imports:
         if found.module == "random" and found.name not in (None, "Random"):
             yield source.found(found.line, f"a pure module uses random.{found.name}")
-    for node in source.nodes:
+    for node in source.nodes(ast.Attribute, ast.Call):
         match node:
             case ast.Attribute(value=ast.Name(id="random"), attr=name) if name != "Random":
                 yield source.found(node.lineno, f"a pure module uses random.{name}")
@@ -400,8 +424,8 @@ def nothing_is_unpickled_or_evaluated(tree: Tree) -> list[str]:
         for found in source.imports:
             if found.top in ("pickle", "marshal", "shelve") and source.path != PICKLING_PROGRAM:
                 wrong.append(source.found(found.line, f"{found.top} is not used here"))
-        for node in source.nodes:
-            if isinstance(node, ast.Call) and is_name(node.func, "eval", "exec"):
+        for node in source.nodes(ast.Call):
+            if is_name(node.func, "eval", "exec"):
                 wrong.append(source.found(node.lineno, f"{called(node.func)}() is not used here"))
     return wrong
 
@@ -410,8 +434,8 @@ def levels_are_compared_with_features(tree: Tree) -> list[str]:
     """Not with a number, and with `FIRST_LEVEL` only as the lower end of a range."""
     wrong = []
     for source in tree.houses:
-        for node in source.nodes:
-            if isinstance(node, ast.Compare) and len(node.ops) == 1:
+        for node in source.nodes(ast.Compare):
+            if len(node.ops) == 1 and "level" in "".join(source.lines[node.lineno - 1 : node.end_lineno]).lower():
                 sides = [ast.unparse(side) for side in (node.left, *node.comparators)]
                 is_level = any(re.search(r"level(\.committed\(\)|\(\))?$", side) for side in sides)
                 if "FIRST_LEVEL" in sides or (is_level and any(side.isdigit() for side in sides)):
@@ -426,7 +450,7 @@ def no_sentence_is_searched_for(tree: Tree) -> list[str]:
     for source in tree.houses:
         if source.path in MAY_SEARCH:
             continue
-        for node in source.nodes:
+        for node in source.nodes(ast.Compare, ast.Call):
             if isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In | ast.NotIn):
                 wanted = node.left
             elif isinstance(node, ast.Call) and node.args and called(node.func) in SEARCHES:
@@ -455,10 +479,8 @@ def exceptions_are_named(tree: Tree) -> list[str]:
     """A catch of everything needs its reason on its line: `# tidy: the reason`."""
     wrong = []
     for source in tree.sources:
-        for node in source.nodes:
-            if not isinstance(node, ast.ExceptHandler | ast.Call) or not catches_everything(node):
-                continue
-            if not re.search(r"# tidy: \S", source.line(node.lineno)):
+        for node in source.nodes(ast.ExceptHandler, ast.Call):
+            if catches_everything(node) and not re.search(r"# tidy: \S", source.line(node.lineno)):
                 wrong.append(source.found(node.lineno, "catches everything, and says not why"))
     return wrong
 
@@ -468,8 +490,7 @@ def nothing_new_is_raised_in_except_star(tree: Tree) -> list[str]:
     return [
         source.found(inner.lineno, "raises in `except*`: raise after the block")
         for source in tree.sources
-        for node in source.nodes
-        if isinstance(node, ast.TryStar)
+        for node in source.nodes(ast.TryStar)
         for handler in node.handlers
         for inner in ast.walk(handler)
         if isinstance(inner, ast.Raise) and inner.exc is not None
@@ -499,10 +520,9 @@ def no_sleep_in_tests(tree: Tree) -> list[str]:
         for found in source.imports:
             if (found.module, found.name) == ("time", "sleep"):
                 wrong.append(source.found(found.line, "time.sleep in a test"))
-        for node in source.nodes:
-            match node:
-                case ast.Attribute(value=ast.Name(id="time"), attr="sleep"):
-                    wrong.append(source.found(node.lineno, "time.sleep in a test"))
+        for node in source.nodes(ast.Attribute):
+            if node.attr == "sleep" and is_name(node.value, "time"):
+                wrong.append(source.found(node.lineno, "time.sleep in a test"))
     return wrong
 
 
@@ -515,6 +535,9 @@ def files_and_functions_are_short(tree: Tree, allowed: dict[str, str] | None = N
     for source in tree.sources:
         if len(source.lines) > FILE_LINES_MAX:
             long[source.path] = source.found(1, f"{len(source.lines)} lines")
+        spans = (one.end_lineno - one.lineno + 1 for one in source.nodes(ast.FunctionDef, ast.AsyncFunctionDef))
+        if max(spans, default=0) <= FUNCTION_LINES_MAX:  # most files; to name and count their functions takes seconds
+            continue
         for name, function in functions(source.syntax):
             if (length := function_lines(function, source)) > FUNCTION_LINES_MAX:
                 long[f"{source.path}::{name}"] = source.found(function.lineno, f"{name} has {length} lines")
@@ -564,47 +587,52 @@ def docstrings_are_there(tree: Tree) -> list[str]:
 
 
 # The patterns are put together from parts, or this file would be the first to break its own rules.
+# A line is tried only if it has one of the words beside the pattern.
 MACHINE_PATH = re.compile(r"(?<![\w.})$*-])/(?:" + "|".join(["work", "root", r"home/\w+"]) + ")/")
-REGISTRY_HOST = re.compile(
-    "|".join(
-        re.escape(".".join(parts))
-        for parts in (
-            ("pypi", "org"),
-            ("pythonhosted", "org"),
-            ("deb", "debian", "org"),
-            ("npmjs", "org"),
-            ("npmjs", "com"),
-            ("crates", "io"),
-            ("anaconda", "org"),
-        )
+MACHINE_PATH_WORDS = ("/work", "/root", "/home")
+REGISTRY_HOSTS = [
+    ".".join(parts)
+    for parts in (
+        ("pypi", "org"),
+        ("pythonhosted", "org"),
+        ("deb", "debian", "org"),
+        ("npmjs", "org"),
+        ("npmjs", "com"),
+        ("crates", "io"),
+        ("anaconda", "org"),
     )
-)
-LEFT_FOR_LATER = re.compile(r"\b(?:" + "|".join(["TO" + "DO", "FIX" + "ME", "X" * 3]) + r")\b")
+]
+REGISTRY_HOST = re.compile("|".join(map(re.escape, REGISTRY_HOSTS)))
+LEFT_FOR_LATER_WORDS = ("todo", "fixme", "xxx")
+LEFT_FOR_LATER = re.compile(rf"\b(?:{'|'.join(LEFT_FOR_LATER_WORDS).upper()})\b")
 # What a reader of the repository cannot open. A public report is cited with its project, as in etcd-io/etcd#14370.
 UNPUBLISHED = re.compile(
     r"\b(?:(?:issue|lesson)s? #?\d+|(?:design|lessons|structure)\.md|(?:independent|security) review)\b", re.IGNORECASE
 )
+UNPUBLISHED_WORDS = ("issue", "lesson", ".md", " review")
 
 
 def no_path_of_one_machine(tree: Tree) -> list[str]:
-    return lines_with(tree, MACHINE_PATH, "a path of somebody's machine")
+    return lines_with(tree, MACHINE_PATH, MACHINE_PATH_WORDS, "a path of somebody's machine")
 
 
 def no_registry_host(tree: Tree) -> list[str]:
-    return lines_with(tree, REGISTRY_HOST, "the host of a package registry")
+    return lines_with(tree, REGISTRY_HOST, REGISTRY_HOSTS, "the host of a package registry")
 
 
 def nothing_left_for_later(tree: Tree) -> list[str]:
-    return lines_with(tree, LEFT_FOR_LATER, "something left for later")
+    return lines_with(tree, LEFT_FOR_LATER, LEFT_FOR_LATER_WORDS, "something left for later")
 
 
 def nothing_unpublished_is_cited(tree: Tree) -> list[str]:
-    return lines_with(tree, UNPUBLISHED, "give the fact itself; a reader cannot open this")
+    return lines_with(tree, UNPUBLISHED, UNPUBLISHED_WORDS, "give the fact itself; a reader cannot open this")
 
 
-def lines_with(tree: Tree, pattern: re.Pattern[str], what: str) -> list[str]:
+def lines_with(tree: Tree, pattern: re.Pattern[str], words: Sequence[str], what: str) -> list[str]:
     return [
-        f"{path}:{number}: {what}: {found[0]}" for path, number, line in tree.texts() if (found := pattern.search(line))
+        f"{path}:{number}: {what}: {found[0]}"
+        for path, number, line in tree.lines_containing(words)
+        if (found := pattern.search(line))
     ]
 
 
