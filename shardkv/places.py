@@ -113,16 +113,24 @@ def lost_disk_advice(name: str, folder: Path | None) -> str:
         replace = "move everything out of its directory, and start it with --heal"
     else:
         replace = f"run `{command('shardkv peer replace', name, dir=folder)}`"
-    if gid := (split_name(name) or (0,))[0]:
-        recover = command("shardkv recover", gid, from_="SURVIVOR_OR_BACKUP", dir=folder)
-        otherwise = f"`{recover}` takes the shards from another peer's directory or from a backup"
-        otherwise += " (if it is the only group, add --to and a new group's number)"
-    else:
-        renew, rebuild = command("shardkv ctrl renew", dir=folder), command("shardkv ctrl rebuild", dir=folder)
-        otherwise = f"`{renew}` and then `{rebuild}` make new controllers"
+    otherwise = lost_majority_advice((split_name(name) or (0,))[0], folder)
     return (
         f"If the other peers are a majority of its group, {replace}. If not, as in a group of one or two, {otherwise}"
     )
+
+
+def lost_majority_advice(gid: int, folder: Path | None) -> str:
+    """Word the way on for a group that has lost its majority for good, as the second half of a sentence."""
+    from shardkv.shell import command  # `get` and `put` load this module
+
+    if gid:
+        recover = command("shardkv recover", gid, from_="SURVIVOR_OR_BACKUP", dir=folder)
+        return (
+            f"`{recover}` takes the shards from another peer's directory or from a backup (if it is the only group, add "
+            "--to and a new group's number)"
+        )
+    renew, rebuild = command("shardkv ctrl renew", dir=folder), command("shardkv ctrl rebuild", dir=folder)
+    return f"`{renew}` makes new controllers, and `{rebuild}` fills them from the running shard groups. No key is lost"
 
 
 class Contacts(tuple[str, ...]):

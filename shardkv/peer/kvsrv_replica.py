@@ -17,7 +17,7 @@ from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog.storage import level_of, mark_level
-from shardkv.store.engine import ReadTxn
+from shardkv.store.engine import CorruptRecord, DamagedFile, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import Reserve
 from shardkv.store.stamp import read_stamp
@@ -53,7 +53,11 @@ class KvsrvReplica(Replica):
         """Open the disk. Raises `StoreError`. `shrink_from` is for `run_replicas`; a kvsrv never restarts to shrink."""
         super().__init__(settings, machine, on_event)
         path = settings.directory / "state"
-        self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"), map_bytes=settings.map_bytes)
+        tables, stamp = kvsrv_tables(machine), settings.stamp("state")
+        try:
+            self._engine = open_shrunk(path, tables, stamp, map_bytes=settings.map_bytes)
+        except (DamagedFile, CorruptRecord) as error:
+            raise DamagedFile(f"{error}. If you have the file, put it back. {settings.lost_disk_advice()}") from error
         self.databases = OpenDatabases(settings.directory, (self._engine,))
         self._writer = ThreadWriter(self._engine, self.fatal, name="state", reserve=Reserve(self._engine))
         self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)

@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shardkv.places import lost_disk_advice, peer_name
+from shardkv.places import lost_disk_advice, lost_majority_advice, peer_name
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
@@ -111,8 +111,10 @@ class PeerSettings(Tuning):
     """False if the peer got its settings as options."""
 
     def lost_disk_advice(self) -> str:
-        """Say what the operator can do if this peer's log/ is lost."""
+        """Say what the operator can do if this peer's log/ is lost, or the state/ of a kvsrv."""
         folder = (self.settings_folder or self.directory.parent) if self.has_file else None
+        if self.is_kvsrv:
+            return f"No other peer has the data of a kvsrv, so {lost_majority_advice(self.gid, folder)}"
         return lost_disk_advice(self.name, folder)
 
     @property

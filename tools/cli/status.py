@@ -98,6 +98,8 @@ def _lines(health: Health) -> Iterator[str]:
             state_and_role = f"{state_word(row):<7} {role}"
             yield f"{row['name']:<12} {state_and_role:<17} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
             waits = health.empty.get(row["name"]) or health.unresolved.get(row["address"], "")
+            if row["state"] == "dead" and row["name"] in health.errors:
+                waits = f"it ended with an error: {health.errors[row['name']]}"
             if role == "learner" and "role" not in row and not waits:
                 waits = "`shardkv peer add` has asked for it: start it, or give it up with `shardkv peer remove`"
             for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):

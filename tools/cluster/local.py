@@ -30,7 +30,16 @@ from shardkv.failures import FAILED
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
 from shardkv.peer.tokens import FILE as STORED_TOKENS
-from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, RUN_FOLDER, rescued_copy, settings_file, split_name
+from shardkv.places import (
+    LOCK_FILE,
+    MANIFEST_FILE,
+    PEER_PREFIX,
+    RUN_FOLDER,
+    lost_majority_advice,
+    rescued_copy,
+    settings_file,
+    split_name,
+)
 from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
@@ -62,6 +71,7 @@ from shardkv.tools.cluster.processes import (
     free_ports,
     has_data,
     is_vacant,
+    lacks_database,
     last_error,
     take_lock,
 )
@@ -245,7 +255,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         manifest, here = self.manifest, self._as_given
         on_disk = {name: here / name for name in manifest.names() if has_data(self.folder / name)}
         active = {gid: manifest.names(gid) for gid, group in manifest.groups.items() if group.active}
-        down = (gid for gid, names in active.items() if 2 * len(on_disk.keys() & names) <= len(names))
+        rescued = {name: copy for name, directory in on_disk.items() if (copy := rescued_copy(directory))}
+        # A peer that runs still has its files open, and one with a rescued copy gets them back at its start.
+        stopped = [name for name in manifest.names() if manifest.local and not self.process(name).is_running()]
+        stopped = [name for name in stopped if manifest.published and name not in rescued]
+        lost = frozenset(name for name in stopped if lacks_database(self.folder / name, _last_made(manifest, name)))
+        failures = {name: self.process(name).failure() for name in stopped if name not in lost}
+        down = (gid for gid, names in active.items() if 2 * len(on_disk.keys() - lost & set(names)) <= len(names))
         return Situation(
             folder=here,
             local=manifest.local,
@@ -256,7 +272,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             highest=max(manifest.groups),
             down=frozenset(down if manifest.local and manifest.published else ()),
             on_disk=on_disk,
-            rescued={name: copy for name, directory in on_disk.items() if (copy := rescued_copy(directory))},
+            lost=lost,
+            errors={name: error for name, (error, _) in failures.items() if error},
+            refused=frozenset(name for name, (_, is_early) in failures.items() if is_early),
+            rescued=rescued,
             foreign=next(filter(None, map(foreign_text, on_disk.values())), ""),
             unstarted=() if manifest.local or manifest.groups[0].created else manifest.groups[0].incarnations,
         )
@@ -726,6 +745,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             self.start_one(name, report, fork=fork, wait=fork)
             if report.running:
                 raise ClusterError(f"{name} runs already")
+            if report.troubles and gid in self._situation().down:  # the trouble names no way on, since `up` adds one
+                way_on = f"If most disks of its group are lost for good, {lost_majority_advice(gid, self._as_given)}"
+                raise ClusterError(f"{report.troubles[name]}. {way_on}")
             if report.troubles:
                 raise ClusterError(report.troubles[name])
         await self.process(name).wait_event("listening", limit_s)
@@ -843,7 +865,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
 
 def _last_made(manifest: Manifest, name: str) -> str:
-    """The part of a peer's directory that is created last."""
+    """The part of a peer's directory that is created last, and without which the peer never starts."""
     return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
 
 

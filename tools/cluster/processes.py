@@ -34,7 +34,7 @@ from typing import Any
 import trio
 
 from shardkv.places import log_file, lost_disk_advice, pid_file
-from shardkv.store.directory import inheriting_owner, names_in_use
+from shardkv.store.directory import DATA_FILE, inheriting_owner, names_in_use
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import KEPT, PEER_MODULES, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
@@ -43,6 +43,8 @@ from shardkv.tools.cluster.fork_server import child_environment as child_environ
 ENDING_S = 5.0
 """How long a new start waits for the end of the last process."""
 POLL_S = 0.01
+FAILURE_BYTES = 1 << 16
+"""So much of a log's end is searched for an error. A refused start writes less."""
 LOOPBACK = "127.0.0.1"
 # From the kernel's headers: they are not in Python's library.
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _HEADER_BYTES = 4, 20, 1, 16
@@ -276,6 +278,20 @@ class PeerProcess:
             how = f" with exit code {code}"
         return f"it ended{how} without an error message; its log is {self.log_file}"
 
+    def failure(self) -> tuple[str, bool]:
+        """Return the error with which the last process in the log has ended, whoever started it, or "" if it had none. The
+        flag says that this came before it had recovered its disk."""
+        try:
+            events = self.events(max(0, self.log_file.stat().st_size - FAILURE_BYTES))
+        except OSError:
+            return "", False
+        steps = [event for event in events if event.get("event") in ("imported", "recovered", "error")]
+        kinds = [step["event"] for step in steps]
+        if kinds[-1:] != ["error"]:
+            return "", False
+        # Each start reports "imported" first.
+        return str(steps[-1].get("text")).removeprefix(f"{self.name}: "), kinds[-2:-1] == ["imported"]
+
     async def wait_event(self, kind: str, limit_s: float) -> dict[str, Any]:
         """Wait for an event after the latest start. Raises `ProcessError` if the peer ends first, or if it takes
         longer."""
@@ -458,6 +474,15 @@ def has_data(directory: Path) -> bool:
         return bool(names_in_use(directory))
     except (FileNotFoundError, NotADirectoryError):
         return False
+
+
+def lacks_database(directory: Path, database: str) -> bool:
+    """Whether the file of this database is certainly gone from a peer's directory."""
+    try:
+        (directory / database / DATA_FILE).stat()
+    except OSError as error:  # this user may only be unable to look
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def is_vacant(directory: Path) -> bool:

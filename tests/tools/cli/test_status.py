@@ -435,6 +435,19 @@ def test_a_peer_whose_name_cannot_be_looked_up_is_shown_with_that_reason(status)
     assert told.problems == {(1, 1): ["silent"]} and "the DNS lookup failed" in told.text
 
 
+@pytest.mark.parametrize("gids", [(0, 1), (0,)])
+def test_failed_lookups_are_blamed_before_the_peers_and_alone_if_all_fail(status, gids):
+    class WithoutNames(Peers):
+        async def call(self, to, *args, **options):
+            if to in [address(gid, peer) for gid in gids for peer in THREE[gid]]:
+                raise Unresolved("the DNS lookup failed")
+            return await super().call(to, *args, **options)
+
+    told = status(WithoutNames(THREE), {0: 1, 1: 3})
+    _, advice, later = told.text.partition("First check this machine's name service")
+    assert told.code == 1 and advice and ("ctrl renew" in later) == ("ctrl renew" in told.text) == (gids == (0,))
+
+
 def test_with_connect_a_command_that_needs_the_directory_asks_for_it(status):
     peers = Peers(THREE)
     del peers.said[0, 0]

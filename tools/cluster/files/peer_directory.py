@@ -90,7 +90,8 @@ def require_database(settings: PeerSettings) -> None:
         listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
         raise CannotOpen(
             f"{directory / database}/ does not exist, but {directory} is not empty: it has {listed}. Put the peer's data "
-            "back as it was. If the peer is new, or its data is lost, move these away and start it again"
+            "back as it was. If the peer has never run, move these away and start it again. Otherwise its disk is lost. "
+            f"{settings.lost_disk_advice()}"
         )
 
 

@@ -9,7 +9,7 @@ each rule also works from the keys that all releases have.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from shardkv.client.router import Routing
@@ -70,6 +70,16 @@ class GroupHealth:
         names = [row["name"] for row in answering if row["peer"] in self.voters and row["mode"] == "recovering"]
         is_stuck = self.leader is None and failures_survived(len(self.voters), len(self.voters) - len(names)) < 0
         return names if is_stuck and len(answering) == len(self.members) and len(self.voters) > 1 else []
+
+    def needs_one_of(self, names: Container[str]) -> bool:
+        """Whether the voters without these peers are no majority."""
+        others = sum(row["peer"] in self.voters and row["name"] not in names for row in self.members)
+        return failures_survived(len(self.voters), others) < 0
+
+    def is_stateless(self, lost: Container[str]) -> bool:
+        """Whether its peers wait for a snapshot that none can send. The `lost` ones cannot start, and so cannot help."""
+        waiting = {row["name"] for row in running(self.members) if row.get("needs_snapshot")}
+        return bool(waiting) and all(row["name"] in waiting or row["name"] in lost for row in self.members)
 
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
         """How many more voters may fail before the group has no working majority; below 0 if it has none. With `stopped`
@@ -209,6 +219,8 @@ class Health:
     """Those of the `unserved` shards that a group serves, but that a client cannot read; with its error."""
     unresolved: dict[str, str] = field(default_factory=dict)
     """By address: why its DNS lookup has failed."""
+    errors: Mapping[str, str] = field(default_factory=dict)
+    """See `Situation.errors`."""
 
     @property
     def rows(self) -> list[PeerRow]:

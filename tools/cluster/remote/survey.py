@@ -41,10 +41,17 @@ async def survey(cluster: RunningCluster, situation: Situation) -> Health:
 
 
 async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bool) -> list[Step]:
-    """What is unfinished after `shardkv up`. If the cluster `is_up`, all groups lead. It asks only the controllers."""
+    """What is unfinished after `shardkv up`. If the cluster `is_up`, all groups lead. It asks only the controllers,
+    unless they do not answer."""
     with suppress(KvError):  # then the directory must do
         if 0 not in situation.down:
             situation = await _with_told(situation, await told_by(cluster.controllers, ROUTING_S))
+    if is_up and situation.num is None:
+        # Controllers without a state elect a leader too, so only their statuses show that they never answer.
+        with suppress(KvError):
+            health = await _round(cluster, situation, {})
+            if renewal := [step for step in health.steps if step.kind == "renew"]:
+                return renewal
     alive = frozenset(name for name, pid in cluster.known.pids.items() if pid is not None)
     steps = unfinished(replace(situation, leading=situation.groups if is_up else frozenset(), running=alive))
     return [step for step in steps if step.is_due or not is_up]
@@ -147,7 +154,7 @@ async def _round(cluster: RunningCluster, situation: Situation, goals: Mapping[i
     unused = frozenset(gid for gid in idle if not groups[gid].members or (gid in silent and (known or gid in retired)))
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
-    health = replace(health, unresolved=found.unresolved)
+    health = replace(health, unresolved=found.unresolved, errors=situation.errors)
     return replace(health, steps=unfinished(_completed(situation, health, retired, found.old)))
 
 
@@ -167,18 +174,32 @@ def _with_groups(told: Situation, health: Health, groups: Mapping[int, GroupHeal
     """Add which of the `groups` that should run have a leader, are only stopped, or may be lost."""
     down = frozenset(gid for gid, group in groups.items() if group.is_down)
     with_dead_peers = {gid for gid in down if _has_dead_peer(groups[gid])}
-    # `shardkv up` can start a local group again, unless the directory too shows it without a majority.
-    maybe_lost = told.down & down if told.local else down
+    # `shardkv up` can start a local group again, unless the directory too shows it without a majority, or it has tried.
+    failing = {gid for gid in down if groups[gid].needs_one_of(told.lost | told.refused)}
+    maybe_lost = (told.down | failing) & down if told.local else down
     blocking = _blocking_voters(health, groups)
+    stateless = frozenset(gid for gid, group in groups.items() if group.is_stateless(told.lost))
+    working = [group for gid, group in groups.items() if group.leader is not None and gid not in stateless]
+    unresolved = [row for row in health.rows if row["address"] in health.unresolved]
     return replace(
         told,
         groups=frozenset(groups),
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
         # Starting is no advice for a group that may be lost, was given up, or was left out by a rebuild.
         stopped=frozenset(with_dead_peers - told.down - told.retired - told.left_out),
-        # Starting peers does not help a group that recovering voters block, even a local one.
-        down=maybe_lost | set(map(gid_in, blocking)),
+        # Starting peers does not help a group that recovering voters block, or that has no state, even a local one.
+        down=maybe_lost | set(map(gid_in, blocking)) | stateless,
         blocking=blocking,
+        stateless=stateless,
+        # A learner that does not run may never have had a disk, and its row says what to do.
+        dead=frozenset(
+            row["name"]
+            for group in working
+            for row in group.members
+            if row["state"] == "dead" and row["peer"] in group.voters
+        ),
+        unresolved=down & {row["gid"] for row in unresolved},
+        is_unseen=len(unresolved) == len(health.rows),
         controllers={row["name"]: row["address"] for row in groups[0].members},
     )
 

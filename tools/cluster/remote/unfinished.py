@@ -58,6 +58,20 @@ class Situation:
     """Those without a majority, perhaps for good."""
     blocking: frozenset[str] = frozenset()
     """The recovering voters of groups whose other voters are no majority. These groups are `down` for good."""
+    stateless: frozenset[int] = frozenset()
+    """The groups in which each peer waits for a snapshot that none can send. These are `down` for good."""
+    lost: frozenset[str] = frozenset()
+    """The peers of `shardkv up` that cannot start, because their log is gone, or the state of a kvsrv."""
+    errors: Mapping[str, str] = field(default_factory=dict)
+    """The errors with which others of its peers have ended, by name. Their causes may be gone by now."""
+    refused: frozenset[str] = frozenset()
+    """Those of them that ended before they had recovered their disks, which may be damaged."""
+    dead: frozenset[str] = frozenset()
+    """Its peers that do not run, in groups that work without them."""
+    unresolved: frozenset[int] = frozenset()
+    """The groups that are `down`, and have a member whose DNS lookup has failed."""
+    is_unseen: bool = False
+    """Whether the DNS lookups of all peers have failed."""
     controllers: Mapping[str, str] = field(default_factory=dict)
     """Their addresses, by name."""
     unstarted: Sequence[int] = ()
@@ -114,13 +128,41 @@ def unfinished(now: Situation) -> list[Step]:
             steps.append(Step("rescued", text, is_due=False))
     if (first := _first_keys(now)) is not None:
         return [*steps, first]
-    if now.stopped:
-        text = f"{_named(now.stopped)}: most peers do not run{now.foreign or '. Start them'}"
-        steps.append(Step("stopped", text, [command("shardkv up --detach", dir=now.folder)], is_due=False))
+    if now.unresolved:
+        text = (
+            f"{_named(now.unresolved)}: peers were not asked, because their DNS lookups failed, and they may well run. "
+        )
+        text += "First check this machine's name service, and the addresses"
+        steps.append(Step("unresolved", text, is_due=False))
+        if now.is_unseen:  # nothing suggests that a peer is lost
+            return steps
+    steps += _starts(now)
     steps += _without_disks(now)
     if (procedure := _next_repair(now) or _upgrade(now)) is not None:
         steps.append(procedure)
     return steps
+
+
+def _starts(now: Situation) -> Iterator[Step]:
+    """Advise how the peers of `shardkv up` that do not run come back, unless their groups have lost the majority."""
+    startable = sorted(now.dead - now.lost)
+    if now.stopped or startable:
+        who = f"{_named(now.stopped)}: most peers do not run" if now.stopped else f"not running: {', '.join(startable)}"
+        start = "Start them" if now.stopped or len(startable) > 1 else "Start it"
+        if _peers_of(now.stopped, set(now.errors)) or now.errors.keys() & startable:  # the start alone may fail again
+            start = f"Remove the cause of each error above, if you can. {start}"
+        yield Step(
+            "stopped",
+            who + (now.foreign or f". {start}"),
+            [command("shardkv up --detach", dir=now.folder)],
+            is_due=False,
+        )
+    for name in sorted(now.dead & {*now.lost, *now.refused}):
+        text = f"{name} has lost its log. If you have it, put it back as it was. Otherwise"
+        if name in now.refused:
+            text = f"if {name} cannot start from its disk,"
+        replace = command("shardkv peer replace", name, dir=now.folder)
+        yield Step("replace", f"{text} give it a new disk, which its group fills", [replace], is_due=False)
 
 
 def _next_repair(now: Situation) -> Step | None:
@@ -282,21 +324,33 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
 
 
 def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word], list[str]]:
-    """Return the values of `recover --from`, and a sentence if some must first be copied from other machines."""
-    survivors = _peers_of(lost, {*now.running, *now.on_disk})
+    """Return the values of `recover --from`, and sentences about those that are not at hand."""
+    survivors = _peers_of(lost - now.stateless, {*now.running, *now.on_disk} - now.lost - now.refused)
     sources: list[Word] = [now.on_disk.get(name) or (now.folder or Path()) / name for name in survivors]
     without_survivor = lost - {gid_in(name) for name in survivors}
+    texts = []
     if without_survivor:
         sources.append("SURVIVOR_OR_BACKUP")
+        texts.append(
+            f"If there is no intact copy and no backup of {_named(without_survivor)}, --empty gives up those keys"
+        )
     elsewhere = [name for name in survivors if name not in now.on_disk]
     if not elsewhere:
-        return sources, []
+        return sources, texts
     what = "the directory (--data)" if now.empty else "the directory"  # such peers have options, not settings files
-    return sources, [f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended"]
+    return sources, [
+        *texts,
+        f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended",
+    ]
 
 
 def _blocked(now: Situation, gid: int) -> str:
-    """Explain why recovering voters keep this group from electing a leader; "" if they do not."""
+    """Explain why this group cannot serve even if its peers run; "" if it may."""
+    if gid in now.stateless:
+        return (
+            f"{_named([gid])} cannot serve: the logs are compacted, and no peer has a state to send to the others. Unless "
+            "you can put the newest state/ of one peer back, waiting does not help"
+        )
     if not (names := _peers_of({gid}, set(now.blocking))):
         return ""
     return (

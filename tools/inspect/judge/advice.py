@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from shardkv.places import split_name
 from shardkv.shell import command
-from shardkv.tools.inspect.ask.scope import by_its_name, replace_command
+from shardkv.tools.inspect.ask.scope import by_its_name, is_served, replace_command, start_command
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.findings import listed
 
@@ -14,6 +15,7 @@ OLD_COPY = (
     "a directory was put back from an old copy, a machine was restored, or a disk has lost writes that it had confirmed"
 )
 BY_HAND = "directories were moved or copied by hand, or the wrong disk is mounted"
+UP = "`shardkv up --detach --dir DIR`"
 
 
 def replacing(disk: Disk) -> str:
@@ -24,10 +26,33 @@ def replacing(disk: Disk) -> str:
     return replace_command(place, place.name if split_name(place.name) or disk.owner is None else disk.owner.name)
 
 
-def way_on(replacement: str, intact: Sequence[str], size: int) -> str:
-    """Say what to do if a disk is lost for good. The command `replacement` needs a majority of the `size` voters."""
+def start_with_its_group(place: Path) -> str:
+    """Return the command that starts the peer with this directory, and in a cluster of `shardkv up` also its group."""
+    return start_command(place) if is_served(place) else UP
+
+
+def new_controllers(place: Path) -> str:
+    """Say how to go on without the controllers, as the second half of a sentence. `place` is the directory of one."""
+    # A rebuild asks the shard groups, so they must run.
+    start = "start the new controllers as it says, and all other peers" if is_served(place) else UP
+    return (
+        f"run `shardkv ctrl renew --dir DIR`, then {start}, then `shardkv ctrl rebuild --dir DIR`. That loses the tokens "
+        "of your programs, but no key."
+    )
+
+
+def way_on(gid: int, place: Path, replacement: str, intact: Sequence[str], size: int) -> str:
+    """Say what to do if the disk at `place` is lost for good. The command `replacement` needs a majority of the `size`
+    voters of group `gid`."""
     if 2 * len(intact) > size > 0:
         return f"If it is lost, start the other peers and run {replacement}. Do not use an old copy."
+    if gid == 0 and is_served(place) and size not in (1, 2):  # the others may be intact on their own machines
+        return (
+            f"If it is lost, and the other controllers are a majority, start them and run {replacement}. If they are not, "
+            f"{new_controllers(place)}"
+        )
+    if gid == 0:
+        return f"Without it the controllers have no majority. If it is lost, {new_controllers(place)}"
     keep = f" Keep a copy of {listed(intact)}: `shardkv inspect scan` reads the keys there." if intact else ""
     lost = "Without it the group has no majority, and cannot replace a peer: acknowledged writes may be lost."
     return f"{lost}{keep}"

@@ -10,13 +10,14 @@ from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.inspect.ask.scope import ClusterFolder
 from shardkv.tools.inspect.facts import Stage
+from shardkv.tools.inspect.judge.advice import new_controllers
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, Kind, listed
 from shardkv.tools.inspect.judge.group import Group
 from shardkv.tools.inspect.rules import RequiredStep
 from shardkv.tools.inspect.words import named, safe
 
 ALL_BACK = "the directories of the whole group were put back from old copies"
-NEWEST = "Do not start the cluster. Keep copies. Put the newest directories of {0} back, or all groups from one backup."
+NEWEST = "Do not start the cluster. Keep copies. Put the newest directories of {0} back"
 
 # --- groups that are older than the others ----------------------------------------------------------------------------
 
@@ -34,9 +35,13 @@ def old_group(group: Group, missed: list[tuple[int, RequiredStep]], with_control
     text = f"it is older than the other groups: it has missed the moves of {moved}"
     cause = ALL_BACK + ("" if with_controllers else ", or a change was cancelled with --accept-loss")
     suspects = tuple(disk.label for disk in group.disks)
-    return Finding(
-        "fault", "old-group", group.place, text, suspects, tuple(evidence), cause, NEWEST.format(group.place)
-    )
+    advice = f"{NEWEST.format(group.place)}, or all groups from one backup."
+    return Finding("fault", "old-group", group.place, text, suspects, tuple(evidence), cause, advice)
+
+
+def _newest_or_new(controllers: Group) -> str:
+    otherwise = new_controllers(controllers.disks[0].place)
+    return f"{NEWEST.format('the controllers')}. If those are lost, stop the controllers, and {otherwise}"
 
 
 def old_controllers(controllers: Group, posted: int, ahead: Mapping[int, int]) -> Finding:
@@ -44,7 +49,7 @@ def old_controllers(controllers: Group, posted: int, ahead: Mapping[int, int]) -
     text = f"the controllers are older than the groups: they know no change after {posted}"
     evidence = tuple(f"group {gid} has done a step of change {num}" for gid, num in ahead.items())
     cause = ALL_BACK if posted else "the controllers are new"
-    advice = NEWEST.format("the controllers") if posted else ""
+    advice = _newest_or_new(controllers) if posted else ""
     return Finding("fault", "old-group", controllers.place, text, controllers.labels, evidence, cause, advice)
 
 
@@ -53,7 +58,7 @@ def controllers_before_rebuild(controllers: Group, later: Sequence[int]) -> Find
     text = "the controllers are older than the last rebuild: the groups refuse them"
     evidence = tuple(f"group {gid} has obeyed controllers of a later epoch" for gid in later)
     suspects = tuple(disk.label for disk in controllers.disks)
-    advice = NEWEST.format("the controllers")
+    advice = _newest_or_new(controllers)
     return Finding("fault", "old-group", controllers.place, text, suspects, evidence, ALL_BACK, advice)
 
 

@@ -12,6 +12,7 @@ from shardkv.tools.inspect.facts import Disk, Owner
 from shardkv.tools.inspect.judge.advice import BY_HAND, replacing, way_on
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, listed
 from shardkv.tools.inspect.judge.group import Group, Log
+from shardkv.tools.inspect.judge.peer_check import able_voters
 from shardkv.tools.inspect.words import counted
 
 KEEP_BOTH = (
@@ -88,7 +89,8 @@ def lost(path: Path, name: str, group: Group | None, size: int) -> Finding:
     left = [] if group is None else group.intact
     voters = f" has {counted(size, 'voter')}" if size else ""
     evidence = f"group {gid_in(name)}{voters}; intact: {listed(left) or 'no peer'}"
-    advice = f"If you have it, put it back as it was. {way_on(replace_command(path, name), left, size)}"
+    if_lost = way_on(gid_in(name), path, replace_command(path, name), able_voters(group) if group else (), size)
+    advice = f"If you have it, put it back as it was. {if_lost}"
     cause = "it was deleted or moved, or its disk is not mounted"
     return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)
 
@@ -108,5 +110,6 @@ def made_again(group: Group, log: Log, witness: str, intact: Sequence[str]) -> F
     text = f"the disk of {peer_name(group.gid, log.shape.peer)} is missing: this is a new one, which its group refuses"
     evidence = (f"{witness} has bootstrapped the group without this disk",)
     cause = "the peer was started with `serve --new` after its directory was lost, or while its disk was not mounted"
-    advice = f"If you have the old directory, put it back as it was. {way_on(replacing(log.disk), intact, group.size)}"
+    if_lost = way_on(group.gid, log.disk.place, replacing(log.disk), intact, group.size)
+    advice = f"If you have the old directory, put it back as it was. {if_lost}"
     return Finding("fault", "missing", str(log.disk.place), text, (log.label,), evidence, cause, advice)

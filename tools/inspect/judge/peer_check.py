@@ -11,11 +11,12 @@ from shardkv.peer.rescue_marker import is_marked
 from shardkv.places import peer_name, rescued_copy, split_name
 from shardkv.raftlog.types import REPAIRED, ZERO
 from shardkv.store.directory import DATA_FILE
+from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.ask.last_words import LastWords, Relapse
 from shardkv.tools.inspect.ask.scope import by_its_name, is_folder, is_served
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge import peer_text
-from shardkv.tools.inspect.judge.advice import replacing, way_on
+from shardkv.tools.inspect.judge.advice import new_controllers, replacing, start_with_its_group, way_on
 from shardkv.tools.inspect.judge.findings import Finding, Kind
 from shardkv.tools.inspect.judge.group import Group, Log
 
@@ -110,28 +111,44 @@ def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> 
     # A folder of `shardkv.open` and a kvsrv never had a log. But an unreadable state (no owner) cannot say whether it had
     # one, and then a peer's name suggests that it did.
     is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
+    is_controller = _is_controller(disk)
+    last_resort = peer_text.without_its_group(disk, is_controller=is_controller, state_only=state_only)
     if is_folder_or_kvsrv:
-        return f"{peer_text.ONLY_DISK} {salvage}"
+        return f"{peer_text.ONLY_PEER} {last_resort}" if is_controller else f"{peer_text.ONLY_DISK} {salvage}"
     # All its fellow members would be here, so none of them can be read.
     if group is None and whole:
-        return f"{peer_text.GROUP_UNREADABLE} {salvage}"
+        return f"{peer_text.GROUP_UNREADABLE} {last_resort}"
+    # The other controllers may be intact elsewhere. If they are not, what is left on this disk is of no use.
+    if group is None and is_controller:
+        return f"{peer_text.PUT_FILES_BACK} {way_on(0, disk.place, replacing(disk), (), 0)}"
     # It was given without its group, whose other disks may be intact elsewhere. A group of one voter has no others.
     if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
         return f"{peer_text.INSPECT_THE_GROUP} {salvage}"
-    if group.size <= 1:  # with 0, no disk names the voters, so no other is known
-        return f"{peer_text.ONLY_PEER} {salvage}"
+    # With a size of 0, no disk names the voters, so no other is known. A whole log needs no other to make the state again.
+    can_replay = only_its_state(disk) and disk.facts is not None and not disk.facts.base
+    if group.size <= 1 and not can_replay:
+        return f"{peer_text.ONLY_PEER} {last_resort}"
     return _choose_advice_in_group(disk, group, kind)
+
+
+def _is_controller(disk: Disk) -> bool:
+    """Tell by its owner, or by its name if it is unreadable, whether a disk is that of a controller."""
+    if disk.owner is not None:
+        # A folder of `shardkv.open` has group 0 too, and a cluster id of zeros.
+        return disk.owner.gid == 0 and any(bytes.fromhex(disk.owner.cluster))
+    return gid_in(by_its_name(disk.place).name) == 0
 
 
 def _choose_advice_in_group(disk: Disk, group: Group, kind: Kind) -> str:
     """Choose the advice for a damaged disk whose group has other voters."""
-    if_lost = way_on(replacing(disk), group.intact, group.size)
+    if_lost = way_on(group.gid, disk.place, replacing(disk), able_voters(group), group.size)
     if only_its_state(disk):
         # A whole log can make the state again. A compacted one needs another peer's snapshot.
         is_compacted = disk.facts and disk.facts.base
         if is_compacted and all(_stateless(log) for log in group.logs):
-            return peer_text.PUT_STATE_BACK
-        return peer_text.START_FOR_NEW_STATE
+            otherwise = "" if group.gid else f" Otherwise {new_controllers(disk.place)}"
+            return peer_text.PUT_STATE_BACK + otherwise
+        return f"{peer_text.START_FOR_NEW_STATE} {start_with_its_group(disk.place)}."
     # A start can repair corrupt records, but not the other kinds: missing files, or log/ and state/ that do not match.
     if kind == "damaged":
         return f"{peer_text.START_FOR_REPAIR} {if_lost}"
@@ -143,6 +160,13 @@ def only_its_state(disk: Disk) -> bool:
     if gone := _missing_databases(disk):
         return gone == ["state"]
     return bool(disk.damage) and all(disk.kind_of(text) in ("state", "old-state") for text in disk.damage)
+
+
+def able_voters(group: Group) -> list[str]:
+    """Return the labels of the voters that can start and vote: the intact ones, and those that will get a new state."""
+    with_logs = [log for log in group.logs if only_its_state(log.disk) and not group.learns(log.shape.peer)]
+    # A compacted log needs the snapshot of an intact peer.
+    return [*group.intact, *(log.label for log in with_logs if group.intact or not log.facts.base)]
 
 
 def _stateless(log: Log) -> bool:

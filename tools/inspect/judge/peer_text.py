@@ -14,7 +14,7 @@ from shardkv.tools.inspect.ask.last_words import LastWords, Relapse
 from shardkv.tools.inspect.ask.scope import by_its_name, start_command
 from shardkv.tools.inspect.facts import Disk, Line, Problem
 from shardkv.tools.inspect.judge import cross_text
-from shardkv.tools.inspect.judge.advice import BY_HAND, OLD_COPY
+from shardkv.tools.inspect.judge.advice import BY_HAND, OLD_COPY, new_controllers
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, Kind, listed
 from shardkv.tools.inspect.judge.group import Group, Log
 from shardkv.tools.inspect.phrases import OWN_MACHINE
@@ -26,14 +26,19 @@ EVIDENCE_MAX = 10
 
 STRAY_COPY = "No peer has a directory of this name. If it is a copy, move it elsewhere, and inspect again."
 ONLY_DISK = "No other disk has this data. Keep a copy. Restore a backup, or see what is left:"
-ONLY_PEER = "No other peer has this data. Restore a backup, or keep a copy and see what is left:"
-GROUP_UNREADABLE = "No peer of its group can be read. Keep copies. Restore a backup, or see what is left:"
+ONLY_PEER = "No other peer has this data. Keep a copy."
+GROUP_UNREADABLE = "No peer of its group can be read. Keep copies."
+FROM_A_COPY = (
+    "`shardkv recover` takes this group's shards from a backup or an intact copy. Other groups keep their writes."
+)
 INSPECT_THE_GROUP = "Keep a copy. If the peer has a group, inspect the whole cluster: the others may have everything."
 PUT_STATE_BACK = (
     "Its log is compacted, and no peer at hand can send it a state. Keep a copy. Put its newest state/ back."
 )
 PUT_FILES_BACK = "It cannot start like this. Keep a copy. Put its own newest files back."
-START_FOR_NEW_STATE = "Its log has all its promises. Keep a copy. Start it with its group: it makes a new state."
+START_FOR_NEW_STATE = (
+    "Its log has all its promises. Keep a copy. It makes a new state when you start it with its group:"
+)
 START_FOR_REPAIR = "Keep a copy. Start it with its group: it repairs what it safely can, or refuses to start."
 
 
@@ -65,6 +70,13 @@ def salvage(disk: Disk, *, state_only: bool) -> str:
     if state_only:  # which `repair` refuses
         return f"`{command('shardkv inspect scan', disk.place)}` shows the keys that are readable."
     return f"`{command('shardkv inspect repair', disk.place, 'NEW')}` copies what is readable."
+
+
+def without_its_group(disk: Disk, *, is_controller: bool, state_only: bool) -> str:
+    """Name the way that loses least if no other peer has the data of a damaged disk."""
+    if is_controller:  # the shard groups can tell what matters of it
+        return f"If you have its newest files, put them back. Otherwise {new_controllers(disk.place)}"
+    return f"{FROM_A_COPY} See what is left here: {salvage(disk, state_only=state_only)}"
 
 
 def put_back(copy: Path) -> str:
@@ -122,7 +134,8 @@ def no_state(group: Group, stateless: Sequence[str]) -> Finding:
     """Report a group that has lost all its states."""
     text = "no peer has a state that its log continues: what was compacted is lost"
     cause = "state/ was lost on all peers"
-    advice = "Keep copies. Put the newest state/ of one peer back, or restore a backup."
+    otherwise = FROM_A_COPY if group.gid else new_controllers(group.disks[0].place)
+    advice = f"Keep copies. Put the newest state/ of one peer back. Otherwise {otherwise}"
     return Finding("fault", "no-state", group.place, text, tuple(stateless), (), cause, advice)
 
 
@@ -156,6 +169,8 @@ def died(disk: Disk, place: Path, words: LastWords) -> Finding:
     death = words.deaths[-1]
     evidence = (f"{words.file} says so at {clock(death.time_ms)}",)
     advice = f"Remove the cause, then run {start_command(place)}."
+    if disk.damage and not death.ran:  # another start would be refused again
+        advice = "See the fault of its disk above."
     text = f"it ended with an error: {death.why}"
     return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, advice=advice)
 

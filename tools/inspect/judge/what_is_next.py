@@ -64,12 +64,16 @@ def _situation(
 
 def _from_disks(usable: Owned, members: Members, earlier: Sequence[Finding]) -> Situation:
     blocking = frozenset(_blocking(members))
+    # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
+    without_state = {finding.place for finding in earlier if finding.kind == "no-state"}
+    stateless = frozenset(gid for gid, group in members.groups.items() if group.place in without_state)
     return Situation(
         # Groups that are ahead of the controllers show that there has been a configuration.
         has_a_past=any(finding.kind == "old-group" and finding.place == "group 0" for finding in earlier),
         members=frozenset(members.groups.keys() - {0}),
         groups=frozenset(members.groups),
-        down=_without_a_majority(members, earlier) | set(map(gid_in, blocking)),
+        down=_without_a_majority(members, earlier) | set(map(gid_in, blocking)) | stateless,
+        stateless=stateless,
         blocking=blocking,
         running=frozenset(owner.name for _, owner in _running(usable)),
         # The other places are addresses of running peers.
@@ -132,7 +136,7 @@ def _levels(members: Members, gids: Container[int]) -> dict[int, int]:
 
 
 def _without_a_majority(members: Members, earlier: Sequence[Finding]) -> frozenset[int]:
-    """Return the groups in which at least half of the voters are known to have lost their logs, or no state is left."""
+    """Return the groups in which at least half of the voters are known to have lost their logs."""
     groups = members.groups
     lost_voters: Counter[int] = Counter()
     # An unreadable directory without a peer's name cannot be counted for any group.
@@ -141,10 +145,7 @@ def _without_a_majority(members: Members, earlier: Sequence[Finding]) -> frozens
         if not is_learner:
             lost_voters[gid] += 1
     # A group is not in `groups` if no disk of it could be read. Its size is 0 if none of them names the voters.
-    down = {gid for gid, count in lost_voters.items() if gid not in groups or 2 * count >= groups[gid].size}
-    # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
-    stateless = {finding.place for finding in earlier if finding.kind == "no-state"}
-    return frozenset(down | {gid for gid, group in groups.items() if group.place in stateless})
+    return frozenset(gid for gid, count in lost_voters.items() if gid not in groups or 2 * count >= groups[gid].size)
 
 
 def _lost_logs(members: Members, earlier: Sequence[Finding]) -> set[str]:
