@@ -256,3 +256,12 @@ def test_a_controller_with_a_settings_file_is_renewed_as_inspect_and_its_refused
         assert site.keys_with(b"old") == KEYS
     finally:
         site.end()
+
+
+@pytest.mark.parametrize("lost", ["server-0-1/log", "server-0-1/log/data.mdb"])
+def test_one_controller_that_is_inspected_alone_does_not_prove_a_lost_majority(originals, tmp_path, lost):
+    folder = shutil.copytree(originals("three"), tmp_path / "cluster")
+    lose(folder, lost)
+    told = call("inspect", folder / "server-0-1").stdout
+    advice = told.partition("what to do:")[2].splitlines()[0]
+    assert "have no majority" not in advice and repairs_in(commands_in(advice, has_majority=True)) == REPLACE + RENEW

@@ -41,12 +41,12 @@ def new_controllers(place: Path) -> str:
     )
 
 
-def way_on(gid: int, place: Path, replacement: str, intact: Sequence[str], size: int) -> str:
+def way_on(gid: int, place: Path, replacement: str, intact: Sequence[str], size: int, *, whole: bool) -> str:
     """Say what to do if the disk at `place` is lost for good. The command `replacement` needs a majority of the `size`
-    voters of group `gid`."""
+    voters of group `gid`. `whole`: all disks of the cluster were read."""
     if 2 * len(intact) > size > 0:
         return f"If it is lost, start the other peers and run {replacement}. Do not use an old copy."
-    if gid == 0 and is_served(place) and size not in (1, 2):  # the others may be intact on their own machines
+    if gid == 0 and not whole and size not in (1, 2):  # the others may be intact elsewhere
         return (
             f"If it is lost, and the other controllers are a majority, start them and run {replacement}. If they are not, "
             f"{new_controllers(place)}"

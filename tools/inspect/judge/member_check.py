@@ -300,7 +300,9 @@ def absent(
         lost |= {whole.path / name: name for name in unseen if gid_in(name) in needed}
         unseen = []
     for path, name in sorted(lost.items()):
-        yield member_text.lost(path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0))
+        yield member_text.lost(
+            path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0), whole=whole is not None
+        )
 
     # Every cluster has controllers, even if nothing at hand names them. But only a disk of a shard group shows that this is
     # a cluster: an unreadable place may be anything, and a folder of `shardkv.open` counts as group 0 itself.

@@ -83,13 +83,16 @@ def replaced(disk: Disk, owner: Owner, own: int, newest: int, source: str, *, by
     return Finding("fault", "replaced", str(disk.place), text, (disk.label,), evidence, cause, advice)
 
 
-def lost(path: Path, name: str, group: Group | None, size: int) -> Finding:
-    """Report the empty or missing directory of a voter. `size` is 0 if the number of voters is unknown."""
+def lost(path: Path, name: str, group: Group | None, size: int, *, whole: bool) -> Finding:
+    """Report the empty or missing directory of a voter. `size` is 0 if the number of voters is unknown. `whole`: it
+    belongs in a whole cluster."""
     text = f"the directory of {name} is {'empty' if path.is_dir() else 'missing'}"
     left = [] if group is None else group.intact
     voters = f" has {counted(size, 'voter')}" if size else ""
     evidence = f"group {gid_in(name)}{voters}; intact: {listed(left) or 'no peer'}"
-    if_lost = way_on(gid_in(name), path, replace_command(path, name), able_voters(group) if group else (), size)
+    if_lost = way_on(
+        gid_in(name), path, replace_command(path, name), able_voters(group) if group else (), size, whole=whole
+    )
     advice = f"If you have it, put it back as it was. {if_lost}"
     cause = "it was deleted or moved, or its disk is not mounted"
     return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)
@@ -110,6 +113,6 @@ def made_again(group: Group, log: Log, witness: str, intact: Sequence[str]) -> F
     text = f"the disk of {peer_name(group.gid, log.shape.peer)} is missing: this is a new one, which its group refuses"
     evidence = (f"{witness} has bootstrapped the group without this disk",)
     cause = "the peer was started with `serve --new` after its directory was lost, or while its disk was not mounted"
-    if_lost = way_on(group.gid, log.disk.place, replacing(log.disk), intact, group.size)
+    if_lost = way_on(group.gid, log.disk.place, replacing(log.disk), intact, group.size, whole=False)
     advice = f"If you have the old directory, put it back as it was. {if_lost}"
     return Finding("fault", "missing", str(log.disk.place), text, (log.label,), evidence, cause, advice)

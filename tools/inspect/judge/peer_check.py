@@ -120,7 +120,7 @@ def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> 
         return f"{peer_text.GROUP_UNREADABLE} {last_resort}"
     # The other controllers may be intact elsewhere. If they are not, what is left on this disk is of no use.
     if group is None and is_controller:
-        return f"{peer_text.PUT_FILES_BACK} {way_on(0, disk.place, replacing(disk), (), 0)}"
+        return f"{peer_text.PUT_FILES_BACK} {way_on(0, disk.place, replacing(disk), (), 0, whole=False)}"
     # It was given without its group, whose other disks may be intact elsewhere. A group of one voter has no others.
     if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
         return f"{peer_text.INSPECT_THE_GROUP} {salvage}"
@@ -128,7 +128,7 @@ def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> 
     can_replay = only_its_state(disk) and disk.facts is not None and not disk.facts.base
     if group.size <= 1 and not can_replay:
         return f"{peer_text.ONLY_PEER} {last_resort}"
-    return _choose_advice_in_group(disk, group, kind)
+    return _choose_advice_in_group(disk, group, kind, whole)
 
 
 def _is_controller(disk: Disk) -> bool:
@@ -139,9 +139,9 @@ def _is_controller(disk: Disk) -> bool:
     return gid_in(by_its_name(disk.place).name) == 0
 
 
-def _choose_advice_in_group(disk: Disk, group: Group, kind: Kind) -> str:
+def _choose_advice_in_group(disk: Disk, group: Group, kind: Kind, whole: bool) -> str:
     """Choose the advice for a damaged disk whose group has other voters."""
-    if_lost = way_on(group.gid, disk.place, replacing(disk), able_voters(group), group.size)
+    if_lost = way_on(group.gid, disk.place, replacing(disk), able_voters(group), group.size, whole=whole)
     if only_its_state(disk):
         # A whole log can make the state again. A compacted one needs another peer's snapshot.
         is_compacted = disk.facts and disk.facts.base
