@@ -19,6 +19,8 @@ The way of a write, from the interface to the disk:
 The files of a database:
 
     directory       the locks that say who may write, and the syncing of files and directories
+    held_files      which files a writer has open, and whether they are still those in the directory
+    read_guard      tells a reader whether a writer may have overwritten what it has read
     data_file       checks data.mdb for damage before LMDB opens it
     lock_file       gives lock.mdb its disk space, so that a read on a full disk does not kill the process
     stamp           says to which cluster, group and peer a database belongs

@@ -13,7 +13,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from zlib import crc32
 
 from shardkv.store.engine import CannotOpen
 from shardkv.store.process_local import ProcessLocal, file_identity
@@ -130,7 +129,7 @@ def share_ownership(path: Path) -> tuple[int, bool]:
         except BlockingIOError:
             raise _in_use(path, owner) from None
         lock_range(owner, fcntl.F_RDLCK, *SHARERS)
-        if not has_sharers(path):  # then `hold_lmdb_locks` has no effect either
+        if not has_sharers(path):  # then `HeldFiles.hold_lmdb_locks` has no effect either
             raise CannotOpen(f"{path} cannot be shared: this kernel lacks open file description locks")
         undo.pop_all()
     return owner, not locked_by_others(owner, *SHARERS)
@@ -161,40 +160,12 @@ def end_ownership(owner: int) -> None:
         os.close(owner)
 
 
-def hold_lmdb_locks(path: Path, until: ExitStack, *shared: int) -> None:
-    """Double LMDB's two locks on its lock file, and `_claim` the files. Call it after the first read transaction, which takes
-    the second lock, and close `until` after the database. `shared` is a sharer's owner.lock. Raises `OSError`, `CannotOpen`.
-
-    The lock on byte 0 says that the file is in use. Without it, the next reader fills the file anew, and the writer may count
-    its commits from 0 again. The lock on the byte of a process id says that this process lives. Without it, others may strike
-    off its readers, whose pages are then reused. Both are POSIX locks, which a process loses when it closes *any* descriptor
-    of the file, as a copy of the folder does. Linux also has locks that belong to one descriptor, and LMDB respects those."""
-    if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
-        handle, data = _for_locks(path / LOCK_FILE, until), _for_locks(path / DATA_FILE, until)
-        for byte in (0, os.getpid()):
-            fcntl.lockf(handle, fcntl.LOCK_SH, 1, byte)  # an exclusive lock of LMDB would keep out even this process
-            lock_range(handle, fcntl.F_RDLCK, byte, 1)
-        _claim(path, data, handle, *shared)
-
-
-def _for_locks(file: Path, until: ExitStack) -> int:
-    handle = owned(os.open(file, os.O_RDONLY | os.O_CLOEXEC))
-    until.callback(end_ownership, handle)
-    until.callback(lock_range, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
-    return handle
-
-
-_CLAIMS = 1 << 33
-"""The bytes from here to twice as far are for `_claim`."""
-
-
-def places_of(path: Path) -> list[str]:
-    """List a database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
-    return [str(path / name) for name in ("", DATA_FILE, LOCK_FILE, OWNER_FILE)]
+CLAIMS = 1 << 33
+"""Each writer locks one of the bytes from here to twice as far in its data file (`shardkv.store.held_files`)."""
 
 
 def are_gone(places: Sequence[str], identities: list[tuple[int, int] | None]) -> bool:
-    """Return whether one of these `places_of` was deleted, moved or replaced since it had this device and inode.
+    """Return whether one of these files or directories was deleted, moved or replaced since it had this device and inode.
 
     An error other than a missing file is no proof of that."""
     try:
@@ -212,21 +183,6 @@ def identity_at(path: str | Path) -> tuple[int, int] | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     return found.st_dev, found.st_ino
-
-
-def _claim(path: Path, *handles: int) -> None:
-    """Lock, in each file, a byte that stands for the inodes of all `places_of`.
-
-    Whoever has locked another one uses that file with other files: some were deleted or replaced since. Each locks before it
-    looks, so two never miss each other."""
-    byte = _CLAIMS + 1 + crc32(repr([Path(place).stat().st_ino for place in places_of(path)]).encode())
-    for handle in handles:
-        lock_range(handle, fcntl.F_RDLCK, byte, 1)
-        if locked_by_others(handle, _CLAIMS, byte - _CLAIMS) or locked_by_others(handle, byte + 1, 2 * _CLAIMS - byte):
-            raise CannotOpen(
-                f"{path} is in use by another process, and some of its files were deleted or replaced since that one "
-                "opened it: try again in a second, or stop that process"
-            )
 
 
 def lock_range(handle: int, kind: int, start: int, length: int) -> None:
@@ -264,7 +220,7 @@ def has_owner(path: Path, *, strict: bool = False) -> bool:
 def has_writer(path: Path) -> bool:
     """Answer as `has_owner` does, but on Linux also if the owner's lock files were deleted."""
     with suppress(OSError), (path / DATA_FILE).open("rb") as data:
-        if locked_by_others(data.fileno(), _CLAIMS, _CLAIMS):
+        if locked_by_others(data.fileno(), CLAIMS, CLAIMS):
             return True
     return has_owner(path)
 
@@ -410,6 +366,23 @@ def _has_entries(directory: Path) -> bool:
         return any(directory.iterdir())
     except OSError:  # usually only root may list it, but each directory in it adds a link
         return directory.lstat().st_nlink > 2
+
+
+def is_mount_point(path: Path) -> bool:
+    """Return whether something is mounted here. On Linux that includes a bind mount from the same file system, which
+    `os.path.ismount` overlooks."""
+    with suppress(OSError):
+        if not path.is_symlink() and _mount_id(path) != _mount_id(path / os.pardir):
+            return True
+    return os.path.ismount(path)
+
+
+def _mount_id(directory: Path) -> list[str]:
+    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        return [line for line in Path(f"/proc/self/fdinfo/{handle}").read_text().splitlines() if line[:7] == "mnt_id:"]
+    finally:
+        os.close(handle)
 
 
 def make_directory(path: Path, *, like: Path | None = None) -> None:

@@ -13,6 +13,10 @@ after it.
 A crash while LMDB creates its file can leave a damaged one. So a new database is created under a temporary name,
 committed, closed, and then renamed. A directory with the right name is always complete.
 
+LMDB takes the number of the last commit from lock.mdb, unless no other process has that file open. A reader can keep a
+lock file open that the last writer never used, and the next commit would then undo the last one. So each writer compares the
+two files when it opens them (`is_lock_file_stale`).
+
 The version of LMDB is set explicitly, because LMDB 0.9 and 1.0 cannot read each other's files.
 """
 
@@ -43,11 +47,9 @@ from shardkv.store.directory import (
     DATA_FILE,
     LOCK_FILE,
     end_ownership,
-    hold_lmdb_locks,
     inheriting_owner,
     locked_directory,
     make_directory,
-    places_of,
     sync_directory,
     sync_file,
     take_ownership,
@@ -66,6 +68,7 @@ from shardkv.store.engine import (
 )
 from shardkv.store.engine import CannotOpen as CannotOpen
 from shardkv.store.failpoints import durable_step
+from shardkv.store.held_files import HeldFiles
 from shardkv.store.lock_file import prepare_lock_file
 from shardkv.store.map_size import SETTING, fitting_size, map_size
 from shardkv.store.records import PROGRESS_RECORDS, open_record, open_records, seal, seal_records
@@ -77,6 +80,7 @@ TEMPORARY_SUFFIX = ".new"
 COPY = "shrink.mdb"
 SHRINK = durable_step("shrink", "the file is replaced by a copy without free pages")
 
+_LOCK_FILE_TRIES = 3  # a new lock file is stale only if a reader of a replaced data file has made it
 _SHORT_BYTES = 2048  # a record with so much payload fits into one page
 _ROW_BYTES = 16  # what a row takes in its page, beside key and payload
 _BOOKKEEPING_BYTES = 16 << 10  # what a file system may count for a file beside its data
@@ -265,6 +269,9 @@ class LmdbEngine:
     and end on the same thread.
     """
 
+    files: HeldFiles
+    """Which files it has open. Only an engine that may write has this."""
+
     def __init__(self, path: Path, env: Any, tables: Sequence[str], locks: ExitStack | None) -> None:
         self.path = path
         self.tables = tuple(tables)
@@ -272,6 +279,7 @@ class LmdbEngine:
         self._locks = locks
         self._pid = os.getpid()
         self._over = ""
+        self._is_closed = False
         self._writing = threading.Lock()
         self._close_s = 0.0
         """How long `close` waits for a commit."""
@@ -287,7 +295,6 @@ class LmdbEngine:
                 ) from None
         self._page_size_bytes: int = env.stat()["psize"]
         self._size_bytes = 0
-        self._identities = None if locks is None else _identities(path)
         self.most_spare_bytes: int | None = None
         """If it is set, a commit that leaves far more than this allocated beyond the last page gives the rest back."""
         self.closed_spare_bytes: Callable[[int], int] | None = None
@@ -327,7 +334,8 @@ class LmdbEngine:
         cls, path: Path, tables: Sequence[str], expected: Stamp | None, *, map_size_bytes: int | None = None
     ) -> LmdbEngine:
         """Open the database for writing. If `expected` is None, it may be any directory of this format. Raises
-        `CannotOpen`, `FormatMismatch` or `CorruptRecord`; then nothing was changed. By default `map_size` chooses the map."""
+        `CannotOpen`, `FormatMismatch` or `CorruptRecord`; then the data is unchanged. By default `map_size` chooses the
+        map."""
         if not path.is_dir():
             raise CannotOpen(
                 f"{path} does not exist; a peer never creates its own directory, because it must not vote with an empty one"
@@ -340,25 +348,24 @@ class LmdbEngine:
             sizes = read_file_sizes(path)  # first, so that no lock file is left in a directory that is not a database
             map_size_bytes = map_size_bytes or map_size(sizes.needed_bytes)
             locks = undo.enter_context(ExitStack())
-            locks.callback(end_ownership, take_ownership(path))
+            owner = take_ownership(path)
+            locks.callback(end_ownership, owner)
             if before is not None:
                 before._abandon()  # the parent has given up the lock
             _finish_shrinking(path)
             short = check_pages(path)
-            env = _open_env(path, len(tables), map_size_bytes, create=False)
-            inherited.pin(env, locks)
+            env, files = _open_as_sole_writer(path, len(tables), map_size_bytes, owner, locks)
             undo.callback(env.close)
-            env.begin().abort()
-            hold_lmdb_locks(path, locks)
             env.reader_check()
             engine = cls(path, env, tables, locks)
+            engine.files = files
             with engine.read() as txn:
                 found = read_stamp(txn, str(path))
             if expected is not None:
                 check_stamp(expected, found, str(path))
             engine._lengthen()
             if short is not None:
-                undo.callback(os.truncate, path / DATA_FILE, short)
+                undo.callback(_cut_back, files, path / DATA_FILE, short)
                 engine._read_all()
             undo.pop_all()
         _open[real] = engine
@@ -483,7 +490,7 @@ class LmdbEngine:
             status = os.fstat(file.fileno())
             length_bytes = max(length_bytes, status.st_size)
             # The caller's locks say nothing about files that have replaced the open ones.
-            if status.st_blocks * 512 > length_bytes + tolerance_bytes and _identities(self.path) == self._identities:
+            if status.st_blocks * 512 > length_bytes + tolerance_bytes and not self.files.has_lost_any():
                 file.truncate(length_bytes)
                 file.truncate(length_bytes)  # only a call that does not extend the file frees space
 
@@ -613,7 +620,7 @@ class LmdbEngine:
 
     def shrink(self) -> bool:
         """Replace the file by a copy without free pages, to give space back to the disk. This closes the engine; open
-        it again. False if there is no space for the copy: then nothing has changed and the engine is still open.
+        it again. False if that fails, usually for lack of space: then the engine is still open, on the same file.
 
         The copy is durable before it replaces the file in one step. So a crash leaves the old file or the new one.
         `open` makes the new name durable. Processes that are reading the old file keep it. The numbers of
@@ -629,15 +636,15 @@ class LmdbEngine:
         except (lmdb.Error, OSError):
             copy.unlink(missing_ok=True)
             return False
+        SHRINK.commit.reach()
         try:
-            SHRINK.commit.reach()
-            self._env.close()
-            # While any process has it open, LMDB's lock file keeps the number of the last transaction. It is deleted a second
-            # time, because another process may open the old file in between.
-            lock = self.path / LOCK_FILE
-            lock.unlink(missing_ok=True)
+            # Readers of the old file keep its lock file, which would show later readers the wrong commit of the new one.
+            (self.path / LOCK_FILE).unlink(missing_ok=True)
             copy.replace(data)
-            lock.unlink(missing_ok=True)
+        except OSError:  # if somebody is deleting the files, the open one may be the last copy
+            return False
+        try:
+            self._env.close()
             SHRINK.done.reach()
             (self.path / FAILED_FILE).unlink(missing_ok=True)
         finally:
@@ -657,7 +664,7 @@ class LmdbEngine:
     def close(self) -> None:
         """See `Engine.close`. If a commit hangs on another thread, the files stay open until the process ends. In a
         forked process they belong to the parent."""
-        self._over = self._over or "is closed"
+        self._over, self._is_closed = self._over or "is closed", True
         self._dbs.clear()
         if self._pid == os.getpid() and self._writing.acquire(timeout=self._close_s):  # never released
             self._env.close()
@@ -669,8 +676,49 @@ class LmdbEngine:
                         self._trim_for_closing(self.closed_spare_bytes)
 
 
-def _identities(path: Path) -> list[tuple[int, int]]:
-    return [(status.st_dev, status.st_ino) for status in map(os.stat, places_of(path))]
+def open_engines(directory: Path) -> list[LmdbEngine]:
+    """List the databases in this directory that this process has open for writing."""
+    own = [engine for engine in _open.values() if engine._pid == os.getpid() and not engine._is_closed]
+    return [engine for engine in own if engine.path.parent == directory]
+
+
+def is_lock_file_stale(env: Any) -> bool:
+    """Return whether LMDB's lock file names another last commit than the data file has.
+
+    The two also differ after a kill in the middle of a commit. LMDB repairs that when the next write transaction begins, so
+    this compares them inside one. That also keeps other writers from committing in between."""
+    txn = env.begin(write=True)
+    try:
+        return bool(txn.id() - 1 != env.info()["last_txnid"])
+    finally:
+        txn.abort()
+
+
+def _open_as_sole_writer(
+    path: Path, tables: int, map_size_bytes: int, owner: int, until: ExitStack
+) -> tuple[Any, HeldFiles]:
+    """Open LMDB's environment, and replace a stale lock file. `owner` holds owner.lock exclusively. Close the
+    environment before `until`."""
+    for _ in range(_LOCK_FILE_TRIES):
+        with ExitStack() as held, ExitStack() as undo:
+            files = HeldFiles(path, owner, held)
+            env = _open_env(path, tables, map_size_bytes, create=False)
+            inherited.pin(env, held)
+            undo.callback(env.close)
+            env.begin().abort()
+            files.hold_lmdb_locks()  # raises if there is a writer whose owner.lock was deleted
+            if not is_lock_file_stale(env):
+                undo.pop_all()
+                until.push(held.pop_all())
+                return env, files
+            (path / LOCK_FILE).unlink(missing_ok=True)  # its readers keep it
+    raise CannotOpen(f"{path / LOCK_FILE} does not match {DATA_FILE}: end the processes that read it, and try again")
+
+
+def _cut_back(files: HeldFiles, data: Path, length_bytes: int) -> None:
+    """Give the data file its length from before the opening, unless another file has taken its place."""
+    if not files.has_lost_data():
+        os.truncate(data, length_bytes)
 
 
 def _finish_shrinking(path: Path) -> None:

@@ -40,7 +40,7 @@ def prepare_lock_file(path: Path) -> None:
         return
     try:
         is_on_btrfs = _is_on_btrfs(path)
-        if (is_on_btrfs or _allocated_bytes(path) < LEAST_BYTES) and not _is_mapped(path):
+        if (is_on_btrfs or _allocated_bytes(path) < LEAST_BYTES) and not is_mapped(path):
             with os.fdopen(os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644), "r+b") as file:
                 (_prepare_on_btrfs if is_on_btrfs else _allocate)(path, file.fileno())
     except OSError as error:
@@ -79,7 +79,7 @@ def shrink_lock_file(path: Path, size_bytes: int) -> None:
     """Cut lock.mdb down to `size_bytes`, if it is larger and this process does not have it open.
 
     Raises `OSError` if that fails, also if another process has the file open."""
-    if (path / LOCK_FILE).stat().st_size > size_bytes and not _is_mapped(path):
+    if (path / LOCK_FILE).stat().st_size > size_bytes and not is_mapped(path):
         with (path / LOCK_FILE).open("r+b") as file, _filled_anew(path, file.fileno()):
             file.truncate(size_bytes)
 
@@ -96,7 +96,7 @@ def _filled_anew(path: Path, handle: int) -> Iterator[None]:
         lmdb.open(bytes(path), readonly=True, create=False, lib_version=GENERATION).close()
 
 
-def _is_mapped(path: Path) -> bool:
+def is_mapped(path: Path) -> bool:
     """Return whether this process has lock.mdb mapped, as it has while the database is open.
 
     Closing any other descriptor of the file would then release LMDB's file locks."""

@@ -34,7 +34,6 @@ from shardkv.store.directory import (
     SHARERS,
     end_ownership,
     has_sharers,
-    hold_lmdb_locks,
     lock_range,
     locked_by_others,
     owned,
@@ -42,8 +41,9 @@ from shardkv.store.directory import (
     whose,
 )
 from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
+from shardkv.store.held_files import HeldFiles
 from shardkv.store.lmdb_engine import MAX_READERS as DEFAULT_READERS
-from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _opening
+from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _opening, is_lock_file_stale
 from shardkv.store.lock_file import prepare_lock_file, shrink_lock_file
 from shardkv.store.map_size import map_size
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp
@@ -211,13 +211,21 @@ class MultiProcessEngine(LmdbEngine):
             # mutex would freeze all others. A spare transaction keeps its slot, so the usual read does not need the mutex.
             map_bytes = _agreed_map_bytes(path, owner, is_first)
             readers = _allocate_readers(path) if is_first else DEFAULT_READERS
+            lmdb_locks = locks.enter_context(ExitStack())
+            files = HeldFiles(path, owner, lmdb_locks)
             env = _open_env(path, len(tables), map_bytes, create=False, readers=readers, spare=1)
             inherited.pin(env, locks)
             undo.callback(env.close)
             env.reader_check()
             env.begin().abort()
+            files.hold_lmdb_locks(owner)
+            # The first sharer's `check` has replaced a stale one. Beside other sharers, a new one would not be theirs.
+            if is_lock_file_stale(env):
+                raise CannotOpen(
+                    f"{path / LOCK_FILE} does not match {DATA_FILE}: close the store in all processes, and open it again"
+                )
             engine = cls(path, env, tables, locks, owner)
-            hold_lmdb_locks(path, locks.enter_context(engine._lmdb_locks), owner)
+            engine.files, engine._lmdb_locks = files, lmdb_locks
             with engine.read() as txn:
                 check_stamp(expected, read_stamp(txn, str(path)), str(path))
             engine._directory = _open_directory(path)

@@ -1,4 +1,4 @@
-"""Notice that the files of open databases were deleted or replaced, and copy the databases before they are closed.
+"""Copy open databases whose files were deleted or replaced, before they are closed.
 
 A deleted file lives on for as long as a process has it open. So the process can still read all of it, but nobody else can.
 
@@ -11,59 +11,21 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import lmdb
 
-from shardkv.store.directory import (
-    DATA_FILE,
-    LOCK_FILE,
-    OWNER_FILE,
-    are_gone,
-    identity_at,
-    inheriting_owner,
-    make_directory,
-    sync_directory,
-)
+from shardkv.store.directory import DATA_FILE, inheriting_owner, make_directory, sync_directory
 from shardkv.store.engine import EngineFenced, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.space import COPY_SPARE_BYTES, disk_free
 
 
-class OpenPlaces:
-    """The identities (device and inode) of the files of the database at `path`. Create it right after opening the database.
-
-    A file that cannot be examined, for example for lack of permission, does not count as lost."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._identities = {name: identity_at(path / name) for name in (DATA_FILE, LOCK_FILE, OWNER_FILE)}
-
-    def _is_lost(self, name: str) -> bool:
-        return are_gone([str(self._path / name)], [self._identities[name]])
-
-    def has_lost_data(self) -> bool:
-        """Return whether the data file was deleted, moved or replaced."""
-        return self._is_lost(DATA_FILE)
-
-    def has_lost_locks(self) -> bool:
-        """Return whether a lock file was deleted, moved or replaced."""
-        return self._is_lost(LOCK_FILE) or self._is_lost(OWNER_FILE)
-
-    def drop_foreign_lock_file(self) -> None:
-        """Delete a lock.mdb that has replaced the open one. Call it after the last commit, and before closing the database.
-
-        While a reader keeps that file open, it has the number of the commit at which the reader came. The next writer would
-        count on from there, and lose later commits. Raises `OSError`."""
-        if self._is_lost(LOCK_FILE) and not self.has_lost_data():
-            (self._path / LOCK_FILE).unlink(missing_ok=True)
-
-
-def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path) -> None:
+def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path) -> dict[Path, os.stat_result]:
     """Copy the open databases `engines`, to which nobody writes any more, into the new folder `target`. Each keeps the name
-    of its directory.
+    of its directory. Return the data files of the copy, for `require_whole`.
 
     The copy is written at the path `unfinished`, and renamed to `target` when it is complete and durable. Raises `OSError`
     or `StoreError`, and then leaves nothing of an incomplete copy. It does not begin a copy that would fill the disk.
@@ -72,9 +34,10 @@ def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path
     shutil.rmtree(unfinished, ignore_errors=True)
     _require_space(target.parent, needed)
     folders = [unfinished / (engine.path.name + TEMPORARY_SUFFIX) for engine in engines]
+    written = {}
     try:
         for engine, folder in zip(engines, folders, strict=True):
-            _copy(engine, folder)
+            written[target / engine.path.name / DATA_FILE] = _copy(engine, folder)
         for folder in folders:
             folder.rename(folder.with_suffix(""))
         sync_directory(unfinished)
@@ -82,6 +45,16 @@ def copy_databases(engines: Sequence[LmdbEngine], unfinished: Path, target: Path
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
     sync_directory(target.parent)
+    return written
+
+
+def require_whole(written: Mapping[Path, os.stat_result]) -> None:
+    """Raise `StoreError` unless each data file of a copy is still the one that was written."""
+    for file, status in written.items():
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if os.path.samestat(found := file.stat(), status) and found.st_size == status.st_size:
+                continue
+        raise StoreError(f"{file} was deleted or replaced as soon as it was written")
 
 
 def _require_space(directory: Path, needed_bytes: int) -> None:
@@ -97,8 +70,8 @@ def _copy_bytes(engine: LmdbEngine) -> int:
     return info.used_bytes - info.free_pages * info.page_size_bytes
 
 
-def _copy(engine: LmdbEngine, folder: Path) -> None:
-    """Copy an open database into the new `folder`. The copy is durable on return."""
+def _copy(engine: LmdbEngine, folder: Path) -> os.stat_result:
+    """Copy an open database into the new `folder`, and describe its data file. The copy is durable on return."""
     make_directory(folder)
     with inheriting_owner(folder / DATA_FILE), (folder / DATA_FILE).open("xb", buffering=0) as file:
         try:
@@ -106,7 +79,9 @@ def _copy(engine: LmdbEngine, folder: Path) -> None:
         except lmdb.Error as error:
             raise StoreError(str(error)) from error
         os.fsync(file.fileno())
+        status = os.fstat(file.fileno())
     sync_directory(folder)
+    return status
 
 
 def _copy_pages(engine: LmdbEngine, folder: Path, handle: int) -> None:

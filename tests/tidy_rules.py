@@ -42,6 +42,7 @@ LMDB_MODULE = "store/lmdb_engine.py"
 LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/lock_file.py", "store/rescue.py", "store/turns.py"}
 # The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
 LMDB_TESTS = (
+    "tests/shardkv/peer/test_rescue_races.py",
     "tests/measure/compare_turns.py",
     "tests/measure/bare_decoder.py",
     "tests/store/",

@@ -314,6 +314,7 @@ async def _start(
     import trio
 
     from shardkv.peer.put_back import put_back
+    from shardkv.peer.rescue import rescuing_after_errors
     from shardkv.peer.rescue_marker import consume_marker
     from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty, require_database, sole_process
 
@@ -340,7 +341,7 @@ async def _start(
 
         if settings.found:
             on_event({"event": "trouble", "text": STILL_FOUNDS})
-        async with trio.open_nursery() as nursery:
+        async with rescuing_after_errors(on_disk, on_event), trio.open_nursery() as nursery:
             if settings.gid and settings.found == "cluster":
                 from shardkv.tools.cluster.procedures.empty_peer import join_first
 

@@ -18,7 +18,7 @@ from shardkv.embedded.forks import no_fork
 from shardkv.embedded.kvsrv_direct import Common
 from shardkv.embedded.kvsrv_shared import SharedCommon
 from shardkv.errors import Unavailable
-from shardkv.store.directory import are_gone, identity_at, places_of
+from shardkv.store.directory import identity_at
 from shardkv.store.multi_process import ASK_S, MultiProcessEngine, write_lock
 from shardkv.store.process_local import ProcessLocal
 
@@ -50,8 +50,7 @@ class Database:
         self.folder = folder
         self.common = common
         self.users = 1
-        self._places = places_of(folder / STATE)
-        self.identities = list(map(identity_at, self._places))
+        self.files = common.engine.files
         self._seen: tuple[int, int, int] | None = None
         self._closing = threading.Lock()
 
@@ -60,7 +59,7 @@ class Database:
 
         The open files still work, but nobody else sees them. `only_data` is cheaper, and enough to lose no write."""
         if not only_data:
-            return are_gone(self._places, self.identities)
+            return self.files.has_lost_any()
         try:
             return self._data_is_gone()
         except OSError as error:
@@ -71,11 +70,11 @@ class Database:
     def _data_is_gone(self) -> bool:
         """Check the data file, but only if the directory has changed: on new kernels, a `stat` makes the next write
         dearer."""
-        directory = os.stat(self._places[0])  # noqa: PTH116
+        directory = os.stat(self.files.places[0])  # noqa: PTH116
         seen = directory.st_dev, directory.st_ino, directory.st_ctime_ns
         if seen != self._seen:
             is_old = time.time_ns() - directory.st_ctime_ns > _TICK_NS
-            if identity_at(self._places[1]) != self.identities[1]:
+            if identity_at(self.files.places[1]) != self.files.identities[1]:
                 return True
             self._seen = seen if is_old else None
         return False
@@ -120,7 +119,7 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
         turn.callback(opening.release)
         for known in _registry().databases.copy():
             # The same directory under any path, or an earlier directory at this path.
-            if known.identities[0] == identity or known.folder == folder:
+            if known.files.identities[0] == identity or known.folder == folder:
                 if known.is_usable() and _use(known, shared):
                     return known
                 known.close()  # failed, replaced or without users: a process cannot have one path open twice
@@ -133,13 +132,10 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
 def _open_present_files(
     folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]
 ) -> Database:
-    """Open a store. Repeat that if a file was replaced meanwhile, also by shrinking: LMDB may have opened either one."""
+    """Open a store. Repeat that if a file was replaced meanwhile: LMDB may have opened either one."""
     while True:
-        before = list(map(identity_at, places_of(folder / STATE)))
         database = Database(folder, _open(folder, shared, now, keep_waiting))
-        # A file that was missing before (None) is fine: the opening creates the lock files. One that is missing now was
-        # deleted meanwhile.
-        if all(new and old in (new, None) for old, new in zip(before, database.identities, strict=True)):
+        if not database.is_gone():
             return database
         with no_fork():
             database.common.writable.close()

@@ -55,6 +55,7 @@ These look after the disk:
     rescue          stops serving, and retries that copy until it succeeds
     rescue_marker   vouches that a rescued copy is unchanged
     put_back        decides which files are the disk, and moves a rescued copy into place
+    leftovers       keeps what lay in that place, unless the copy was made from it
     past            writes the past
     past_format     defines and reads its files
     initial_copy    recognizes the flushes that the past leaves out

@@ -4,6 +4,7 @@
     state/            the applied state, which can be rebuilt
     past/             the recent past, only for `shardkv inspect` (`shardkv.peer.past`)
     rescued-TIME/     a copy of log/ and state/, made because they were deleted while the peer ran (`shardkv.peer.rescue`)
+    KIND.leftover-N/  what lay in the place of such a copy (`shardkv.peer.leftovers`)
     cut-entries.N     readable entries that a repair has cut from the log (`shardkv.peer.cut_entries`)
     state.damaged/    the last damaged state/, kept for people who want to examine it
 
@@ -51,7 +52,7 @@ from shardkv.raftlog.types import ZERO, InitialState
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import inheriting_owner, sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
-from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.lmdb_engine import LmdbEngine, open_engines
 from shardkv.store.map_size import map_size
 from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
@@ -66,6 +67,7 @@ SET_ASIDE = "state.damaged"
 SHRINK_LOG_BYTES = 48 << 20
 """log/ is shrunk only if that frees so much, for example after it has kept entries for a peer that was away. It would soon
 need less than this again."""
+_UNUSABLE_STATE = (DamagedFile, CorruptRecord, StateLost)
 
 
 class PeerEngine(Engine, Protocol):
@@ -105,12 +107,13 @@ def open_disk(
 ) -> PeerDisk:
     """Open and recover a peer's disk. `stamp` is the one of log/. `damage` says what is wrong with state/, if that is
     known already. `map_bytes` is the setting, and `alone` is for `recover`. `way_out` is the advice for a log/ that
-    cannot be repaired. Raises `StoreError`, which says what is wrong; then nothing is left open."""
+    cannot be repaired. Raises `StoreError`, which says what is wrong. Then nothing is left open, unless a data file was
+    deleted or replaced meanwhile (`shardkv.peer.rescue.rescuing_after_errors`)."""
     path, of_state = directory / "state", replace(stamp, kind="state")
     with ExitStack() as undo:
+        undo.callback(_close_unless_gone, directory, open_engines(directory))
         try:
             log = open_shrunk(directory / "log", LOG_TABLES, stamp, map_bytes=map_bytes)
-            undo.callback(log.close)
             state, initial = with_state(
                 log,
                 directory,
@@ -127,6 +130,14 @@ def open_disk(
             raise CorruptLog(f"{error}. Keep a copy of its directory. {way_out}") from error
         undo.pop_all()
     return PeerDisk(log, state, initial)
+
+
+def _close_unless_gone(directory: Path, open_before: Sequence[LmdbEngine]) -> None:
+    """Close what a failed start has opened, unless that may be the last copy of its data."""
+    engines = [engine for engine in open_engines(directory) if engine not in open_before]
+    if not any(engine.files.has_lost_data() for engine in engines):
+        for engine in engines:
+            engine.close()
 
 
 def store_fork(directory: Path, seen: str) -> None:
@@ -160,7 +171,7 @@ def with_state(
     if not damage:
         try:
             return opened("")
-        except (DamagedFile, CorruptRecord, StateLost) as error:
+        except _UNUSABLE_STATE as error:
             damage = str(error)
     if directory is not None and (forked := stored_fork(directory)):
         raise fork_error(forked, damage)
@@ -188,13 +199,13 @@ def _opened(
 ) -> tuple[LmdbEngine, InitialState]:
     if not path.is_dir():
         raise DamagedFile(f"{path} is missing")
-    with ExitStack() as undo:
-        state = open_shrunk(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
-        undo.callback(state.close)
-        save_cut = partial(save_cut_entries, path.parent, stamp.gid, stamp.peer)
-        initial = recover(log, state, time_ms, renewed, config_after, alone, save_cut)
-        undo.pop_all()
-    return state, initial
+    state = open_shrunk(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
+    save_cut = partial(save_cut_entries, path.parent, stamp.gid, stamp.peer)
+    try:
+        return state, recover(log, state, time_ms, renewed, config_after, alone, save_cut)
+    except _UNUSABLE_STATE:
+        state.close()  # `with_state` replaces it. After other errors, `open_disk` decides
+        raise
 
 
 def open_shrunk(

@@ -88,7 +88,6 @@ async def host(
         await rescue(replica, gone)
     for writer, _ in replica.writers:
         writer.close()
-    replica.databases.drop_foreign_lock_files()
     replica.close()
     if replica.damage:
         replica.trouble(replica.damage)
@@ -200,6 +199,8 @@ class _Host:
                 status["refusal"] = about_the_secret(refusal)
         if self._free_bytes is not None:
             status["free_bytes"] = self._free_bytes
+        if leftovers := self._replica.databases.leftovers():
+            status["leftovers"] = [[name, size_bytes] for name, size_bytes in leftovers.items()]
         return status
 
     def _askers_of(self, replica: Replica) -> Askers | None:

@@ -9,21 +9,18 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
-from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from shardkv.peer.leftovers import delete_sources, move_aside
 from shardkv.peer.rescue_marker import KINDS, by_hand_text, marked_databases
 from shardkv.places import rescued_copies
 from shardkv.raftlog.storage import LOG_TABLES, read_boot, read_hard
 from shardkv.raftlog.types import LogId, PeerId
-from shardkv.store.directory import DATA_FILE, InUse, has_writer, sync_directory
+from shardkv.store.directory import DATA_FILE, InUse, has_writer, is_mount_point, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import read_stamp
-
-LEFTOVER = "leftover"
-"""What lay in the place of log/ is kept as `log.leftover-1`, and so on."""
 
 
 class Promises(NamedTuple):
@@ -147,13 +144,15 @@ def _promises_of_copies(directory: Path, copies: Sequence[Path]) -> list[Promise
 def put_back(directory: Path) -> str:
     """Move the peer's rescued copy into place, if it has one. Return a line for its log, or "" if there was nothing to do.
 
-    The caller holds the directory (`hold_directory`), and consumes the marker before it opens a database. Only folders are
-    renamed, durably. After a crash or an `OSError`, call this again. Raises `CannotOpen` if the peer may not start.
+    The caller holds the directory (`hold_directory`), and consumes the marker before it opens a database. Folders are
+    renamed, durably, and only the copy's sources are deleted. After a crash or an `OSError`, call this again. Raises
+    `CannotOpen` if the peer may not start.
     """
     disk = find_disk(directory)
     if disk.refusal:
         raise CannotOpen(disk.refusal)
     if disk.copy is None:
+        delete_sources(directory)  # an interrupted start may have done all but this
         return ""
     # An interrupted start may have moved some of them already.
     kinds = [kind for kind in KINDS if disk.databases[kind].parent == disk.copy]
@@ -163,7 +162,7 @@ def put_back(directory: Path) -> str:
         _require_movable(path, disk.copy)
 
     # log/ leaves first and arrives last. No peer starts without one, so none ever starts from a mix of old and new.
-    leftovers = [_move_aside(path) for path in in_the_way]
+    leftovers = [move_aside(path) for path in in_the_way]
     for kind in reversed(kinds):  # `KINDS` begins with "log"
         (disk.copy / kind).rename(directory / kind)
         sync_directory(directory)
@@ -171,24 +170,17 @@ def put_back(directory: Path) -> str:
     # The disk is complete now. If the folder has other files, it stays.
     with suppress(OSError):
         disk.copy.rmdir()
-    kept = f". What lay there is kept as {' and '.join(leftovers)}, which you can delete" if leftovers else ""
+    delete_sources(directory)
+    names = " and ".join(place.name for place in leftovers if os.path.lexists(place))
+    kept = f". What lay there is kept as {names}, which you can delete" if names else ""
     return f"its rescued copy {disk.copy.name} was put back{kept}"
 
 
 def _require_movable(database: Path, copy: Path) -> None:
     if has_writer(database):
         raise InUse(f"{database} is in use by another process, so {copy} is not put back: stop that process first")
-    if database.is_symlink() or os.path.ismount(database):  # the copy would end up on another disk than was chosen
+    if database.is_symlink() or is_mount_point(database):  # the copy would end up on another disk than was chosen
         raise CannotOpen(
             f"{database} is a link or a mount point, so {copy} is not put back. For each folder of the copy, move all files "
             f"out of the peer's folder of that name, and the copy's {DATA_FILE} into it. Then start the peer"
         )
-
-
-def _move_aside(database: Path) -> str:
-    """Give the database an unused name, durably, and return that name."""
-    places = (database.with_suffix(f".{LEFTOVER}-{number}") for number in count(1))
-    place = next(place for place in places if not os.path.lexists(place))
-    database.rename(place)
-    sync_directory(database.parent)
-    return place.name

@@ -10,18 +10,23 @@ Meanwhile it takes no part in Raft, and its ports only tell why (`shardkv.peer.w
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
 
 import trio
 
+from shardkv.errors import leaves
 from shardkv.peer.disk import store_fork
-from shardkv.peer.replica import Replica
+from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.replica import Event, Replica
 from shardkv.peer.rescue_marker import put_back_text
+from shardkv.peer.settings import PeerSettings
 from shardkv.peer.waiting import Waiting
 from shardkv.raftlog.net.address import CannotListen
 from shardkv.store.engine import StoreError
+from shardkv.store.lmdb_engine import open_engines
 
 FIRST_TRY_S = 0.25
 """The pause before the copy. An `rm -r` of the whole directory can end in this time, and would fail if a new folder
@@ -35,27 +40,65 @@ async def rescue(replica: Replica, gone: list[str]) -> NoReturn:
 
     `gone` names the databases that were deleted or replaced: "log" or "state". The copy is retried until it succeeds, or
     the peer's whole directory is gone."""
-    cause = f"files of {' and '.join(f'{name}/' for name in gone)} were deleted, moved or replaced while the peer ran"
+
+    async def copy() -> Path:
+        if forked := replica.forked():  # the file that remembers this may be deleted too
+            store_fork(replica.settings.directory, forked)
+        replica.store_lists()
+        return await replica.databases.copy()
+
     for writer, _ in replica.writers:
         writer.close()
-    waiting = Waiting(replica.settings, replica.on_event, is_rescuing=True)
+    await _rescue(replica.settings, replica.on_event, gone, copy, replica.close)
+
+
+@asynccontextmanager
+async def rescuing_after_errors(settings: PeerSettings, on_event: Callable[[Event], None]) -> AsyncIterator[None]:
+    """Run a peer in this block. If it fails while it has deleted files open, `rescue` these before it ends.
+
+    The deletion itself can make a start fail, before there is a replica that would notice it."""
+    try:
+        yield
+    except Exception as error:  # tidy: whatever ends the peer, its open files may be the last copy of its data
+        engines = open_engines(settings.directory)
+        databases = OpenDatabases(settings.directory, engines)
+        if not (gone := databases.gone()):
+            raise
+        on_event({"event": "trouble", "text": str(leaves(error)[0])})
+
+        def close() -> None:
+            for engine in engines:
+                engine.close()
+
+        await _rescue(settings, on_event, gone, databases.copy, close)
+
+
+async def _rescue(
+    settings: PeerSettings,
+    on_event: Callable[[Event], None],
+    gone: list[str],
+    copy: Callable[[], Awaitable[Path]],
+    close: Callable[[], None],
+) -> NoReturn:
+    cause = f"files of {' and '.join(f'{name}/' for name in gone)} were deleted, moved or replaced while the peer ran"
+    waiting = Waiting(settings, on_event, is_rescuing=True)
     waiting.set_reason(f"{cause}. It has stopped serving, and copies its open files: do not kill it")
     async with trio.open_nursery() as ports:
         with suppress(CannotListen):  # the copy matters more
             await waiting.open(ports)
-        copy = await _copy(replica, waiting, cause)
+        folder = await _retry(copy, settings.directory, waiting, cause)
+        close()  # at once, because the copy was there a moment ago
+        outcome = f"{settings.directory} is gone: No such file or directory"
+        if folder is not None:
+            outcome = f"{cause}. {put_back_text(folder)}"
         ports.cancel_scope.cancel()
-    replica.close()
-    if copy is None:
-        raise StoreError(f"{replica.settings.directory} is gone: No such file or directory")
-    raise StoreError(f"{cause}. {put_back_text(copy)}")
+    raise StoreError(outcome)
 
 
-async def _copy(replica: Replica, waiting: Waiting, cause: str) -> Path | None:
-    """Retry the copy until it succeeds. Return its folder, or None if the peer's whole directory is gone.
+async def _retry(copy: Callable[[], Awaitable[Path]], directory: Path, waiting: Waiting, cause: str) -> Path | None:
+    """Retry `copy` until it succeeds. Return its folder, or None if the peer's whole directory is gone.
 
     After each failure, `waiting` gets a new reason. It begins with `cause`, which says which files were lost."""
-    directory = replica.settings.directory
     await trio.sleep(FIRST_TRY_S)
     while True:
         try:
@@ -63,10 +106,7 @@ async def _copy(replica: Replica, waiting: Waiting, cause: str) -> Path | None:
                 directory.stat()
             except FileNotFoundError:
                 return None
-            if forked := replica.forked():  # the file that remembers this may be deleted too
-                store_fork(directory, forked)
-            replica.store_lists()
-            return await replica.databases.copy()
+            return await copy()
         except (OSError, StoreError) as error:
             waiting.set_reason(
                 f"{cause}, and it cannot copy its open files into {directory}: {getattr(error, 'strerror', None) or error}. "

@@ -2,7 +2,8 @@
 
 It is a file in the peer's directory, which names the copy and has the *fingerprints* of its folder and its data files. No
 program can give a file a fingerprint of its choice. So the marker fits only the files that the peer wrote, and only until
-somebody moves, unpacks or uses them (docs/internals/rescue.md).
+somebody moves, unpacks or uses them (docs/internals/rescue.md). It also has the fingerprints of the copy's *sources*, the
+data files that it was made from.
 
 Nothing here opens a database, so a damaged one cannot kill the caller.
 """
@@ -10,6 +11,8 @@ Nothing here opens a database, so a damaged one cannot kill the caller.
 from __future__ import annotations
 
 import json
+import os
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,20 +23,26 @@ KINDS = ("log", "state")
 _MARKER_BYTES_MAX = 512
 
 
-def _fingerprint(path: Path) -> str | None:
-    """Return what tells this file from each copy and each later state of it, or None if it is missing.
+def fingerprint(status: os.stat_result) -> str:
+    """Return what tells a file from each copy and each later state of it.
 
     An inode's number is soon given to another file, so its change time is added. The device's number may change at a reboot.
     """
-    try:
-        status = path.lstat()
-    except (FileNotFoundError, NotADirectoryError):
-        return None
     return f"{status.st_ino}:{status.st_ctime_ns}"
 
 
-def write_marker(copy: Path) -> None:
-    """Mark the copy that this process has just made. The marker is durable on return. Raises `OSError`."""
+def _fingerprint(path: Path) -> str | None:
+    """Return the fingerprint of the file at this path, or None if it is missing."""
+    try:
+        return fingerprint(path.lstat())
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
+    """Mark the copy that this process has just made. `sources` has the fingerprints of its sources, by kind.
+
+    The marker is durable on return. Raises `OSError`."""
     files = {kind: copy / kind / DATA_FILE for kind in KINDS if (copy / kind).is_dir()}
     for path in (*files.values(), copy):
         sync_file(path)  # a change time must survive a power cut too
@@ -41,7 +50,8 @@ def write_marker(copy: Path) -> None:
     marker = copy.parent / RESCUE_MARKER_FILE
     marker.unlink(missing_ok=True)
     with inheriting_owner(marker), marker.open("x", encoding="ascii") as stream:
-        json.dump({"copy": copy.name, "folder": _fingerprint(copy), "files": fingerprints}, stream)
+        record = {"copy": copy.name, "folder": _fingerprint(copy), "files": fingerprints, "sources": sources or {}}
+        json.dump(record, stream)
     sync_file(marker)
     sync_directory(copy.parent)
 
@@ -69,6 +79,26 @@ def marked_databases(copy: Path) -> dict[str, Path]:
     return {}
 
 
+def installed_databases(directory: Path) -> list[Path]:
+    """List the databases of the marked copy if all are in their places now, and no writer has opened them."""
+    with suppress(OSError, ValueError):
+        match _read_marker(directory):
+            case {"copy": str(name)}:
+                databases = list(marked_databases(directory / name).values())
+                if all(path.parent == directory for path in databases):
+                    return databases
+    return []
+
+
+def is_source(directory: Path, kind: str, database: Path) -> bool:
+    """Return whether the marked copy of this kind was made from the data file of `database`, as that file is now."""
+    with suppress(OSError, ValueError):
+        match _read_marker(directory):
+            case {"sources": {**sources}} if kind in sources:
+                return (found := _fingerprint(database / DATA_FILE)) is not None and found == sources[kind]
+    return False
+
+
 def _read_marker(directory: Path) -> object:
     marker = directory / RESCUE_MARKER_FILE
     if not marker.is_file() or marker.stat().st_size > _MARKER_BYTES_MAX:
@@ -76,11 +106,11 @@ def _read_marker(directory: Path) -> object:
     return json.loads(marker.read_bytes())
 
 
-def _find(copy: Path, kind: str, fingerprint: object) -> Path:
+def _find(copy: Path, kind: str, marked: object) -> Path:
     """Find a marked database, which an interrupted start may have moved already. Raises `FileNotFoundError`."""
     path = copy / kind if (copy / kind).exists() else copy.parent / kind
     was_opened = (path / OWNER_FILE).exists()
-    if was_opened or fingerprint is None or _fingerprint(path / DATA_FILE) != fingerprint:
+    if was_opened or marked is None or _fingerprint(path / DATA_FILE) != marked:
         raise FileNotFoundError(path)
     return path
 

@@ -182,6 +182,8 @@ class HostStatus(TypedDict, total=False):
     """Only while its calls to the controllers are refused, or its group denies its secret: why."""
     free_bytes: int
     """How much its databases can still grow, on the disk and in their maps."""
+    leftovers: list[list[Any]]
+    """Only if there are any: [name, bytes] of the folders that rescues have left (`shardkv.peer.leftovers`)."""
 
 
 class BriefStatus(PeerInfo, ReplicaStatus, HostStatus):

@@ -49,7 +49,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     --json: one object per peer: name gid peer address state pid denied problems survives unserved unfinished, and of one that
     answers role term leader commit applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
-    past level level_max members followers controllers_unheard_s refusal free_bytes.
+    past level level_max members followers controllers_unheard_s refusal free_bytes leftovers.
     """
     from shardkv.tools.cluster.copies import copy_text, running_elsewhere
     from shardkv.tools.cluster.local import LocalCluster
@@ -231,6 +231,9 @@ def _warnings(row: PeerRow) -> Iterator[str]:
         yield denied
     if "refusal" in row:
         yield f"it and another peer refuse each other, compare their `secret`, `cert` and `ca`: {row['refusal']}"
+    if "leftovers" in row:
+        sizes = ", ".join(f"{name} ({size_bytes / (1 << 20):,.1f} MiB)" for name, size_bytes in row["leftovers"])
+        yield f"it does not use these leftovers of a rescue in its directory: {sizes}. Delete them when its group works"
     if "role" in row and (certificate := row["port"]["certificate"]):
         left_s = certificate["expires_s"] - time.time()
         if left_s < WARN_DAYS * 86400:

@@ -16,6 +16,7 @@ from shardkv.embedded.kvsrv_direct import RESERVE_BYTES
 from shardkv.store import lmdb_engine
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.store.engine import CannotOpen
+from shardkv.store.held_files import HeldFiles
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import CLOSED_BYTES
 from tests.shardkv.embedded.conftest import store_of
@@ -53,8 +54,14 @@ def fill(disk):
 def before_each_cut(monkeypatch, action):
     """Call `action` in each `LmdbEngine._trim` that is about to cut the file, after it has chosen the length."""
     with monkeypatch.context() as patch:
-        identities = lmdb_engine._identities
-        patch.setattr(lmdb_engine, "_identities", lambda path: (action(), identities(path))[1])
+        trim, has_lost_any = lmdb_engine.LmdbEngine._trim, HeldFiles.has_lost_any
+
+        def trim_after_action(engine, *args):
+            with monkeypatch.context() as inside:
+                inside.setattr(engine.files, "has_lost_any", lambda: (action(), has_lost_any(engine.files))[1])
+                trim(engine, *args)
+
+        patch.setattr(lmdb_engine.LmdbEngine, "_trim", trim_after_action)
         yield
 
 

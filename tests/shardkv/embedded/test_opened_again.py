@@ -160,10 +160,10 @@ def test_a_client_stops_using_a_store_that_was_replaced_by_a_copy(tmp_path, monk
 
 FORK_WHILE_OPENING = """
 import os, sys, threading, shardkv, shardkv.embedded
-from shardkv.store import lmdb_engine
+from shardkv.store.held_files import HeldFiles
 
-half_open, forking, hold = threading.Event(), threading.Event(), lmdb_engine.hold_lmdb_locks
-lmdb_engine.hold_lmdb_locks = lambda *args: (half_open.set(), forking.wait(60), hold(*args))
+half_open, forking, hold = threading.Event(), threading.Event(), HeldFiles.hold_lmdb_locks
+HeldFiles.hold_lmdb_locks = lambda *args: (half_open.set(), forking.wait(60), hold(*args))
 os.register_at_fork(before=forking.set)
 kv = shardkv.open_sync(sys.argv[1], shared=True, deadline_s=60)
 thread = threading.Thread(target=kv.add, args=("n",))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 from contextlib import closing
 from dataclasses import replace
 from hashlib import sha256
@@ -12,15 +13,18 @@ from pathlib import Path
 import pytest
 
 from shardkv.peer import rescue_marker
+from shardkv.peer.leftovers import list_leftovers
 from shardkv.peer.put_back import find_disk, put_back
 from shardkv.peer.rescue_marker import consume_marker, write_marker
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.storage import LOG_TABLES, write_hard
 from shardkv.raftlog.types import HardState, LogId
+from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.testing import check_crashes
+from shardkv.tools.cluster.files.peer_directory import aside_place
 from shardkv.tools.inspect.read.directory import NotThere, environments
 from tests.support.waiting import until
 
@@ -165,6 +169,97 @@ def test_a_link_to_another_disk_is_not_replaced(peer):
         put_back(peer)
 
 
+@pytest.mark.system
+def test_a_bind_mount_from_the_same_disk_is_refused_before_anything_is_moved(peer):
+    if os.geteuid() or not shutil.which("mount"):
+        pytest.skip("it needs root and the program mount")
+    for folder in (peer / "log", peer / "state", volume := peer.with_name("volume")):
+        folder.mkdir()
+    subprocess.run(["mount", "--bind", volume, peer / "state"], check=True)
+    try:
+        with pytest.raises(CannotOpen, match="state is a link or a mount point"):
+            put_back(peer)
+        assert aside_place(peer / "state").parent == peer / "state"
+    finally:
+        subprocess.run(["umount", peer / "state"], check=True)
+    assert (peer / "log").exists()
+
+
+# --- leftovers -------------------------------------------------------------------------------------------------------
+
+
+def rescue_intact_disk(peer: Path, harm_copy=lambda copy: None) -> None:
+    """Leave a disk, and a marked copy that was made from it."""
+    make_disk(peer, b"saved")
+    for kind in KINDS:
+        LmdbEngine.open(peer / kind, LOG_TABLES, None).close()  # it makes the lock files
+        (peer / COPY / kind).mkdir(parents=True)
+        shutil.copy(peer / kind / "data.mdb", peer / COPY / kind)
+    harm_copy(peer / COPY)
+    write_marker(peer / COPY, {kind: rescue_marker._fingerprint(peer / kind / "data.mdb") for kind in KINDS})
+
+
+def leftovers(peer: Path) -> list[str]:
+    return sorted(str(file.relative_to(peer)) for file in peer.glob("*.leftover-*/*"))
+
+
+def test_of_the_source_of_a_copy_only_the_data_file_and_the_lock_files_are_deleted(tmp_path):
+    rescue_intact_disk(tmp_path)
+    (tmp_path / "state/notes.txt").write_text("mine")
+    assert put_back(tmp_path).endswith("kept as state.leftover-1, which you can delete")
+    assert leftovers(tmp_path) == ["state.leftover-1/notes.txt"] and list(list_leftovers(tmp_path)) == [
+        "state.leftover-1"
+    ]
+    assert labels(tmp_path / kind for kind in KINDS) == [b"saved"] * 2
+
+
+def touch_later(file: Path) -> None:
+    before_ns = file.stat().st_ctime_ns
+    until(lambda: file.touch() or file.stat().st_ctime_ns > before_ns)
+
+
+def link_to_it(file: Path) -> None:
+    file.symlink_to(file.rename(file.parent.with_name("elsewhere")))
+
+
+@pytest.mark.parametrize(
+    "change", [touch_later, link_to_it, lambda file: shutil.copy(file.rename(file.parent / "x"), file)]
+)
+def test_a_leftover_that_may_not_be_the_source_is_kept(tmp_path, change):
+    rescue_intact_disk(tmp_path)
+    change(tmp_path / "state/data.mdb")
+    put_back(tmp_path)
+    assert labels(tmp_path.glob("*.leftover-*")) == [b"saved"] and "state.leftover-1/owner.lock" in leftovers(tmp_path)
+
+
+def spoil_a_record(copy: Path) -> None:
+    (copy / "state/data.mdb").write_bytes((copy / "state/data.mdb").read_bytes().replace(b"saved", b"sAved"))
+
+
+def spoil_the_pages(copy: Path) -> None:
+    file = copy / "state/data.mdb"
+    meta_pages = file.read_bytes()[: 2 * read_file_sizes(file.parent).page_bytes]
+    file.write_bytes(meta_pages.ljust(file.stat().st_size, b"\xff"))
+
+
+@pytest.mark.parametrize("harm", [spoil_a_record, spoil_the_pages])
+def test_the_sources_of_a_damaged_copy_are_kept(tmp_path, harm):
+    rescue_intact_disk(tmp_path, harm)
+    put_back(tmp_path)
+    assert labels(tmp_path.glob("*.leftover-*")) == [b"saved"] * 2
+
+
+@pytest.mark.parametrize("was_used", [False, True])
+def test_the_next_start_deletes_the_sources_unless_the_copy_was_used_in_between(tmp_path, monkeypatch, was_used):
+    rescue_intact_disk(tmp_path)
+    with monkeypatch.context() as killed:
+        killed.setattr("shardkv.peer.put_back.delete_sources", lambda directory: None)
+        put_back(tmp_path)
+    if was_used:  # by a release that ignores the marker
+        LmdbEngine.open(tmp_path / "log", LOG_TABLES, None).close()
+    assert put_back(tmp_path) == "" and len(list_leftovers(tmp_path)) == 2 * was_used
+
+
 # --- power cuts ------------------------------------------------------------------------------------------------------
 
 
@@ -187,7 +282,7 @@ def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path
     def setup():
         make_disk(tmp_path, b"old", boot=1)
         make_disk(tmp_path / COPY, b"saved")
-        write_marker(tmp_path / COPY)
+        write_marker(tmp_path / COPY, {"state": rescue_marker._fingerprint(tmp_path / "state/data.mdb")})
 
     def start():
         put_back(tmp_path)
@@ -198,7 +293,8 @@ def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path
         assert labels(find_disk(tmp_path).databases.values()) == [b"saved"] * 2
         start()
         assert labels(tmp_path / kind for kind in KINDS) == [b"saved"] * 2
-        assert labels(tmp_path.glob("*.leftover-*")) == [b"old"] * 2
+        assert labels([tmp_path / "log.leftover-1"]) == [b"old"]
+        assert not (tmp_path / "state.leftover-1/data.mdb").exists()
 
     check_crashes(start, setup=setup, check=check, folder=tmp_path, kinds=["crash", "kill", "disk-full"])
 

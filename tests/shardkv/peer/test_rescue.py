@@ -11,17 +11,17 @@ import struct
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
 import trio.testing
 
 import shardkv
-from shardkv.ctrler.service import create_controller, run_controller
-from shardkv.errors import leaves
-from shardkv.peer import disk, rescue
+from shardkv.ctrler.service import run_controller
+from shardkv.peer import disk, open_databases, rescue
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import find_disk
 from shardkv.peer.replica import FATAL_EXIT
@@ -35,6 +35,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import SEEMS_FULL
 from shardkv.store.stamp import Stamp
 from shardkv.tools import serve
+from shardkv.tools.cli import status as status_command
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.local import Layout
@@ -43,48 +44,10 @@ from shardkv.tools.cluster.processes import ProcessError, child_environment, is_
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from tests.shardkv.peer.lone_peer import running
 from tests.support import clusters
 from tests.support.cli import call
 from tests.support.waiting import LIMIT_S, eventually, until
-
-
-class Peer:
-    """A lone controller in the test's process."""
-
-    def __init__(self, folder: Path, store: str) -> None:
-        self.manifest = Layout(ctrl_peers=1, store=store).local_manifest()
-        self.settings = self.manifest.settings(folder, 0, 0)
-        self.directory, self.address = self.settings.directory, self.manifest.controllers[0]
-        self.events, self.stop, self.error = [], trio.Event(), None
-        create_controller(self.settings)
-
-    async def run(self) -> None:
-        try:
-            await serve._start(run_controller, None, self.settings, on_event=self.events.append, stop=self.stop)
-        except* StoreError as errors:
-            self.error = str(leaves(errors)[0])
-
-    def starts(self) -> list[dict]:
-        return [event for event in self.events if event["event"] == "recovered"]
-
-    async def start_and_stop(self) -> None:
-        self.error = None
-        self.stop.set()
-        await self.run()
-
-    def has_said(self, words: str) -> bool:
-        return any(words in str(event) for event in self.events)
-
-
-@asynccontextmanager
-async def running(folder: Path, store: str = "kvraft"):
-    """The block ends when the peer has ended."""
-    peer = Peer(folder, store)
-    with trio.fail_after(LIMIT_S):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(peer.run)
-            await eventually(lambda: peer.has_said("leader"))
-            yield peer
 
 
 @pytest.fixture(autouse=True)
@@ -237,6 +200,45 @@ async def test_a_peer_that_is_stopped_before_its_next_look_saves_them_too(tmp_pa
     assert str(rescued_copy(peer.directory)) in peer.error
 
 
+async def test_a_copy_that_loses_a_file_is_made_again_and_its_rest_is_removed(tmp_path, monkeypatch):
+    mark, names = open_databases.write_marker, (f"2026010{day}T000000Z" for day in range(1, 9))
+
+    def mark_and_delete(copy, sources):
+        mark(copy, sources)
+        if copy.name == "rescued-20260101T000000Z":
+            (copy / "log/data.mdb").unlink()
+
+    monkeypatch.setattr(open_databases, "write_marker", mark_and_delete)
+    monkeypatch.setattr(open_databases, "time", SimpleNamespace(strftime=lambda *_: next(names), gmtime=tuple))
+    async with running(tmp_path) as peer:
+        shutil.rmtree(peer.directory / "log")
+    (copy,) = peer.directory.glob("*rescue*")
+    assert copy.name == "rescued-20260102T000000Z" and find_disk(peer.directory).copy == copy
+    assert peer.has_said("log/data.mdb was deleted or replaced as soon as it was written")
+
+
+async def test_a_failed_marker_causes_no_second_copy(tmp_path):
+    async with running(tmp_path) as peer:
+        (peer.directory / "put-back").mkdir()
+        shutil.rmtree(peer.directory / "log")
+    (copy,) = peer.directory.glob("*rescue*")
+    assert f"saved its data in {copy}. Unless" in peer.error and not peer.has_said("cannot copy")
+
+
+async def test_a_rescue_leaves_no_intact_database_behind_and_status_names_the_other_leftovers(tmp_path):
+    async with running(tmp_path) as peer:
+        put_a_copy_in_place(peer.directory / "log/data.mdb")
+    async with peer.running(), network(peer.manifest.cluster, peer.manifest.token) as rpc:
+        status = await peer_calls.peer_status(rpc, peer.address, LIMIT_S)
+        peer.stop.set()
+    (leftover,) = peer.directory.glob("*leftover*")
+    ((name, size_bytes),) = status["leftovers"]
+    assert name == leftover.name == "log.leftover-1" and peer.has_said("kept as log.leftover-1, which")
+    assert size_bytes > (leftover / "data.mdb").stat().st_blocks * 512 > 0
+    (warning,) = status_command._warnings({**status, "denied": None})
+    assert f"log.leftover-1 ({size_bytes / 2**20:.1f} MiB)" in warning
+
+
 async def test_deleting_what_a_peer_does_not_need_is_harmless(tmp_path):
     async with running(tmp_path) as peer:
         for name in ("past", "state.damaged", "replaced", "rescued-20260101T000000Z"):
@@ -281,10 +283,11 @@ def test_an_interrupted_copy_never_looks_complete(tmp_path, monkeypatch):
     copy_one = copying._copy
 
     def copy_and_look(engine, folder):
-        copy_one(engine, folder)
+        status = copy_one(engine, folder)
         seen.append([str(file.relative_to(tmp_path)) for file in sorted(tmp_path.glob("*/*/data.mdb"))])
         if len(seen) == 2:
             raise OSError("the disk fails")
+        return status
 
     monkeypatch.setattr(copying, "_copy", copy_and_look)
     with (

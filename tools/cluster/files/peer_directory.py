@@ -19,6 +19,7 @@ from shardkv.store.directory import (
     has_owner,
     hold_directory,
     inheriting_owner,
+    is_mount_point,
     names_in_use,
     sync_directory,
     take_ownership,
@@ -151,7 +152,7 @@ def _stamp(database: Path) -> Stamp | None:
 def aside_place(directory: Path) -> Path:
     """Where `set_aside` keeps the old data: beside the directory, or in it if the directory itself must stay. Raises
     `CannotOpen` if something else than older data is there."""
-    stays = directory.is_symlink() or os.path.ismount(directory) or not _is_all_own(directory)
+    stays = directory.is_symlink() or is_mount_point(directory) or not _is_all_own(directory)
     stays = stays or not os.access(directory.parent, os.W_OK)
     if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
         stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)

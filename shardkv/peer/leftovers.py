@@ -1,0 +1,80 @@
+"""The folders that rescues leave in a peer's directory.
+
+A *leftover* is what lay in the place of a rescued copy that was put back, such as `state.leftover-1`. Often it is the
+intact database from which the copy was made, so each rescue would add the size of the data to the disk.
+
+**The rule**: a leftover is deleted only if the marker proves it to be the source of the installed copy, and all records of
+that copy are sound. The others are the operator's.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+
+from shardkv.peer.rescue_marker import installed_databases, is_source
+from shardkv.places import UNFINISHED_RESCUE_PREFIX
+from shardkv.store.data_file import check_pages, table_names, verify_pages
+from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer, sync_directory
+from shardkv.store.engine import StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+
+_SUFFIX = ".leftover-"
+_NAME = re.compile(rf"((log|state)\{_SUFFIX}|{UNFINISHED_RESCUE_PREFIX})[0-9]+")
+
+
+def move_aside(database: Path) -> Path:
+    """Make the database a leftover with an unused name, durably, and return its new place."""
+    places = (database.with_suffix(f"{_SUFFIX}{number}") for number in count(1))
+    place = next(place for place in places if not os.path.lexists(place))
+    database.rename(place)
+    sync_directory(database.parent)
+    return place
+
+
+def delete_sources(directory: Path) -> None:
+    """Delete the leftovers from which the installed copy was made. Call it before the marker is consumed.
+
+    It raises nothing, and a crash in it is harmless: the peer needs no leftover."""
+    installed = installed_databases(directory)
+    with suppress(OSError, StoreError):
+        sources = [
+            leftover
+            for database in installed
+            for leftover in directory.glob(f"{database.name}{_SUFFIX}*")
+            if not leftover.is_symlink() and is_source(directory, database.name, leftover) and not has_writer(leftover)
+        ]
+        if sources and all(map(_is_sound, installed)):
+            for source in sources:
+                _delete(source)
+
+
+def _is_sound(database: Path) -> bool:
+    """Return whether all pages and records of an unused database pass their checks. Raises `StoreError` or `OSError`."""
+    tables = sorted(set[str]().union(*table_names(database)))
+    # The pages come first, because a damaged one can kill the process that reads it through LMDB.
+    if not tables or check_pages(database) is not None or verify_pages(database):
+        return False
+    with closing(LmdbEngine.open_readonly(database, tables, lock=False, check=False)) as engine:
+        return all(payload is not None for table in tables for _, payload in engine.salvage(table))
+
+
+def _delete(leftover: Path) -> None:
+    # The data file goes last: after a kill, the next start knows the folder by it.
+    for name in (LOCK_FILE, OWNER_FILE, DATA_FILE):
+        (leftover / name).unlink(missing_ok=True)
+    sync_directory(leftover)  # before the marker goes, which alone can tell that this is a source
+    with suppress(OSError):  # if it has other files, it stays
+        leftover.rmdir()
+
+
+def list_leftovers(directory: Path) -> dict[str, int]:
+    """Return the bytes that each leftover takes on the disk, by name. Unfinished copies of earlier rescues count too."""
+    sizes = {}
+    with suppress(OSError):  # somebody is deleting them
+        for folder in sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name)):
+            sizes[folder.name] = sum(path.lstat().st_blocks * 512 for path in (folder, *folder.rglob("*")))
+    return sizes

@@ -1,0 +1,141 @@
+"""The files that a writer has open: which ones they are, and the locks that tell this to other processes.
+
+A path says nothing about an open file, because the file may be deleted or replaced at any time. py-lmdb does not show its
+descriptors. So a writer opens its own just before LMDB does, and keeps them until LMDB has closed the files.
+
+**The rule**: whatever a writer knows about the identity of its files comes from these descriptors.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from zlib import crc32
+
+from shardkv.store import inherited
+from shardkv.store.directory import (
+    CLAIMS,
+    DATA_FILE,
+    LOCK_FILE,
+    OWNER_FILE,
+    are_gone,
+    end_ownership,
+    identity_at,
+    inheriting_owner,
+    lock_range,
+    locked_by_others,
+    owned,
+)
+from shardkv.store.engine import CannotOpen
+from shardkv.store.lock_file import is_mapped
+from shardkv.store.process_local import file_identity
+
+Identity = tuple[int, int] | None
+"""The device and the inode of a file; None if there is no file."""
+
+_HAS_RANGE_LOCKS = sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK")
+
+
+def places_of(path: Path) -> list[str]:
+    """List a database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
+    return [str(path / name) for name in ("", DATA_FILE, LOCK_FILE, OWNER_FILE)]
+
+
+class HeldFiles:
+    """The record of the files of a database that this process writes to.
+
+    A file that cannot be examined, for example for lack of permission, does not count as lost."""
+
+    def __init__(self, path: Path, owner: int, until: ExitStack) -> None:
+        """Open the files, right before LMDB does. `owner` is the descriptor of owner.lock. Close `until` after the
+        database. Raises `OSError` or `CannotOpen`."""
+        _refuse_if_read_here(path)
+        self._path = path
+        self.parent = identity_at(path.parent)
+        """The directory in which the database was found."""
+        directory = identity_at(path)
+        self.data = _hold(path / DATA_FILE, 0, until)
+        """A descriptor of data.mdb, for reading."""
+        with inheriting_owner(path / LOCK_FILE):
+            self._lock = _hold(path / LOCK_FILE, os.O_CREAT, until)
+        self.places = places_of(path)
+        self.identities: list[Identity] = [directory, *map(file_identity, (self.data, self._lock, owner))]
+        """Those of the `places`. No other file can get one of them while its descriptor is open."""
+
+    def has_lost_any(self) -> bool:
+        """Return whether the directory or one of its files was deleted, moved or replaced."""
+        return are_gone(self.places, self.identities)
+
+    def has_lost_data(self) -> bool:
+        """Return whether the data file was deleted, moved or replaced."""
+        return are_gone(self.places[1:2], self.identities[1:2])
+
+    def has_lost_locks(self) -> bool:
+        """Return whether a lock file was deleted, moved or replaced."""
+        return are_gone(self.places[2:], self.identities[2:])
+
+    def hold_lmdb_locks(self, *shared: int) -> None:
+        """Double LMDB's two locks on its lock file, and claim the files. Call it after the first read transaction, which
+        takes the second lock. `shared` is a sharer's owner.lock. Raises `OSError` or `CannotOpen`.
+
+        The lock on byte 0 says that the file is in use. Without it, the next reader fills the file anew, and the writer may
+        count its commits from 0 again. The lock on the byte of a process id says that this process lives. Without it, others
+        may strike off its readers, whose pages are then reused. Both are POSIX locks, which a process loses when it closes
+        *any* descriptor of the file, as a copy of the folder does. Linux also has locks that belong to one descriptor, and
+        LMDB respects those."""
+        if _HAS_RANGE_LOCKS:
+            for byte in (0, os.getpid()):
+                fcntl.lockf(self._lock, fcntl.LOCK_SH, 1, byte)  # LMDB's exclusive one would keep out even this process
+                lock_range(self._lock, fcntl.F_RDLCK, byte, 1)
+            self._claim(self.data, self._lock, *shared)
+
+    def _claim(self, *handles: int) -> None:
+        """Lock, in each file, the byte that stands for the inodes of all `places`.
+
+        Whoever has locked another one uses that file with other files: some were deleted or replaced since. Each locks before
+        it looks, so two never miss each other."""
+        byte = _claim_byte(self.identities)
+        for handle in handles:
+            lock_range(handle, fcntl.F_RDLCK, byte, 1)
+            if _has_other_claim(handle, byte):
+                raise CannotOpen(
+                    f"{self._path} is in use by another process, and some of its files were deleted or replaced since that "
+                    "one opened it: try again in a second, or stop that process"
+                )
+
+
+def writer_has_other_files(path: Path) -> bool:
+    """Return whether a process writes to this data file with lock files that are no longer in the directory.
+
+    Only Linux can tell."""
+    with suppress(OSError), (path / DATA_FILE).open("rb") as data:
+        return _has_other_claim(data.fileno(), _claim_byte(list(map(identity_at, places_of(path)))))
+    return False
+
+
+def _claim_byte(identities: list[Identity]) -> int:
+    """Return the byte for these `places_of`. Processes of older releases lock the same one."""
+    return CLAIMS + 1 + crc32(repr([identity and identity[1] for identity in identities]).encode())
+
+
+def _has_other_claim(handle: int, byte: int) -> bool:
+    return locked_by_others(handle, CLAIMS, byte - CLAIMS) or locked_by_others(handle, byte + 1, 2 * CLAIMS - byte)
+
+
+def _hold(file: Path, flags: int, until: ExitStack) -> int:
+    handle = owned(os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | flags, 0o644))
+    until.callback(end_ownership, handle)
+    if _HAS_RANGE_LOCKS:
+        until.callback(lock_range, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
+    return handle
+
+
+def _refuse_if_read_here(path: Path) -> None:
+    """Raise `CannotOpen` if this process reads the database. py-lmdb would refuse too, but then closing our descriptor of
+    lock.mdb would end that reader's locks."""
+    with suppress(OSError):  # only Linux lists what a process has mapped
+        if is_mapped(path) and path.resolve() not in inherited.abandoned:
+            raise CannotOpen(f"{path} is already open in this process")
