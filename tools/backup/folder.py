@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO
@@ -25,6 +25,7 @@ from shardkv.raftlog.storage import mark_level
 from shardkv.store.directory import locked_directory, make_directory, names_in_use, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, quiet
 from shardkv.tools.backup.source import OldShards, checked_rows
@@ -47,11 +48,24 @@ def back_up_folder(folder: Path, file: Target, progress: Progress = quiet) -> To
     with new_backup(file) as new:
         with (
             closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()), growing=True)) as engine,
+            _guarded(state),
             engine.read() as view,
         ):
             check_stamp(STAMP, read_stamp(view, str(state)), str(state))
             digest = _write(view, new.stream, wall_ms(), progress)
         return new.finish(digest, progress)
+
+
+@contextmanager
+def _guarded(state: Path) -> Iterator[None]:
+    """Raise `Refused`, also instead of another error, if a writer may have overwritten what this block has read."""
+    guard = ReadGuard(state)
+    guard.use_locks()
+    try:
+        yield
+    finally:
+        if not guard.holds():
+            raise Refused(f"a lock file of {state} was deleted or replaced while it was read: run the command again")
 
 
 def _write(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progress = quiet) -> bytes:

@@ -3,11 +3,10 @@
 With locks, LMDB opens lock.mdb for writing, and its first user fills it anew. Without them (`MDB_NOLOCK`) it does not open
 that file at all. But then a peer that starts does not know of the reader, and may reuse the pages that are being read.
 
-It cannot do so unnoticed. A peer writes owner.lock before it opens LMDB. And LMDB overwrites no page of the newest commit,
-so a meta page changes before any page that is being read. Both are in an environment's `mark`.
+It cannot do so unnoticed (`shardkv.store.read_guard`). The same goes for a running peer whose lock.mdb is not the reader's.
 
-**The rule**: the mark is taken before anything is read, and nothing that was read counts until the mark was seen to be the
-same afterwards. `watching` looks at its end, and `verbs` before each line of an answer.
+**The rule**: the guard is made before anything is read, and nothing that was read counts until the guard was seen to hold
+afterwards. `watching` looks at its end, and `verbs` before each line of an answer.
 """
 
 from __future__ import annotations
@@ -16,10 +15,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from shardkv.store.directory import Mark, has_owner, mark
+from shardkv.store.directory import has_owner
+from shardkv.store.read_guard import ReadGuard
 from shardkv.tools.common.failure import UNREACHABLE, Failure
 
-_watched: list[dict[Path, Mark]] = []
+_watched: list[list[ReadGuard]] = []
 
 
 class Started(Failure):
@@ -33,41 +33,37 @@ class Started(Failure):
         )
 
 
-def _check(marks: dict[Path, Mark]) -> None:
-    for path, before in marks.items():
-        if mark(path) != before:
-            raise Started(path.parent)
-
-
-def is_watching() -> bool:
-    """Return whether this process reads a stopped peer."""
-    return bool(_watched)
+def _check(guards: list[ReadGuard]) -> None:
+    for guard in guards:
+        if not guard.holds():
+            raise Started(guard.path.parent)
 
 
 def check_all() -> None:
-    """Raise `Started` unless all that this process is `watching` is as it was."""
-    for marks in _watched:
-        _check(marks)
+    """Raise `Started` unless all that this process has read while `watching` is valid."""
+    for guards in _watched:
+        _check(guards)
 
 
 @contextmanager
 def watching(paths: Iterable[Path]) -> Iterator[bool]:
     """Yield whether these environments of one peer are stopped.
 
-    If so, they may be read without locks in this block. It raises `Started` at its end if that was not safe, also instead
-    of another error.
+    If so, they may be read without locks in this block, and otherwise with locks. It raises `Started` at its end if that was
+    not safe, also instead of another error.
     """
-    marks = {path: mark(path) for path in paths}
-    if any(map(has_owner, marks)):
-        yield False
-        return
-    _watched.append(marks)
+    guards = [ReadGuard(path) for path in paths]
+    is_stopped = not any(has_owner(guard.path) for guard in guards)
+    if not is_stopped:
+        for guard in guards:
+            guard.use_locks()
+    _watched.append(guards)
     try:
-        yield True
+        yield is_stopped
     except Exception:  # tidy: it is raised again, unless it may come from pages that were overwritten
-        _check(marks)
+        _check(guards)
         raise
     else:
-        _check(marks)
+        _check(guards)
     finally:
-        _watched.remove(marks)
+        _watched.remove(guards)

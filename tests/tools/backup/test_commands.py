@@ -220,6 +220,19 @@ def test_an_embedded_store_may_grow_while_its_backup_begins(tmp_path, monkeypatc
     assert backup_folder.back_up_folder(tmp_path / "store", tmp_path / "backup").keys == 20
 
 
+@pytest.mark.slow
+def test_no_backup_is_made_of_pages_that_a_writer_with_a_new_lock_file_may_have_reused(tmp_path):
+    def write(*_):
+        (tmp_path / "store/state/lock.mdb").unlink(missing_ok=True)
+        program = "import shardkv\nwith shardkv.open_sync('store') as kv: kv.add('n')"
+        subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+
+    write()
+    with pytest.raises(Refused, match="replaced while it was read: run the command again"):
+        backup_folder.back_up_folder(tmp_path / "store", tmp_path / "backup", write)
+    assert not (tmp_path / "backup").exists()
+
+
 def test_a_backup_goes_through_a_pipe(file, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     sent = call("backup", "-", "--folder", "old", "--json")

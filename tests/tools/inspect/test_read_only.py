@@ -200,6 +200,30 @@ def test_a_peer_that_has_started_and_stopped_again_is_noticed_and_not_taken_for_
             raise StoreError("a record is damaged")
 
 
+WRITE_ON = START.replace(
+    'LmdbEngine.open(Path(sys.argv[1], "log"), LOG_TABLES, None).close()',
+    """log = LmdbEngine.open(Path(sys.argv[1], "log"), LOG_TABLES, None)
+print(flush=True)
+for line in sys.stdin:
+    with log.write() as txn:
+        txn.put("meta", b"spare", line.encode())
+    print(flush=True)""",
+)
+
+
+@pytest.mark.parametrize("has_lock_file", [True, False])
+def test_what_is_read_beside_a_peer_with_another_lock_file_is_not_taken_for_damage(peer, has_lock_file):
+    words = [sys.executable, "-c", WRITE_ON, peer]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as writer:
+        assert writer.stdout.readline()
+        if not has_lock_file:
+            (peer / "log/lock.mdb").unlink()
+        with pytest.raises(StoreError if has_lock_file else Started), open_peer(peer):
+            writer.stdin.write(b"commit\n")
+            assert writer.stdout.readline()
+            raise StoreError("a record is damaged")
+
+
 def read_while_it_starts(directory):
     with open_peer(directory) as peer, peer.log.read() as txn:
         for found in read_entries(txn):

@@ -20,6 +20,7 @@ from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
 from shardkv.store.directory import owner_mark
+from shardkv.store.held_files import writer_has_other_files
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, warn
@@ -99,7 +100,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
 
     if code < 0:  # killed by a signal
         for place, before in zip(places, starts, strict=True):
-            if _starts(place) != before:  # it may have overwritten the pages that were being read
+            # A peer that did not know of the reader may have overwritten the pages that were being read.
+            if _starts(place) != before or any(writer_has_other_files(Path(place, kind)) for kind in ("log", "state")):
                 raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
         raise Unreadable(places[0], *why_killed(-code))
     # A process that fails in good order writes an "error" line, which was raised above. So this is a crash, and the

@@ -42,10 +42,11 @@ from shardkv.store.data_file import (
 from shardkv.store.directory import DATA_FILE, LOCK_FILE
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.phrases import OWN_MACHINE
 from shardkv.tools.inspect.shortage import is_shortage
-from shardkv.tools.inspect.stopped import watching
+from shardkv.tools.inspect.stopped import Started, watching
 from shardkv.tools.inspect.words import has_no_log
 
 PROBLEMS_MAX = 10
@@ -167,7 +168,13 @@ def live_findings(path: Path) -> list[str]:
         needed, room = read_file_sizes(path).needed_bytes, shutil.disk_usage(folder).free
         if needed > room:
             raise NotThere(f"{path}: an online copy needs {needed} bytes, {folder} has {room}: set TMPDIR")
-        online_copy(path, Path(folder))
+        guard = ReadGuard(path)
+        guard.use_locks()
+        try:
+            online_copy(path, Path(folder))
+        finally:
+            if not guard.holds():
+                raise Started(path.parent)
         return _shortened(path, verify_pages(Path(folder)))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -20,7 +19,7 @@ from shardkv.tools.inspect.read.describe import describe
 from shardkv.tools.inspect.read.directory import open_log
 from shardkv.tools.inspect.read.listing import style_of
 from shardkv.tools.inspect.read.readable import Gap, batch_from, indexes
-from shardkv.tools.inspect.stopped import Started, check_all, is_watching
+from shardkv.tools.inspect.stopped import Started, check_all
 from shardkv.tools.inspect.words import Row
 
 POLL_S = 0.003
@@ -37,7 +36,7 @@ class LogTail:
 
     def __init__(self, engine: LmdbEngine, first: int | None) -> None:
         self._engine = engine
-        self._seen: OrderedDict[int, int] = OrderedDict()
+        self._seen: dict[int, int] = {}
         self._txnid = -1
         self._highest = 0
         with engine.read() as txn:
@@ -63,8 +62,8 @@ class LogTail:
         self._txnid = txnid
 
     def _checked_batch(self) -> tuple[list[Row | Entry], bool]:
-        """Read the next batch. If a stopped peer has started meanwhile, it is forgotten."""
-        before = self.next, self._seen.copy() if is_watching() else self._seen
+        """Read the next batch. If its pages may have been overwritten meanwhile, it is forgotten."""
+        before = self.next, self._seen.copy()
         try:
             with self._engine.read() as txn:
                 return self._batch(txn)
@@ -100,7 +99,7 @@ class LogTail:
             self._seen[item.id.index] = item.id.term
             self.next = item.id.index + 1
             if len(self._seen) > REMEMBERED:
-                self._seen.popitem(last=False)
+                del self._seen[next(iter(self._seen))]
         # A batch has a limited size. An empty one means that there is no more to read.
         is_complete = not batch or self.next > last
         return news, is_complete
@@ -162,7 +161,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
                     else:
                         yield item
             except Started:
-                # A stopped peer is read without locks. Now that it runs, its log must be opened with them.
+                # The peer does not know of this reader: it was stopped, or has another lock file now.
                 _open_again(directory, opened, tail)
             now = time.monotonic()
             if now - checked_at >= ALIVE_S:
