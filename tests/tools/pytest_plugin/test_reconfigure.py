@@ -106,7 +106,7 @@ async def test_success_after_the_block_is_only_a_remark(world, reconfigure):
     cluster = await start_cluster(world, **SMALL)
     async with cluster.workload(reconfigure=reconfigure) as load:
         pass
-    assert load.succeeded == load.changes == 0
+    assert load.succeeded > 0 and load.changes == 0
     assert sum("only after its block" in remark for remark in cluster._faults.remarks) == 1 + reconfigure
     assert (await cluster.controller_client().query()).num == 1 + reconfigure
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
+from inspect import isawaitable
 from itertools import pairwise
 
 import pytest
@@ -150,6 +151,32 @@ async def test_a_correct_cluster_passes_and_the_test_learns_how_much_was_done(sh
             async with cluster.workload() as second:
                 raise KeyError("the test's own")
         assert not {op.key for op in load.history} & {op.key for op in second.history}
+
+
+async def test_late_answers_count_if_the_block_has_ended_no_fault(shardkv_both):
+    async with shardkv_both(**ONE | {"replicas": 3}) as cluster:
+        cluster.pause("server-1-0")
+        cluster.resume("server-1-0")
+        async with cluster.workload() as load:
+            cluster.heal()  # there is nothing to heal
+            await cluster.kill(await cluster.leader(1))
+        assert load.succeeded > 0
+
+
+@pytest.mark.parametrize(
+    ("fault", "end"),
+    [("kill", "start"), ("pause", "resume"), ("isolate", "heal"), ("slow_disk", "heal_disk")],
+)
+async def test_late_answers_do_not_count_if_the_block_has_ended_a_fault(world, fault, end):
+    async def call(method, *names):
+        if isawaitable(result := getattr(cluster, method)(*names)):
+            await result
+
+    cluster = await start_cluster(world, **ONE | {"replicas": 3})
+    await call(fault, "server-1-0")
+    async with cluster.workload() as load:
+        await call(end, *([] if end == "heal" else ["server-1-0"]))
+    assert load.succeeded == 0
 
 
 async def test_a_workload_that_checked_nothing_fails(world):

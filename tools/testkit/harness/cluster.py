@@ -258,6 +258,7 @@ class Cluster(ABC):
             self._need_disk(name)
             if name in self._failing:
                 raise WrongCall(f"the disk of {name} fails: `await cluster.heal_disk({name!r})` before `start`")
+            self._faults.ended += 1
             await self._start(name, limit_s)
 
     def pause(self, name: str) -> None:
@@ -272,6 +273,7 @@ class Cluster(ABC):
         with self._fault("resume", name, is_up=True):
             if self._faults.strict and f"pause {name}" not in self._faults.lines:  # a sweep may have ended the pause
                 raise ClusterError(f"{name} runs: the test has not paused it")
+            self._faults.ended += self._state(name) == "paused"
             self._resume(name)
 
     def crash_at(
@@ -348,6 +350,7 @@ class Cluster(ABC):
         __tracebackhide__ = True
         parts = self._sides("a partition needs two or more sides", sides)
         with self._fault(f"partition {' | '.join(map(', '.join, parts))}", parts[0][0], named=False):
+            self._faults.ended += bool(self._cuts.sides)
             self._cut(self._cuts._replace(sides=parts))
 
     def cut_one_way(self, sources: Side, targets: Side) -> None:
@@ -386,6 +389,7 @@ class Cluster(ABC):
         """Repair the network: end every `isolate`, `partition`, `cut_one_way` and `slow_link`. To repair a disk, use
         `heal_disk`."""
         if any(self._cuts):
+            self._faults.ended += 1
             self._cut(Cuts())
         self._faults.lines.append("heal")
 
@@ -441,6 +445,7 @@ class Cluster(ABC):
             while name in self._failing and self._state(name) != "down":
                 await trio.sleep(LOOK_S)
         has_failed = self._failing.pop(name, lambda: True)
+        self._faults.ended += 1
         await self._set_disk(name, DiskFaults())
         if not has_failed():
             raise ClusterError(_no_write(name))
@@ -522,6 +527,7 @@ class Cluster(ABC):
         with self._fault("replace", name, is_up=False):
             if name in self._disk_faults:
                 await self._heal_disk(name, REACH_S)
+            self._faults.ended += 1
             await self._replace(name, limit_s)
             gid = self._gid_of(name)
             with _limit(limit_s) as limit:

@@ -40,6 +40,8 @@ class FaultLog:
         self.strict = strict
         self.lines = TimedLines()
         """What the test has done to its peers, in order."""
+        self.ended = 0
+        """How often the test has ended a fault, for example with `start` or `heal`."""
         self.events: list[tuple[int, str, str]] = []
         """Further events for the timeline of a failed test: the wall time in ms, the peer or client, and the text."""
         self.remarks: list[str] = []

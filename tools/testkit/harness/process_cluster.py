@@ -138,6 +138,7 @@ class ProcessCluster(Cluster):
         self._audit.renew()
         report = await self._local.up(layout, limit_s)
         self._owns_folder = True
+        self._faults.ended += len(report.started)
         return report
 
     def _gids(self) -> list[int]:

@@ -71,9 +71,12 @@ class CheckingClients:
 
     def __init__(self, cluster: Target, clients: dict[str, Client]) -> None:
         self.succeeded = 0
-        """The number of gets and puts that have succeeded inside the block so far."""
-        self._any_succeeded = False
-        """Whether an operation that began in the block has succeeded, even if only after the block's end."""
+        """The number of gets and puts that have succeeded inside the block so far. If none has when the block ends, those
+        that began in it and succeed later count, unless the test has ended a fault in the block."""
+        self._answered = 0
+        """How many operations that began in the block have succeeded, even if only after the block's end."""
+        self._ended_a_fault = False
+        """Whether the test has ended a fault in the block. It is set at the block's end."""
         self.history = History()
         """All gets and puts with their results. Their times are in seconds since the workload began."""
         self._cluster, self._clients = cluster, clients
@@ -173,7 +176,7 @@ class CheckingClients:
         async def use(client: str, key: bytes) -> None:
             while True:
                 answered = await self._operate(client, "put" if rng.random() < CLIENTS[client] else "get", key)
-                self._any_succeeded |= answered
+                self._answered += answered
                 if answered and not self._stopping.is_set():
                     self.succeeded += 1
                 if await self._stops_within(rng.uniform(0, 2 * mean_pause_s)):
@@ -264,10 +267,13 @@ class CheckingClients:
         Add a remark about what succeeded only after the block."""
         __tracebackhide__ = True
         wrong, remarks = self._violations(), self._cluster._faults.remarks
-        if not self._any_succeeded:
+        if not self._answered:
             wrong.append(f"{NOTHING} in its block: give the cluster time to serve there")
         elif not self.succeeded:
             remarks.append("the workload's operations succeeded only after its block: give them time inside it")
+            # If the test has ended a fault, late answers do not show that the cluster served while the fault lasted.
+            if not self._ended_a_fault:
+                self.succeeded = self._answered
         if self._mover is not None:
             remarks += self._mover.remarks
             if self._mover.acknowledged and not self.changes:
@@ -288,7 +294,7 @@ class CheckingClients:
         __tracebackhide__ = True
         is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
         wrong = self._violations()
-        if is_cancelled and not self._any_succeeded:
+        if is_cancelled and not self._answered:
             wrong.append(f"{NOTHING} before it was cancelled")
         if wrong:
             raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
@@ -385,7 +391,9 @@ async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -
         try:
             async with trio.open_nursery() as nursery:
                 await load._begin(nursery, prefix, limit_s, reconfigure)
+                ended_before = cluster._faults.ended
                 yield load
+                load._ended_a_fault = cluster._faults.ended > ended_before
                 lines.append("the workload ends, and checks all keys")
                 unfinished = await load._finish(limit_s)
                 nursery.cancel_scope.cancel()
