@@ -28,7 +28,7 @@ LAYERS = {
         "common testkit.__init__",
         "legacy.names legacy.machine backup loading",
         "cluster.errors",
-        "cluster.files cluster.fork_server",
+        "cluster.files cluster.fork_server cluster.port_locks",
         "cluster.processes cluster.remote cluster.old_keys",
         "cluster.local",
         "cluster.copies cluster.cut_file cluster.traps",

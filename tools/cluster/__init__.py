@@ -3,6 +3,7 @@
 errors                  what can go wrong, and how progress is reported
 files/                  settings, secrets and directories
 fork_server, processes  start peers, find them again, send them signals
+port_locks              keep other clusters off the ports of a test's peers
 old_keys                a cluster that begins with the keys of an embedded store, a backup or exports
 remote/                 a running cluster, as seen over the network
 local                   `LocalCluster`: start, stop and change a cluster on this machine

@@ -63,6 +63,7 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
 from shardkv.tools.cluster.old_keys import Exports, Source
+from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.processes import (
     LockHeld,
     PeerProcess,
@@ -136,8 +137,11 @@ class Layout(Tuning):
 
     def local_manifest(self) -> Manifest:
         """The manifest of a new cluster with free ports of this machine. Nothing is created yet."""
+        return self._local_manifest(None)
+
+    def _local_manifest(self, locks: PortLocks | None) -> Manifest:
         sizes = {0: self.ctrl_peers, **dict.fromkeys(range(1, self.groups + 1), self.replicas)}
-        ports = iter(free_ports(sum(sizes.values())))
+        ports = iter(free_ports(sum(sizes.values()), locks=locks))
         groups = {
             gid: GroupSpec.fresh(tuple(f"127.0.0.1:{next(ports)}" for _ in range(size))) for gid, size in sizes.items()
         }
@@ -202,6 +206,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         effect when the peer starts the next time, and are not stored."""
         self.failpoints: Callable[[str], list[str]] | None = None
         """See `PeerProcess.failpoints`."""
+        self._port_locks: PortLocks | None = None
+        """If it is set, the ports of new peers are locked as they are chosen."""
 
     # --- what it consists of -----------------------------------------------------------------------------------------
 
@@ -397,7 +403,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return self._planned(layout)
 
     def _planned(self, layout: Layout) -> Manifest:
-        return layout.local_manifest()
+        return layout._local_manifest(self._port_locks)
 
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
@@ -820,7 +826,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             Layout(replicas=replicas)
             refuse_unlisted(self.folder, manifest, gid)
             used = {parse_address(a)[1] for group in manifest.groups.values() for a in group.addresses}
-            ports = free_ports(replicas, frozenset(used))
+            ports = free_ports(replicas, frozenset(used), self._port_locks)
             manifest = manifest.with_group(gid, GroupSpec.fresh(tuple(f"127.0.0.1:{port}" for port in ports)))
         manifest = manifest.with_group(gid, replace(manifest.groups[gid], active=True))
         write_manifest(self.folder, manifest)

@@ -39,6 +39,7 @@ from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import KEPT, PEER_MODULES, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
 from shardkv.tools.cluster.fork_server import child_environment as child_environment
+from shardkv.tools.cluster.port_locks import PortLocks, is_port_locked
 
 ENDING_S = 5.0
 """How long a new start waits for the end of the last process."""
@@ -52,7 +53,8 @@ _SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
 # Below the ports that the system uses for outgoing connections. Otherwise one could take the port of a dead peer.
 PORTS = range(11_000, 32_000)
 PORTS_VARIABLE = "_SHARDKV_PORTS"
-"""For our own tests, which run side by side. With "1/3" in it, `free_ports` keeps to the second third of `PORTS`."""
+"""For our own tests, which run side by side. With "1/3" in it, `free_ports` keeps to the second third of `PORTS`.
+Locks are not enough for them: nobody holds any for a cluster that a test has started with `shardkv up`."""
 PROGRAM = ("-m", "shardkv.tools.serve")
 """The arguments of Python that run a peer."""
 
@@ -398,8 +400,9 @@ def _stat_fields(pid: int) -> list[str]:
     return stat.rpartition(")")[2].split()
 
 
-def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
-    """Find `count` ports on loopback on which nobody listens. Raises `ProcessError`."""
+def free_ports(count: int, avoid: frozenset[int] = frozenset(), locks: PortLocks | None = None) -> list[int]:
+    """Find `count` ports on loopback on which nobody listens, and which nobody has locked. With `locks`, lock them too.
+    Raises `ProcessError`."""
     found: list[int] = []
     part, parts = map(int, os.environ.get(PORTS_VARIABLE, "0/1").split("/"))
     size = len(PORTS) // parts
@@ -408,7 +411,10 @@ def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
     for port in chain(random.SystemRandom().sample(ports, min(size, 4 * count + 16)), ports):
         if len(found) == count:
             return found
-        if port not in avoid and port not in found and port_is_free("127.0.0.1", port):
+        if port in avoid or port in found or not port_is_free("127.0.0.1", port):
+            continue
+        is_ours = locks.take(port) if locks else not is_port_locked(port)
+        if is_ours:
             found.append(port)
     raise ProcessError(f"fewer than {count} free ports in {PORTS.start}..{PORTS.stop - 1}")
 

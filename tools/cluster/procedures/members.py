@@ -174,7 +174,7 @@ def _address_for(change: _Change, found: GroupMembers, given: str | None) -> str
     if given is None and not manifest.local:
         raise WrongCall(f"--address is missing: where will {change.name} listen?")
     used = frozenset(parse_address(address)[1] for address in change.cluster.addresses().values())
-    address = given or f"127.0.0.1:{free_ports(1, used)[0]}"
+    address = given or f"127.0.0.1:{free_ports(1, used, change.cluster._port_locks)[0]}"
     check_free(manifest, [address], found.addresses.values())
     if given and peer in found.membership.peers and found.membership.level < features.RECORDED_REQUESTS:
         warn(f"{change.name} was added before, at an unknown address: start only one machine with this name")

@@ -25,6 +25,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
 from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file
 from shardkv.protocol import Method
+from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.store.data_file import table_names
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -35,6 +36,7 @@ from shardkv.tools.cluster.files.claim import REMOVED as REMOVED_SUFFIX
 from shardkv.tools.cluster.files.peer_file import write_peer_settings
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
@@ -79,6 +81,7 @@ class ProcessCluster(Cluster):
         share_token()
         self._local = LocalCluster(folder)
         self._local.failpoints = self._failpoints
+        self._port_locks = self._local._port_locks = PortLocks()
         self._allows_cuts = cuts
         self._cut_file: CutFile | None = None
         self._audit = AuditFile(self._local.folder)
@@ -138,8 +141,14 @@ class ProcessCluster(Cluster):
         self._audit.renew()
         report = await self._local.up(layout, limit_s)
         self._owns_folder = True
+        self._lock_ports()
         self._faults.ended += len(report.started)
         return report
+
+    def _lock_ports(self) -> None:
+        """Lock the ports that this object has not chosen: those of an existing folder, and of peers that a command added."""
+        for address in self._local.addresses().values():
+            self._port_locks.take(parse_address(address)[1])
 
     def _gids(self) -> list[int]:
         return [gid for gid, group in self._local.manifest.groups.items() if group.active]
@@ -168,14 +177,17 @@ class ProcessCluster(Cluster):
         return await self._local.leader(gid, limit_s)
 
     async def _kill(self, name: str, why: str = KILLED) -> None:
+        self._lock_ports()
         await self._local.kill(name)
         self._ended_by_test[name, self._local.process(name).log_start] = why
 
     async def _stop(self, name: str) -> None:
+        self._lock_ports()
         await self._local.stop(name)
         self._ended_by_test[name, self._local.process(name).log_start] = STOPPED
 
     async def _power_cut(self, *names: str) -> None:
+        self._lock_ports()
         self._tell_peers(self._cuts, self._disk_faults, silent=names)  # from this instant on no peer hears them
         processes = [self._local.process(name) for name in names]
         for process in processes:
@@ -417,6 +429,7 @@ class ProcessCluster(Cluster):
                 self._down_at_end = self._down()
         finally:
             left = self._kill_processes()
+            self._port_locks.release()
             self._audit.close()
             if self._cut_file is not None:
                 self._cut_file.close()

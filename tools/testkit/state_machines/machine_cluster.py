@@ -56,7 +56,7 @@ class RunsMachine(LocalCluster):
         return process
 
     def _planned(self, layout: Layout) -> Manifest:
-        addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(layout.ctrl_peers))
+        addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(layout.ctrl_peers, locks=self._port_locks))
         return Manifest(new_cluster_id(), {GID: GroupSpec.fresh(addresses)}, layout.shards, layout.store)
 
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
@@ -97,6 +97,7 @@ class ProcessGroup(ProcessCluster):
         self._service = False
         self._local = RunsMachine(folder)
         self._local.machine, self._local.failpoints = machine, self._failpoints
+        self._local._port_locks = self._port_locks
 
     async def call(self, command: bytes, deadline_s: float = ANSWER_S) -> bytes:
         """Send a command until there is a reply, and return that. The command takes effect exactly once.
