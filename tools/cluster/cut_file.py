@@ -12,6 +12,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache, partial
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,6 +27,7 @@ from shardkv.tools.cluster.processes import is_locked, take_lock
 FILE, LOCK = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
 DISK_ERROR = "disk_error"
 """The event that a peer logs when the test's fault makes one of its commits fail."""
+_CHUNK_BYTES = 1 << 14
 
 
 class Cuts(NamedTuple):
@@ -85,26 +87,59 @@ class CutFile:
             (self._folder / name).unlink(missing_ok=True)
 
 
+class _Faults(NamedTuple):
+    """What `CutFile.write` has written."""
+
+    cuts: Cuts
+    disks: Mapping[str, DiskFaults]
+    silent: Mapping[str, str]
+    names: Mapping[str, str]
+
+
+def _contents(path: str) -> bytes:
+    """Read a file, or return b"" if it is missing. A peer does this for each message, so it avoids `Path`."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return b""
+    try:
+        return b"".join(iter(partial(os.read, descriptor, _CHUNK_BYTES), b""))
+    finally:
+        os.close(descriptor)
+
+
+@lru_cache(maxsize=1)
+def _parsed(contents: bytes) -> _Faults:
+    if not contents:
+        return _Faults(Cuts(), {}, {}, {})
+    found = json.loads(contents)
+    disks = {name: DiskFaults(*faults) for name, faults in found["disks"].items()}
+    return _Faults(Cuts(*found["cuts"]), disks, found["silent"], found["names"])
+
+
 def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -> bool:
     """The peer's side. Returns whether a test has asked for it. `report` logs an event."""
 
+    path = str(folder / FILE)
+
     def delay_s(address: str, inbound: bool) -> float:
-        try:
-            found = json.loads((folder / FILE).read_bytes())
-            silent = [name for name, pid in found["silent"].items() if pid_file(folder, name).read_text() == pid]
-        except FileNotFoundError:
-            return 0.0
-        cuts, other = Cuts(*found["cuts"]), found["names"].get(address, address)
-        cuts = cuts._replace(isolated=[*cuts.isolated, *silent])
+        faults = _parsed(_contents(path))
+        other = faults.names.get(address, address)
+        silent = [name for name in (me, other) if name in faults.silent and is_silent(name, faults.silent[name])]
+        cuts = faults.cuts._replace(isolated=[*faults.cuts.isolated, *silent]) if silent else faults.cuts
         late_s = cuts.delay_s(other, me) if inbound else cuts.delay_s(me, other)
         return late_s if late_s and is_locked(folder / LOCK) else 0.0
 
+    restarted: set[tuple[str, str]] = set()  # a pid file never gets its old text back
+
+    def is_silent(name: str, pid: str) -> bool:
+        if (name, pid) not in restarted and _contents(str(pid_file(folder, name))).decode() != pid:
+            restarted.add((name, pid))
+        return (name, pid) not in restarted
+
     def disk() -> DiskFaults:
-        try:
-            faults = json.loads((folder / FILE).read_bytes())["disks"].get(me)
-        except FileNotFoundError:
-            return DiskFaults()
-        return DiskFaults(*faults) if faults and is_locked(folder / LOCK) else DiskFaults()
+        faults = _parsed(_contents(path)).disks.get(me)
+        return faults if faults is not None and is_locked(folder / LOCK) else DiskFaults()
 
     def before_commit(point: Failpoint, by: object) -> None:
         if point.name.endswith(".commit") and any(faults := disk()):
