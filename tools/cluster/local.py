@@ -49,6 +49,7 @@ from shardkv.store.directory import inheriting_owner, names_in_use, sync_directo
 from shardkv.store.space import DISK_RESERVE_BYTES, RESERVE_BYTES
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, foreign_text, ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.files.manifest import ManifestCache
 from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name, wrong_option
 from shardkv.tools.cluster.files.settings import (
     MAX_GROUP_PEERS,
@@ -199,6 +200,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def __init__(self, folder: Path, tell: Tell = lambda line: None) -> None:
         self.folder = folder.resolve()
         self._as_given = folder
+        self._manifest_cache = ManifestCache(self.folder)
         self.tell = tell
         self.processes: dict[str, PeerProcess] = {}
         self.routes: dict[str, dict[str, str]] = {}
@@ -214,7 +216,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     @property
     def manifest(self) -> Manifest:
         """What the cluster consists of, read from its file. Raises `SettingsError`."""
-        return need_manifest(self.folder)
+        return self._manifest_cache.read()
 
     def process(self, name: str) -> PeerProcess:
         """The process of a peer. Raises `WrongCall` if there is no such peer."""

@@ -1,14 +1,20 @@
 """What commands and peers load and read when they start. Scripts and crash tests start them hundreds of times."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from shardkv.tools.cluster import local, processes
+from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE
+from shardkv.tools.cluster import processes
+from shardkv.tools.cluster.files.manifest import WORK, ManifestCache
 from shardkv.tools.cluster.files.settings import need_manifest, write_manifest
+from shardkv.tools.cluster.files.token_files import new_token
+from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.local import Layout, LocalCluster
 
 pytestmark = pytest.mark.real_starts
@@ -96,11 +102,41 @@ def test_the_addresses_of_all_peers_cost_one_reading_of_the_manifest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_manifest(tmp_path, Layout().local_manifest())
-    cluster, read = LocalCluster(tmp_path), []
+    cluster, read, really_read = LocalCluster(tmp_path), [], ManifestCache.read
     expected = [(name, cluster.address(name)) for name in cluster.manifest.names()]
-    monkeypatch.setattr(local, "need_manifest", lambda folder: read.append(folder) or need_manifest(folder))
+    monkeypatch.setattr(ManifestCache, "read", lambda cache: read.append(cache) or really_read(cache))
     assert list(cluster.addresses().items()) == expected and len(read) == 1
     assert list(cluster.addresses(1).items()) == expected[3:6]
+
+
+def test_the_manifest_is_parsed_again_after_each_change_and_only_then(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for variable in ("SHARDKV_TOKEN", "SHARDKV_CA"):
+        monkeypatch.delenv(variable, raising=False)
+    write_manifest(tmp_path, replace(Layout().local_manifest(), shards=12))
+    cluster, file = LocalCluster(tmp_path), tmp_path / MANIFEST_FILE
+
+    def edit_within_one_tick() -> None:
+        before = file.stat()
+        file.write_text(file.read_text().replace("shards = 12", "shards = 13"))
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    for change in (
+        edit_within_one_tick,
+        lambda: (tmp_path / SECRET_FILE).write_text(new_token().text),
+        lambda: (tmp_path / TOKEN_FILE).write_text(new_token().text),
+        (tmp_path / TOKEN_FILE).unlink,
+        lambda: monkeypatch.setenv("SHARDKV_TOKEN", new_token().text),
+        (tmp_path / CA_FILE).touch,
+    ):
+        before = cluster.manifest
+        assert cluster.manifest is before
+        change()
+        assert cluster.manifest is not before and cluster.manifest == need_manifest(tmp_path)
+    (tmp_path / WORK).mkdir()
+    with pytest.raises(SettingsError, match="its upgrade is not finished"):
+        cluster.addresses()
 
 
 def test_the_last_free_ports_are_found_and_none_twice(monkeypatch: pytest.MonkeyPatch) -> None:

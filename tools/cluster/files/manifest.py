@@ -46,6 +46,7 @@ from shardkv.tools.cluster.files.setting_table import (
 from shardkv.tools.cluster.files.token_files import if_there, new_token, operators_token, read_tokens, write_tokens
 from shardkv.tools.cluster.files.toml_edit import TomlEdit
 from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.user_files import TOML_BYTES
 
 
 @dataclass(frozen=True)
@@ -265,6 +266,40 @@ def need_manifest(folder: Path) -> Manifest:
             advice = "it has the files of peers, so put that file back, or name another --dir"
         raise SettingsError(f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): {advice}")
     return manifest
+
+
+class ManifestCache:
+    """A reader of one folder's manifest, which parses it again only after a change. Code that waits for a cluster asks
+    for its manifest hundreds of times a second."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._paths = [folder / name for name in (MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, WORK)]
+        self._last: tuple[list[object], Manifest] | None = None
+
+    def read(self) -> Manifest:
+        """Return the present manifest. Raises `SettingsError`."""
+        inputs, last = self._inputs(), self._last
+        if last is not None and last[0] == inputs:
+            return last[1]
+        manifest = need_manifest(self._folder)
+        # SHARDKV_CA can name any file, also relative to the working directory.
+        if not os.environ.get("SHARDKV_CA") and self._inputs() == inputs:
+            self._last = inputs, manifest
+        return manifest
+
+    def _inputs(self) -> list[object]:
+        """Return all that `read_manifest` depends on. A file's times are too coarse to show each change."""
+        return [os.environ.get("SHARDKV_TOKEN"), os.environ.get("SHARDKV_CA"), *map(_contents_or_errno, self._paths)]
+
+
+def _contents_or_errno(path: Path) -> bytes | int | None:
+    try:
+        with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # `Path.open` takes twice as long
+            size = os.fstat(file.fileno()).st_size
+            return file.read(min(size, TOML_BYTES) + 1)
+    except OSError as error:
+        return error.errno
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> None:
