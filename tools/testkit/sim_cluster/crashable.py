@@ -51,8 +51,11 @@ class CrashableGroups(Cluster):
         """All Raft groups."""
 
     def _find(self, name: str) -> tuple[SimGroup, int]:
-        self._need_peer(name)
-        return next((group, peer) for group in self._raft_groups() for peer, its in group.names.items() if its == name)
+        groups = self._raft_groups()
+        found = [(group, peer) for group in groups for peer, its in group.names.items() if its == name]
+        if not found:  # only then, for the check lists all addresses, and `settle` looks for each peer in each round
+            self._need_peer(name)
+        return found[0]
 
     def _group(self, gid: int) -> SimGroup:
         self._need_group(gid)
