@@ -443,7 +443,9 @@ def prepare(arguments: Sequence[str]) -> None:
         "shardkv.tools.cluster.cut_file",
         "shardkv.tools.cluster.files.peer_directory",
         "shardkv.tools.cluster.processes",
+        "shardkv.tools.legacy.names",
         "tomllib",
+        "encodings.ascii",
         "encodings.idna",
     ):
         import_module(module)

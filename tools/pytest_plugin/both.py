@@ -78,7 +78,7 @@ def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
     __tracebackhide__ = True
     import trio
 
-    from shardkv.tools.testkit.world.world import alone
+    from shardkv.tools.common.exception_groups import alone
 
     if clock is not None or instruments:
         pytest.fail("shardkv_both takes no clock or instrument: one half has real time, the other its world's", False)

@@ -61,13 +61,17 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     `async`. All processes end with the test, also if it fails. With `machine=Counter` the peers run your own state machine,
     and the cluster is a `ProcessGroup`."""
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
-    from shardkv.tools.testkit.state_machines.machine_cluster import ProcessGroup
 
     made: list[ProcessCluster] = []
 
     def make(*, machine: type[StateMachine] | None = None, **layout: Any) -> ProcessCluster:
         folder = tmp_path / f"cluster-{len(made) + 1}"
-        cluster = ProcessCluster(folder, **layout) if machine is None else ProcessGroup(folder, machine, **layout)
+        if machine is None:
+            cluster = ProcessCluster(folder, **layout)
+        else:
+            from shardkv.tools.testkit.state_machines.machine_cluster import ProcessGroup
+
+            cluster = ProcessGroup(folder, machine, **layout)
         made.append(cluster)
         cluster._ends_with_test = True
         state_of(request.node).notes.append(cluster._report)
@@ -91,9 +95,7 @@ def shardkv_both(
     if why := why_not_both(item):
         pytest.fail(why, False)
     _check_trio()
-    from shardkv.raftlog.net.access import Role
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
-    from shardkv.tools.testkit.sim_cluster.tcp import TOKENS
 
     factory = state.factory = ClusterFactory()
     factory._folder = tmp_path_factory.mktemp(f"{half_of(item).kind}-cluster-")  # `tmp_path` may go with its test
@@ -103,6 +105,10 @@ def shardkv_both(
         state.audits.append(lambda: _real_restarts(factory))
         yield factory
     else:
+        import shardkv.tools.testkit.sim_cluster.simulated_half  # noqa: F401  # inside the world it would see stand-ins
+        from shardkv.raftlog.net.access import Role
+        from shardkv.tools.testkit.sim_cluster.tcp import TOKENS
+
         with closing(_new_world(item, shardkv_seed)) as made, pytest.MonkeyPatch.context() as patch:
             patch.setenv("SHARDKV_TOKEN", TOKENS[Role.ADMIN].text)  # where clients of a real cluster find theirs
             factory._world = made

@@ -44,6 +44,51 @@ def test_the_example_passes(tmp_path, half, file, count):
     assert f"{count} passed" in said and "shardkv remarks" not in said, said
 
 
+@pytest.mark.process
+def test_real_peers_need_no_simulator_and_a_restarted_one_imports_nothing_of_ours(tmp_path):
+    (tmp_path / "test_it.py").write_text("""
+import sys
+from shardkv.testing import Cluster, ClusterError, ClusterFactory, ProcessCluster
+ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
+
+async def test_both(shardkv_both, monkeypatch):
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")  # a peer then lists its imports in its log
+    async with shardkv_both(**ONE) as cluster:
+        await cluster.kill("server-0-0")
+        await cluster.start("server-0-0")
+        await cluster.settle()
+    lines = (cluster.folder / "logs/server-0-0.jsonl").read_text().splitlines()
+    assert not [line for line in lines if line.startswith("import time:") and "shardkv" in line]
+
+def test_real_cluster(shardkv_cluster):
+    with shardkv_cluster(**ONE):
+        pass
+
+def test_real_imports():
+    assert not {"asyncio", "shardkv.tools.testkit.world", "shardkv.tools.testkit.sim_cluster.world"} & {*sys.modules}
+""")
+    said = run_pytest(tmp_path, "-k", "real", "-p", "no:anyio", others=True).stdout
+    assert "3 passed" in said and "1 of 1 restarts fully audited" in said, said
+
+
+def test_a_name_that_is_first_used_inside_a_world_does_not_change_its_trace():
+    program = """
+import sys, shardkv.testing as testing
+assert "trio" not in sys.modules and "World" in dir(testing)
+
+async def main(world):
+    await (await testing.start_cluster(world, groups=1, replicas=1, shards=1)).client().put("key", b"")
+
+for _ in range(2):
+    world = testing.World(1)
+    world.run(main, world)
+    print(world.report()[0])
+assert all(getattr(testing, name).__name__ == name for name in testing.__all__) and not hasattr(testing, "Wrold")
+"""
+    first, second = subprocess.check_output([sys.executable, "-c", program], text=True).splitlines()
+    assert first == second
+
+
 @pytest.mark.long  # mypy checks it in `make types`
 def test_pyright_accepts_the_example_and_knows_its_types(tmp_path, monkeypatch):
     installed("pyright", monkeypatch)

@@ -25,6 +25,8 @@ from shardkv.tools.cluster.processes import LockHeld, is_locked, take_lock
 from shardkv.tools.testkit.audit.results import Result, Results
 
 FILE = f"{RUN_FOLDER}/audit"
+AUDIT_MODULE = "shardkv.tools.testkit.audit.restart"
+"""What a peer imports only if its start is audited."""
 
 
 class AuditFile:

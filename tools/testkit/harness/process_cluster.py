@@ -35,6 +35,7 @@ from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.claim import REMOVED as REMOVED_SUFFIX
 from shardkv.tools.cluster.files.peer_file import write_peer_settings
 from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.fork_server import fork_server
 from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
@@ -45,7 +46,7 @@ from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.legacy.names import layout_fields, with_old_members
-from shardkv.tools.testkit.audit.processes import AuditFile
+from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
 from shardkv.tools.testkit.harness.awaits import needs_trio
 from shardkv.tools.testkit.harness.callers import ConnectsForEachCall
 from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
@@ -55,7 +56,6 @@ from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.harness.watchdog import KILL_S, Watchdog, kill_peers, peers_in
-from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
 T = TypeVar("T")
 
@@ -279,6 +279,7 @@ class ProcessCluster(Cluster):
         try:
             async with self._turn:
                 self._audit.renew()
+                fork_server().load(AUDIT_MODULE).close()  # or each restarted peer would import it
                 yield
         except ProcessError as error:
             if any(trap.has_struck() for trap in waiting):
@@ -400,7 +401,7 @@ class ProcessCluster(Cluster):
         clock = trio.lowlevel.current_clock()
         # A mock clock that jumps only after some idle time leaves the peers that time to answer.
         is_mocked = isinstance(clock, MockClock) and not clock.rate and clock.autojump_threshold in (0, inf)
-        if isinstance(clock, VirtualClock) or is_mocked:
+        if getattr(clock, "is_virtual", False) or is_mocked:
             raise WrongCall(
                 "real processes cannot run in the virtual time of `world`, `shardkv_sim` or a mock clock that "
                 "jumps at once or never: the fixture shardkv_both runs one test on real and on simulated peers"

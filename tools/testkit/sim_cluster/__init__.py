@@ -34,4 +34,6 @@ Faults and checks:
     checks       lets a group or a cluster recover at the end of a test, and checks that its peers agree
     directories  writes simulated disks to real directories, for `shardkv inspect`
     both         the fixture `shardkv_both`, which runs one test on simulated and on real peers
+    simulated_half
+                 the simulated cluster of that fixture
 """

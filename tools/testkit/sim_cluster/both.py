@@ -1,63 +1,40 @@
-"""What the fixture `shardkv_both` gives a test: the way to start its cluster, real or simulated."""
+"""What the fixture `shardkv_both` gives a test: the way to start its cluster, real or simulated.
+
+**The rule**: the run on real peers does not import the simulator, which would cost as much as starting them.
+"""
 
 from __future__ import annotations
 
 import time
-import traceback
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import trio
 
-from shardkv.client.api import Client
 from shardkv.config import NSHARDS
-from shardkv.ctrler.api import ControllerClient
 from shardkv.shell import command
-from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.testkit.harness.cluster import Cluster
-from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED, down_lines
+from shardkv.tools.testkit.harness.crash_points import down_lines
 from shardkv.tools.testkit.harness.disk_verdict import disk_faults
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.peer_ends import PeerEnd, process_ends
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.harness.progress import Progress, stored_progress
 from shardkv.tools.testkit.harness.story import story_lines
-from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.directories import Copies
-from shardkv.tools.testkit.sim_cluster.joined import sim_world_of
-from shardkv.tools.testkit.world import World
+from shardkv.tools.testkit.harness.watched_clients import WatchedClients
+
+if TYPE_CHECKING:
+    from shardkv.tools.testkit.sim_cluster.simulated_half import SimulatedHalf
+    from shardkv.tools.testkit.world import World
 
 
-class _WatchedClients(Cluster):
-    """A cluster of `shardkv_both` gives out clients on which a forgotten `await` fails the test."""
-
-    def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[Client]:
-        """Connect a client as `Cluster.client` does. `SimCluster.client` is skipped on purpose: it takes other arguments,
-        and sets no deadline."""
-        return self._watched(Cluster.client(self, peer=peer, **options))
-
-    @asynccontextmanager
-    async def _watched(self, connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
-        __tracebackhide__ = True
-        async with connection as kv:
-            yield self._faults.awaits.watch(kv)
-
-    def controller_client(self, *, peer: str | None = None) -> ControllerClient:
-        """Return a client of the controllers, as `Cluster.controller_client` describes."""
-        return self._faults.awaits.watch(super().controller_client(peer=peer))  # type: ignore[safe-super]
-
-
-class _RealHalf(_WatchedClients, ProcessCluster):
+class _RealHalf(WatchedClients, ProcessCluster):
     """The cluster of `shardkv_both` for the run on real processes."""
-
-
-class _SimulatedHalf(_WatchedClients, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
-    """The cluster of `shardkv_both` for the run on simulated peers."""
 
 
 class ClusterFactory:
@@ -76,7 +53,7 @@ class ClusterFactory:
         """At the end of the block. Of a peer that did not answer, only its state."""
         self._ready_ms = 0
         """The wall time at which the cluster was ready and was given to the test, or 0 before that."""
-        self._simulated_ends: list[PeerEnd] = []
+        self._simulated_half: SimulatedHalf | None = None
 
     def __call__(
         self,
@@ -127,24 +104,8 @@ class ClusterFactory:
         if isinstance(cluster, ProcessCluster):
             for process in cluster._local.processes.values():
                 yield from process_ends(process, cluster._ended_by_test)
-        else:
-            yield from self._simulated_ends
-
-    def _note_simulated_end(
-        self, cluster: SimCluster, seen: set[BaseException], kind: str, _: float, name: str, *rest: object
-    ) -> None:
-        """Listen to the trace of the simulated peers, and record each crash that the test has not ordered directly.
-
-        Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer. `seen`
-        are the errors that were recorded before.
-        """
-        if kind != "crash" or (why := cluster._down().get(name)) in (None, KILLED, STOPPED, POWER_CUT):
-            return
-        died = [error for group in cluster._raft_groups() for peer, error in group._died if error not in seen]
-        seen.update(died)
-        bugs = (error for error in died if not isinstance(error, StoreError | OSError))
-        text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
-        self._simulated_ends.append(PeerEnd(int(time.time() * 1000), name, str(why), text, is_planned=not died))
+        elif self._simulated_half is not None:
+            yield from self._simulated_half._peer_ends
 
     @asynccontextmanager
     async def _real(self, layout: Layout) -> AsyncIterator[Cluster]:
@@ -158,27 +119,11 @@ class ClusterFactory:
     @asynccontextmanager
     async def _simulated(self, world: World, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
-        inner = sim_world_of(world)
-        inner._faults = self._faults
-        cluster = self._cluster = _SimulatedHalf(
-            inner,
-            controllers=layout.ctrl_peers,
-            replicas=layout.replicas,
-            shards=layout.shards,
-            service=True,
-            lease_reads=layout.lease_reads,
-        )
-        cluster._copies = Copies(inner, self._folder)
-        inner._trace.log = partial(self._note_simulated_end, cluster, set())
-        try:
-            await cluster._begin(layout.groups, join=layout.join)
+        from shardkv.tools.testkit.sim_cluster.simulated_half import SimulatedHalf
+
+        cluster = self._cluster = self._simulated_half = SimulatedHalf(world, layout, self._faults, self._folder)
+        async with cluster._started():
             yield cluster
-        finally:
-            inner._trace.log = None
-            for group in cluster._raft_groups():
-                for alive in group.peers.values():
-                    alive.host._powered = True
-                group.crash()
 
     @cached_property
     def _faults_on_disks(self) -> list[str]:
@@ -186,9 +131,7 @@ class ClusterFactory:
         return disk_faults(self._final_disks, self._faults.lines) if self._ready_ms else []
 
     def _final_disks(self) -> AbstractContextManager[Path]:
-        if isinstance(self._cluster, SimCluster):  # a sweep would otherwise leave a copy for each of its runs
-            return self._cluster._copies.temporary(self._cluster._raft_groups())
-        return nullcontext(self._folder)
+        return nullcontext(self._folder) if self._simulated_half is None else self._simulated_half._final_disks()
 
     def _close(self) -> list[str]:
         """End what is left of real processes. Returns the requests that have met a bug in them."""

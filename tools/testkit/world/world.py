@@ -20,6 +20,7 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
+from shardkv.tools.common.exception_groups import alone
 from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.testkit.world import other_tools
@@ -483,10 +484,3 @@ class World:
             if collecting:
                 gc.enable()
             random.setstate(state)
-
-
-def alone(error: BaseException) -> BaseException:
-    """The one exception in nested groups of one; the group, where there are more."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
-    return error

@@ -28,7 +28,7 @@ class VirtualClock(trio.abc.Clock, trio.abc.Instrument):
     """
 
     is_virtual = True
-    """Tells a lock that the machine's clocks mean nothing here."""
+    """Tells code that does not import the simulator, such as a lock, that the machine's clocks mean nothing here."""
 
     def __init__(self) -> None:
         self.now = 0.0
