@@ -29,7 +29,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -39,7 +39,9 @@ from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import KEPT, PEER_MODULES, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
 from shardkv.tools.cluster.fork_server import child_environment as child_environment
-from shardkv.tools.cluster.port_locks import PortLocks, is_port_locked
+
+if TYPE_CHECKING:
+    from shardkv.tools.cluster.port_locks import PortLocks
 
 ENDING_S = 5.0
 """How long a new start waits for the end of the last process."""
@@ -403,6 +405,8 @@ def _stat_fields(pid: int) -> list[str]:
 def free_ports(count: int, avoid: frozenset[int] = frozenset(), locks: PortLocks | None = None) -> list[int]:
     """Find `count` ports on loopback on which nobody listens, and which nobody has locked. With `locks`, lock them too.
     Raises `ProcessError`."""
+    from shardkv.tools.cluster.port_locks import is_port_locked  # a get or a put starts faster without it
+
     found: list[int] = []
     part, parts = map(int, os.environ.get(PORTS_VARIABLE, "0/1").split("/"))
     size = len(PORTS) // parts
