@@ -108,6 +108,9 @@ NOT_RUN = {
         "shardkv simulate --seeds 3000 --jobs 64 --executor machines:executor",
         "python -m tests.measure.campaign campaign.jsonl",
     ),
+    "`SHORTER` adds this option to the command before it, so the seed is played once": (
+        "shardkv simulate --seed 31 --html 31.html",
+    ),
     "shows what is appended until Ctrl-C; tests/tools/inspect follows a peer": (
         "shardkv inspect follow shardkv-data/server-1-0",
     ),
@@ -118,8 +121,9 @@ SHORTER = {
     "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
     "--faults kill --minutes 0.1": "--faults kill-one --cycles 3",
-    "--seeds 300 ": "--seeds 1 ",
-    "--seed 31 ": "--seed 2 ",
+    "--seeds 300 ": "--first 1015 --seeds 1 ",
+    "--seed 31 --events": "--seed 1015 --events --html 31.html",
+    "--sim-seeds 5": "--sim-seeds 2",
     "--keep-exports 5": "--keep-exports 5 --ctrl-peers 1 --groups 1 --replicas 1",
     "--match 5D": "--match '5D, kvraft 3'",
 }

@@ -50,12 +50,14 @@ class Shell:
 
     def run(self, line: str, code: int = 0) -> str:
         if line.endswith("&"):
-            command = line.rstrip("& ")
+            command, _, log = line.rstrip("& ").partition(" >> ")
             words = words_of(f"exec {command}") if ">" in command else command.split()  # `end` signals this process
-            quiet = subprocess.DEVNULL
-            self.background.append(
-                subprocess.Popen(words, cwd=self.folder, env=self.environment, stdout=quiet, stderr=quiet)
-            )
+            with (self.folder / (log or os.devnull)).open("ab") as out:  # without a shell, the command can be a fork
+                self.background.append(
+                    subprocess.Popen(
+                        words, cwd=self.folder, env=self.environment, stdout=out, stderr=subprocess.DEVNULL
+                    )
+                )
             return ""
         done = subprocess.run(
             words_of(line),
