@@ -352,11 +352,12 @@ def open_to_read(path: Path, tables: int = 0, *, lock: bool = True, growing: boo
         )
 
 
-def online_copy(path: Path, to: Path) -> None:
+def online_copy(path: Path, to: Path, *, lock: bool = True) -> None:
     """Copy a database while another process uses it, into the empty directory `to`. The copy is the state of the last
-    commit. Raises `CannotOpen`. This process must not have the database open."""
+    commit. Raises `CannotOpen`. This process must not have the database open. For `lock`, see
+    `LmdbEngine.open_readonly`."""
     try:
-        with open_to_read(path, growing=True) as env:
+        with open_to_read(path, lock=lock, growing=True) as env:
             env.copy(str(to))
     except (lmdb.Error, OSError) as error:
         raise CannotOpen(f"{path} cannot be copied: {error}") from error

@@ -620,7 +620,7 @@ class LmdbEngine:
 
     def shrink(self) -> bool:
         """Replace the file by a copy without free pages, to give space back to the disk. This closes the engine; open
-        it again. False if that fails, usually for lack of space: then the engine is still open, on the same file.
+        it again. False if there is no space for the copy, or it was deleted: then the engine is still open.
 
         The copy is durable before it replaces the file in one step. So a crash leaves the old file or the new one.
         `open` makes the new name durable. Processes that are reading the old file keep it. The numbers of
@@ -636,19 +636,19 @@ class LmdbEngine:
         except (lmdb.Error, OSError):
             copy.unlink(missing_ok=True)
             return False
-        SHRINK.commit.reach()
-        try:
+        with ExitStack() as closing:
+            closing.callback(self.close)
+            SHRINK.commit.reach()
             # Readers of the old file keep its lock file, which would show later readers the wrong commit of the new one.
             (self.path / LOCK_FILE).unlink(missing_ok=True)
-            copy.replace(data)
-        except OSError:  # if somebody is deleting the files, the open one may be the last copy
-            return False
-        try:
+            try:
+                copy.replace(data)
+            except FileNotFoundError:  # somebody is deleting the files, so the open one may be the last copy
+                closing.pop_all()
+                return False
             self._env.close()
             SHRINK.done.reach()
             (self.path / FAILED_FILE).unlink(missing_ok=True)
-        finally:
-            self.close()
         return True
 
     def _abandon(self) -> None:

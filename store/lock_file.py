@@ -100,7 +100,9 @@ def is_mapped(path: Path) -> bool:
     """Return whether this process has lock.mdb mapped, as it has while the database is open.
 
     Closing any other descriptor of the file would then release LMDB's file locks."""
-    return os.fsencode((path / LOCK_FILE).resolve()) + b"\n" in Path("/proc/self/maps").read_bytes()
+    file = os.fsencode((path / LOCK_FILE).resolve())
+    lines = Path("/proc/self/maps").read_bytes().split(b"\n")
+    return any(line.split(maxsplit=5)[5:] == [file] for line in lines if line.endswith(file))
 
 
 def _is_on_btrfs(path: Path) -> bool:

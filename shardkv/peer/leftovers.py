@@ -17,13 +17,13 @@ from pathlib import Path
 
 from shardkv.peer.rescue_marker import installed_databases, is_source
 from shardkv.places import UNFINISHED_RESCUE_PREFIX
-from shardkv.store.data_file import check_pages, table_names, verify_pages
+from shardkv.store.data_file import check_pages, table_names
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 
 _SUFFIX = ".leftover-"
-_NAME = re.compile(rf"((log|state)\{_SUFFIX}|{UNFINISHED_RESCUE_PREFIX})[0-9]+")
+_NAME = re.compile(rf"((log|state)\{_SUFFIX}|{UNFINISHED_RESCUE_PREFIX})[0-9]+|leftovers-\w+", re.ASCII)
 
 
 def move_aside(database: Path) -> Path:
@@ -38,7 +38,8 @@ def move_aside(database: Path) -> Path:
 def delete_sources(directory: Path) -> None:
     """Delete the leftovers from which the installed copy was made. Call it before the marker is consumed.
 
-    It raises nothing, and a crash in it is harmless: the peer needs no leftover."""
+    It raises nothing. After a crash in it, do not call it again: it reads all the data, so a supervisor may have taken the
+    start for a hang, and would do so each time."""
     installed = installed_databases(directory)
     with suppress(OSError, StoreError):
         sources = [
@@ -53,26 +54,25 @@ def delete_sources(directory: Path) -> None:
 
 
 def _is_sound(database: Path) -> bool:
-    """Return whether all pages and records of an unused database pass their checks. Raises `StoreError` or `OSError`."""
+    """Return whether an unused database has all its records, with right checksums. Raises `StoreError` or `OSError`."""
     tables = sorted(set[str]().union(*table_names(database)))
-    # The pages come first, because a damaged one can kill the process that reads it through LMDB.
-    if not tables or check_pages(database) is not None or verify_pages(database):
+    if not tables or check_pages(database) is not None:
         return False
     with closing(LmdbEngine.open_readonly(database, tables, lock=False, check=False)) as engine:
         return all(payload is not None for table in tables for _, payload in engine.salvage(table))
 
 
 def _delete(leftover: Path) -> None:
-    # The data file goes last: after a kill, the next start knows the folder by it.
     for name in (LOCK_FILE, OWNER_FILE, DATA_FILE):
         (leftover / name).unlink(missing_ok=True)
-    sync_directory(leftover)  # before the marker goes, which alone can tell that this is a source
     with suppress(OSError):  # if it has other files, it stays
         leftover.rmdir()
 
 
 def list_leftovers(directory: Path) -> dict[str, int]:
-    """Return the bytes that each leftover takes on the disk, by name. Unfinished copies of earlier rescues count too."""
+    """Return the bytes that each leftover takes on the disk, by name.
+
+    Unfinished copies of earlier rescues count too, and so do the folders that the manual's way by hand makes."""
     sizes = {}
     with suppress(OSError):  # somebody is deleting them
         for folder in sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name)):

@@ -70,7 +70,7 @@ class OpenDatabases:
 
     def _remove_copies_before(self, target: Path) -> None:
         """Remove what is left of this process's earlier copies. A start would refuse to choose among several."""
-        for earlier in self._own_copies - {target}:
+        for earlier in filter(os.path.lexists, self._own_copies - {target}):
             shutil.rmtree(earlier, ignore_errors=True)
             sync_directory(self.directory)
         self._own_copies &= {target}

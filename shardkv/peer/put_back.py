@@ -152,7 +152,6 @@ def put_back(directory: Path) -> str:
     if disk.refusal:
         raise CannotOpen(disk.refusal)
     if disk.copy is None:
-        delete_sources(directory)  # an interrupted start may have done all but this
         return ""
     # An interrupted start may have moved some of them already.
     kinds = [kind for kind in KINDS if disk.databases[kind].parent == disk.copy]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -90,6 +92,18 @@ def test_a_crash_in_the_middle_leaves_everything(path: Path, place: str) -> None
     with opened(path) as engine:
         assert content(engine, "a") == KEPT
         assert not (path / COPY).exists()
+
+
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "full"), FileNotFoundError()])
+def test_a_failed_rename_is_an_error_unless_the_files_are_being_deleted(path, monkeypatch, error):
+    fill(path, MIB)
+    monkeypatch.setattr(Path, "replace", Mock(side_effect=error))
+    with opened(path) as engine:
+        if isinstance(error, FileNotFoundError):
+            assert not engine.shrink() and content(engine, "a") == KEPT
+        else:
+            with pytest.raises(OSError, match="full"):
+                engine.shrink()
 
 
 def test_a_peer_says_how_much_room_is_left_and_what_helps() -> None:

@@ -1,5 +1,6 @@
 """No writer trusts a lock file that disagrees with its data file, and no reader takes that for damage."""
 
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
@@ -11,8 +12,8 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.multi_process import MultiProcessEngine, write_lock
 from shardkv.store.read_guard import ReadGuard
 from tests.store.boxes import STAMP, TABLES, content, looking, opened, put
+from tests.store.other_process import READER, other_process
 
-READER = "import lmdb; env = lmdb.open(sys.argv[1], readonly=True, lib_version=0)"
 IN_A_COMMIT = """
 import lmdb, mmap, struct
 env = lmdb.open(sys.argv[1], max_dbs=3, lib_version=0)
@@ -33,18 +34,6 @@ from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.store.stamp import Stamp
 engine = MultiProcessEngine.join(Path(sys.argv[1]), ("meta", "a", "b"), Stamp("log", b"c" * 16, 1, 2, 3), int)
 """
-
-
-@contextmanager
-def other_process(code, path):
-    """Run the code, and keep its process until the block ends. Then kill it."""
-    words = [sys.executable, "-c", f"import sys\n{code}\nprint(flush=True)\nsys.stdin.read()", path]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        try:
-            assert process.stdout.readline()
-            yield
-        finally:
-            process.kill()
 
 
 @contextmanager
@@ -123,6 +112,11 @@ def test_a_refused_writer_leaves_a_reader_in_its_process_its_locks(path):
         assert b"BlockingIOError" in subprocess.run([sys.executable, "-c", probe], capture_output=True).stderr
 
 
+def test_a_database_whose_path_is_the_end_of_an_open_one_is_not_taken_for_it(path):
+    with opened(shutil.copytree(path, path.parent / "snapshot" / path.relative_to("/"))), opened(path) as engine:
+        assert content(engine, "a") == {}
+
+
 @pytest.mark.parametrize("lock_file", ["kept", "replaced before", "replaced after"])
 def test_a_readers_guard_holds_over_a_commit_only_if_the_writer_has_the_same_lock_file(path, lock_file):
     def replace_if(now):
@@ -132,8 +126,8 @@ def test_a_readers_guard_holds_over_a_commit_only_if_the_writer_has_the_same_loc
 
     with opened(path) as engine:
         replace_if("replaced before")
-        guard = ReadGuard(path)
-        guard.use_locks()
+        guard = ReadGuard(path, lock=True)
+        assert guard.lock == (lock_file != "replaced before")
         replace_if("replaced after")
         assert guard.holds()
         put(engine, "a", (b"key", b"value"))

@@ -22,7 +22,7 @@ from shardkv.peer.shard_views import rows_page
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import mark_level
-from shardkv.store.directory import locked_directory, make_directory, names_in_use, sync_directory
+from shardkv.store.directory import has_writer, locked_directory, make_directory, names_in_use, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.read_guard import ReadGuard
@@ -46,26 +46,29 @@ def back_up_folder(folder: Path, file: Target, progress: Progress = quiet) -> To
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     state = folder / STATE
     with new_backup(file) as new:
-        with (
-            closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()), growing=True)) as engine,
-            _guarded(state),
-            engine.read() as view,
-        ):
+        with _last_commit(state) as view:
             check_stamp(STAMP, read_stamp(view, str(state)), str(state))
             digest = _write(view, new.stream, wall_ms(), progress)
         return new.finish(digest, progress)
 
 
 @contextmanager
-def _guarded(state: Path) -> Iterator[None]:
-    """Raise `Refused`, also instead of another error, if a writer may have overwritten what this block has read."""
-    guard = ReadGuard(state)
-    guard.use_locks()
+def _last_commit(state: Path) -> Iterator[ReadTxn]:
+    """Read a store's database. Raise `Refused`, also instead of another error, if a writer may have overwritten what this
+    block has read."""
+    open_it = partial(LmdbEngine.open_readonly, state, kvsrv_tables(KvMachine()), growing=True)
+    with closing(open_it()) as probe:
+        # Another reader may keep a lock file that names an earlier commit. A writer would have checked its own.
+        is_stale = probe.last_txnid() != probe.info().last_txnid and not has_writer(state)
+    guard = ReadGuard(state, lock=not is_stale)
     try:
-        yield
+        with closing(open_it(lock=guard.lock)) as engine, engine.read() as view:
+            yield view
     finally:
         if not guard.holds():
-            raise Refused(f"a lock file of {state} was deleted or replaced while it was read: run the command again")
+            raise Refused(
+                f"{state} was changed by a writer with another lock file while it was read: run the command again"
+            )
 
 
 def _write(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progress = quiet) -> bytes:

@@ -45,18 +45,24 @@ def check_all() -> None:
         _check(guards)
 
 
+def takes_locks(path: Path) -> bool:
+    """Return whether this environment of the innermost `watching` must be opened with LMDB's locks."""
+    return next(guard.lock for guard in _watched[-1] if guard.path == path)
+
+
 @contextmanager
 def watching(paths: Iterable[Path]) -> Iterator[bool]:
     """Yield whether these environments of one peer are stopped.
 
-    If so, they may be read without locks in this block, and otherwise with locks. It raises `Started` at its end if that was
-    not safe, also instead of another error.
+    They may be read in this block, as `takes_locks` says. It raises `Started` at its end if that was not safe, also instead
+    of another error.
     """
-    guards = [ReadGuard(path) for path in paths]
-    is_stopped = not any(has_owner(guard.path) for guard in guards)
+    paths = list(paths)
+    # The marks come first: a peer that starts after `has_owner` must change them.
+    guards = [ReadGuard(path, lock=False) for path in paths]
+    is_stopped = not any(map(has_owner, paths))
     if not is_stopped:
-        for guard in guards:
-            guard.use_locks()
+        guards = [ReadGuard(path, lock=True) for path in paths]
     _watched.append(guards)
     try:
         yield is_stopped

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from contextlib import closing
 from dataclasses import replace
 from hashlib import sha256
@@ -249,15 +250,14 @@ def test_the_sources_of_a_damaged_copy_are_kept(tmp_path, harm):
     assert labels(tmp_path.glob("*.leftover-*")) == [b"saved"] * 2
 
 
-@pytest.mark.parametrize("was_used", [False, True])
-def test_the_next_start_deletes_the_sources_unless_the_copy_was_used_in_between(tmp_path, monkeypatch, was_used):
+def test_a_start_that_was_killed_while_it_checked_the_copy_does_not_check_it_again(tmp_path, monkeypatch):
     rescue_intact_disk(tmp_path)
-    with monkeypatch.context() as killed:
-        killed.setattr("shardkv.peer.put_back.delete_sources", lambda directory: None)
+    monkeypatch.setattr("shardkv.peer.leftovers._is_sound", sys.exit)
+    with pytest.raises(SystemExit):
         put_back(tmp_path)
-    if was_used:  # by a release that ignores the marker
-        LmdbEngine.open(tmp_path / "log", LOG_TABLES, None).close()
-    assert put_back(tmp_path) == "" and len(list_leftovers(tmp_path)) == 2 * was_used
+    (tmp_path / "leftovers-aB3x").mkdir()
+    assert put_back(tmp_path) == ""
+    assert list(list_leftovers(tmp_path)) == ["leftovers-aB3x", "log.leftover-1", "state.leftover-1"]
 
 
 # --- power cuts ------------------------------------------------------------------------------------------------------
@@ -294,7 +294,7 @@ def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path
         start()
         assert labels(tmp_path / kind for kind in KINDS) == [b"saved"] * 2
         assert labels([tmp_path / "log.leftover-1"]) == [b"old"]
-        assert not (tmp_path / "state.leftover-1/data.mdb").exists()
+        assert labels(file.parent for file in tmp_path.glob("state.leftover-*/data.mdb")) in ([], [b"old"])
 
     check_crashes(start, setup=setup, check=check, folder=tmp_path, kinds=["crash", "kill", "disk-full"])
 

@@ -6,7 +6,7 @@ import resource
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from click.testing import CliRunner
@@ -21,6 +21,7 @@ from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from tests.store.other_process import READER, other_process
 from tests.support.cli import INIT, call, names_in
 
 
@@ -228,9 +229,26 @@ def test_no_backup_is_made_of_pages_that_a_writer_with_a_new_lock_file_may_have_
         subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
     write()
-    with pytest.raises(Refused, match="replaced while it was read: run the command again"):
+    with pytest.raises(Refused, match="another lock file while it was read: run the command again"):
         backup_folder.back_up_folder(tmp_path / "store", tmp_path / "backup", write)
     assert not (tmp_path / "backup").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commits", [1, 2])
+def test_a_backup_has_the_last_commit_beside_a_reader_with_a_stale_lock_file(tmp_path, commits):
+    state = tmp_path / "store/state"
+    with shardkv.open_sync(state.parent) as kv:
+        kv.put("first", b"paid")
+    with ExitStack() as reader:
+        with closing(lmdb_engine.LmdbEngine.open(state, ("meta",), None)) as engine:
+            (state / "lock.mdb").unlink()
+            reader.enter_context(other_process(READER, state))
+            for number in range(commits):
+                with engine.write() as txn:
+                    txn.put("meta", b"commit", b"%d" % number)
+        with backup_folder._last_commit(state) as view:
+            assert view.get("meta", b"commit") == b"%d" % (commits - 1)
 
 
 def test_a_backup_goes_through_a_pipe(file, tmp_path, monkeypatch):

@@ -22,10 +22,12 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.read import follow
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from tests.measure.long_log import make_long_log
+from tests.store.other_process import READER, other_process
 from tests.support.processes import youngest
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.small_peer import LAST, entry, make_peer
@@ -222,6 +224,32 @@ def test_what_is_read_beside_a_peer_with_another_lock_file_is_not_taken_for_dama
             writer.stdin.write(b"commit\n")
             assert writer.stdout.readline()
             raise StoreError("a record is damaged")
+
+
+def test_the_last_commit_is_read_beside_a_reader_with_another_lock_file_than_the_peers(peer):
+    words = [sys.executable, "-c", WRITE_ON, peer]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as writer:
+        assert writer.stdout.readline()
+        (peer / "log/lock.mdb").unlink()
+        with other_process(READER, peer / "log"):
+            writer.stdin.write(b"commit\n")
+            assert writer.stdout.readline()
+            with open_peer(peer) as opened, opened.log.read() as txn:
+                assert opened.running and txn.get("meta", b"spare") == b"commit\n"
+
+
+def test_follow_begins_again_if_the_peer_starts_during_its_first_reads(peer, monkeypatch):
+    style_of, starts = follow.style_of, [peer / "log"]
+
+    def start_meanwhile(opened):
+        if starts:
+            files.end_ownership(files.take_ownership(starts.pop()))
+        return style_of(opened)
+
+    os.utime(peer / "log/owner.lock", ns=(0, 0))
+    monkeypatch.setattr(follow, "style_of", start_meanwhile)
+    with closing(follow.follow(peer)) as rows:
+        assert next(rows)["from"] == LAST + 1 and not starts
 
 
 def read_while_it_starts(directory):

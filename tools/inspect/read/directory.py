@@ -42,11 +42,10 @@ from shardkv.store.data_file import (
 from shardkv.store.directory import DATA_FILE, LOCK_FILE
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.phrases import OWN_MACHINE
 from shardkv.tools.inspect.shortage import is_shortage
-from shardkv.tools.inspect.stopped import Started, watching
+from shardkv.tools.inspect.stopped import takes_locks, watching
 from shardkv.tools.inspect.words import has_no_log
 
 PROBLEMS_MAX = 10
@@ -168,13 +167,8 @@ def live_findings(path: Path) -> list[str]:
         needed, room = read_file_sizes(path).needed_bytes, shutil.disk_usage(folder).free
         if needed > room:
             raise NotThere(f"{path}: an online copy needs {needed} bytes, {folder} has {room}: set TMPDIR")
-        guard = ReadGuard(path)
-        guard.use_locks()
-        try:
-            online_copy(path, Path(folder))
-        finally:
-            if not guard.holds():
-                raise Started(path.parent)
+        with watching([path]):
+            online_copy(path, Path(folder), lock=takes_locks(path))
         return _shortened(path, verify_pages(Path(folder)))
 
 
@@ -439,10 +433,10 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
     return whole, lack
 
 
-def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
+def _opened(stack: ExitStack, path: Path, source: Path, running: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
     """Return the stamp and the engine of the environment at `path`, read from `source`."""
-    # `_source` has checked the file, and may have accepted damage. With `lock` the peer runs, so its file may grow.
-    open_tables = partial(LmdbEngine.open_readonly, source, lock=lock, check=False, growing=lock)
+    # `_source` has checked the file, and may have accepted damage. If the peer runs, its file may grow.
+    open_tables = partial(LmdbEngine.open_readonly, source, lock=takes_locks(path), check=False, growing=running)
     try:
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:
             stamp = read_stamp(txn, str(path))
@@ -459,5 +453,5 @@ def probe(path: Path, tables: list[str]) -> dict[str, int]:
     {damaged}: how many records fail their check. Raises `StoreError` if its pages are damaged."""
     for finding in structure_findings(path):
         raise StoreError(finding)
-    with watching([path]) as stopped, closing(LmdbEngine.open_readonly(path, tables, lock=not stopped)) as engine:
+    with watching([path]), closing(LmdbEngine.open_readonly(path, tables, lock=takes_locks(path))) as engine:
         return {"damaged": sum(1 for table in tables for _ in engine.damaged(table))}

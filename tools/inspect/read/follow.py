@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 from shardkv.raftlog.codec import loads_stored, unpack_entry
 from shardkv.raftlog.storage import index_key, read_base
@@ -15,17 +16,21 @@ from shardkv.raftlog.types import Entry
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.read.describe import describe
-from shardkv.tools.inspect.read.directory import open_log
+from shardkv.tools.inspect.read.describe import Style, describe
+from shardkv.tools.inspect.read.directory import OpenPeer, open_log
 from shardkv.tools.inspect.read.listing import style_of
 from shardkv.tools.inspect.read.readable import Gap, batch_from, indexes
 from shardkv.tools.inspect.stopped import Started, check_all
 from shardkv.tools.inspect.words import Row
 
+T = TypeVar("T")
+
 POLL_S = 0.003
 """How often the number of the latest commit is read. Only if it has changed, the log is read."""
 ALIVE_S = 0.5
 """How often it is checked whether the peer runs."""
+OPENING_S = 30.0
+"""How long a peer may write without knowing of its readers. One that has lost a lock file usually does so for a second."""
 REMEMBERED = 8192
 """How many shown entries are remembered, to find out from where on the log was replaced."""
 
@@ -139,14 +144,14 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
     """
     with ExitStack() as opened:
         files = _log_files(directory)
-        peer = opened.enter_context(open_log(directory))
-        name = peer.name
-        style = style_of(peer)
-        running = peer.running
+
+        def begin(peer: OpenPeer) -> tuple[OpenPeer, Style, LogTail]:
+            return peer, style_of(peer), LogTail(peer.log, first)
+
+        peer, style, tail = _open(directory, opened, begin)
+        name, running = peer.name, peer.running
         # `style.members` looks up earlier entries in `peer.log`, which `_open_again` closes.
         narrator = replace(style, members=None).narrator()
-        tail = LogTail(peer.log, first)
-        check_all()  # what was read of a stopped peer counts only if it has not started meanwhile
         yield {"event": "following", "peer": name, "from": tail.next, "running": running}
         parent = os.getppid()
         checked_at = time.monotonic()
@@ -180,9 +185,25 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
 
 
 def _open_again(directory: Path, opened: ExitStack, tail: LogTail) -> None:
-    with suppress(Started):  # the tail has checked all that it has read
-        opened.close()
-    tail.continue_in(opened.enter_context(open_log(directory)).log)
+    _open(directory, opened, lambda peer: tail.continue_in(peer.log))
+
+
+def _open(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
+    """Open the log in place of the one in `opened`, and `read` from it. Repeat both while the result may be invalid."""
+    end = time.monotonic() + OPENING_S
+    while True:
+        with suppress(Started):  # all that counts was checked when it was read
+            opened.close()
+        try:
+            peer = opened.enter_context(open_log(directory))
+            try:
+                return read(peer)
+            finally:
+                check_all()  # also before an error, which may come from overwritten pages
+        except Started:
+            if time.monotonic() > end:
+                raise
+        time.sleep(POLL_S)
 
 
 def _log_files(directory: Path) -> list[int]:
