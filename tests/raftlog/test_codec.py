@@ -45,6 +45,7 @@ from shardkv.raftlog.messages import (
     VoteReply,
 )
 from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, HardState, LogId, Member, Membership, Mode
+from tests.support.strategies import CHARACTERS
 
 NUMBERS = st.integers(0, MAX_INT - 1)
 DATA = st.binary(max_size=64)
@@ -95,8 +96,8 @@ VALUES: st.SearchStrategy[Any] = st.recursive(
     | st.integers(-(1 << 64), (1 << 64) - 1)
     | st.floats(allow_nan=False)
     | DATA
-    | st.text(max_size=20),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=3),
+    | st.text(CHARACTERS, max_size=20),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(CHARACTERS, max_size=5), inner, max_size=3),
     max_leaves=20,
 )
 
@@ -314,6 +315,8 @@ def test_an_error_shows_little_of_a_large_value() -> None:
     assert shown(7) == "7"
 
 
-@given(st.recursive(st.none() | st.booleans() | st.integers() | st.binary(max_size=300) | st.text(), st.lists))
+@given(
+    st.recursive(st.none() | st.booleans() | st.integers() | st.binary(max_size=300) | st.text(CHARACTERS), st.lists)
+)
 def test_plain_values_are_encoded_like_all_others(value: object) -> None:
     assert dumps_plain(value) == dumps(value)

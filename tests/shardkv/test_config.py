@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.config import MAX_GID, MAX_NUM, MAX_SHARDS, SLOTS, ShardConfig, shard_of, slot_of
+from tests.support.strategies import CHARACTERS
 
 
 def servers(gid: int, count: int = 3) -> list[str]:
@@ -204,7 +205,7 @@ def test_a_text_that_is_no_configuration_is_refused_with_its_reason(text: str | 
         ShardConfig.from_json(text)
 
 
-@given(st.text() | st.binary())
+@given(st.text(CHARACTERS) | st.binary())
 def test_any_text_is_a_configuration_or_a_value_error(text: str | bytes) -> None:
     with pytest.raises(ValueError):
         ShardConfig.from_json(text)

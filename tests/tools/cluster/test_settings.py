@@ -14,6 +14,7 @@ from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.tools.cluster.files import settings as module
 from shardkv.tools.cluster.files.settings import read_settings, settings_text, write_peer_settings
 from shardkv.tools.cluster.files.toml_file import SettingsError, toml_text
+from tests.support.strategies import CHARACTERS
 
 PEERS = {0: ("127.0.0.1", 20101), 1: ("127.0.0.1", 20102)}
 
@@ -206,7 +207,7 @@ def test_what_is_no_address_is_refused(text: str) -> None:
         parse_address(text)
 
 
-@given(st.text(st.characters(exclude_categories=["Cs"])), st.integers(-(1 << 63), (1 << 63) - 1), st.booleans())
+@given(st.text(CHARACTERS), st.integers(-(1 << 63), (1 << 63) - 1), st.booleans())
 def test_toml_is_read_as_it_was_written(text: str, number: int, truth: bool) -> None:
     import tomllib
 

@@ -16,6 +16,7 @@ from shardkv.tools.testkit.history.history import FOREVER, OPS, BadHistory, Op, 
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.picture import picture
 from tests.support.histories import read_history
+from tests.support.strategies import CHARACTERS
 from tests.tools.seen import Drawn, Seen
 
 pytestmark = pytest.mark.virtual
@@ -93,7 +94,15 @@ texts = st.binary(max_size=6)
 times = st.floats(0, 1e6, allow_nan=False)
 
 
-@given(st.sampled_from(OPS), texts, texts, st.none() | st.integers(0, 9), times, st.floats(0, 10), st.text(max_size=4))
+@given(
+    st.sampled_from(OPS),
+    texts,
+    texts,
+    st.none() | st.integers(0, 9),
+    times,
+    st.floats(0, 10),
+    st.text(CHARACTERS, max_size=4),
+)
 def test_a_line_says_all_of_an_operation(
     op: str, key: bytes, value: bytes, version: int | None, start: float, length: float, client: str
 ) -> None:
