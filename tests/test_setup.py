@@ -275,7 +275,7 @@ def test_a_fresh_clone_of_this_project_is_set_up(machine: Machine, tmp_path: Pat
     for command in (["init", "--quiet"], ["add", "--all"], ["commit", "--quiet", "--message", "all"]):
         subprocess.run([*git, *command], cwd=clone, check=True)
 
-    code, lines = machine.set_up(clone, PIP_COMPILE="0")  # bytecode of all dependencies would be most of the time
+    code, lines = machine.set_up(clone)
     assert code == 0, lines
     code, lines = machine.run(clone / ".venv/bin/shardkv", "--help", cwd=clone)
     assert code == 0 and any("demo" in line for line in lines), lines
