@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import signal
@@ -78,6 +79,17 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
+    """The workers of pytest-xdist take turns at each file. In a fresh checkout the first one compiles it and its imports,
+    which is three quarters of a collection, and the others find the bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
 SLOW_FIXTURES = {"installed", "used_disks", "shardkv_both"}
 """Each takes seconds to build, so the tests that use one are `slow`."""
 
@@ -85,7 +97,7 @@ SLOW_FIXTURES = {"installed", "used_disks", "shardkv_both"}
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests with real processes share one worker of `--dist loadgroup`, so that one cluster at a time asks for the
-    processor. So do the quick tests of each file, which then build its fixtures only once.
+    processor. So do the quick tests of each file, and all that use a fixture of their module, which is then built only once.
     Nobody can replace the methods of compiled classes."""
     seen = set()
     for item in items:
@@ -109,8 +121,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for item in items:
             if item.get_closest_marker("process"):
                 item.add_marker(pytest.mark.xdist_group("process"))
-            elif not any(map(item.get_closest_marker, ("slow", "system", "scenario", "long"))):
+            elif uses_a_module_fixture(item) or not any(
+                map(item.get_closest_marker, ("slow", "system", "scenario", "long"))
+            ):
                 item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
+
+
+def uses_a_module_fixture(item: pytest.Item) -> bool:
+    return any(overrides[-1].scope == "module" for overrides in item._fixtureinfo.name2fixturedefs.values())
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

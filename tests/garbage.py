@@ -11,4 +11,7 @@ def without_collections() -> Iterator[None]:
     try:
         yield
     finally:
+        # This makes them old at once. Otherwise the next two collections would go through all of them.
+        gc.freeze()
+        gc.unfreeze()
         gc.enable()
