@@ -357,11 +357,12 @@ def printable(data: bytes) -> str:
     text = data.decode(errors="surrogateescape")
     if text.isprintable() and "\\" not in text:
         return text
-    shown = [
-        c if c.isprintable() and c != "\\" else "".join(f"\\x{b:02x}" for b in c.encode(errors="surrogateescape"))
-        for c in text
-    ]
-    return "".join(shown)
+    escapes = {
+        ord(c): "".join(f"\\x{b:02x}" for b in c.encode(errors="surrogateescape"))
+        for c in set(text)
+        if c == "\\" or not c.isprintable()
+    }
+    return text.translate(escapes)
 
 
 def raw(text: str) -> bytes:
