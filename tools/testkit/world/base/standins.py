@@ -11,6 +11,7 @@ from __future__ import annotations
 import _thread
 import contextvars
 import functools
+import operator
 import os
 import random
 import shutil
@@ -198,10 +199,25 @@ ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
 
 _names: dict[str, tuple[ModuleType, list[str]]] = {}
 """For each module that was looked at: which of its names mean something that is replaced."""
+_modules: list[object] = []
+"""The values of `sys.modules` for which `_places` was made."""
+_places: list[tuple[ModuleType, str]] = []
+"""The names of `_names` in those modules."""
 
 
 def _exchange(table: dict[int, Any]) -> None:
     """In all modules. Each world does this twice, and most modules have nothing to replace."""
+    modules = list(sys.modules.values())
+    # A sweep plays thousands of worlds with the same modules, and this comparison needs no loop in Python.
+    if len(modules) != len(_modules) or any(map(operator.is_not, modules, _modules)):
+        _places[:] = _places_to_exchange(table)
+        _modules[:] = modules
+    for module, key in _places:
+        if (found := table.get(id(vars(module).get(key)))) is not None:
+            vars(module)[key] = found
+
+
+def _places_to_exchange(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str]]:
     for name, module in list(sys.modules.items()):
         known = _names.get(name)
         if known is None or known[0] is not module:
@@ -209,8 +225,7 @@ def _exchange(table: dict[int, Any]) -> None:
                 continue
             known = _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in table])
         for key in known[1]:
-            if (found := table.get(id(vars(module).get(key)))) is not None:
-                vars(module)[key] = found
+            yield module, key
 
 
 def _hash_again() -> None:
