@@ -45,9 +45,11 @@ WORKERS ?= 3
 # More options for pytest, or for `make mistakes`, `compare` and `figures`: make test ARGS="-k leader -x"
 ARGS ?=
 
-# Which tests `make test` runs. `make test-processes`, `test-virtual` and `test-rest` share all others that are not `long`.
-TESTS = not system and not scenario and not slow and not long
-OTHER_TESTS = not long and not ($(TESTS))
+# `make test` and `test-medium` share the basic tests, and `make coverage` runs all of those.
+# `make test-processes`, `test-virtual` and `test-rest` share all others that are not `long`.
+BASIC_TESTS = not system and not scenario and not slow and not long
+TESTS = not medium and $(BASIC_TESTS)
+OTHER_TESTS = not long and not ($(BASIC_TESTS))
 
 # Of `make test-changed`: the branch or commit to compare with, and which tests of the chosen files run.
 SINCE ?= main
@@ -74,8 +76,8 @@ SPHINX := PYTHONPATH=$(DOCS_PACKAGES) $(PY) -m sphinx -q -E -W --keep-going
 COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo fast pure test test-changed test-processes test-virtual test-rest test-slow test-tools test-system \
-	pins new-python test-new-python test-unpinned \
+.PHONY: help setup demo fast pure test test-medium test-changed test-processes test-virtual test-rest test-slow test-tools \
+	test-system pins new-python test-new-python test-unpinned \
 	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants explore chaos compare slowdown figures format clean
 
 help: ## Show this list
@@ -101,22 +103,25 @@ pure: ## Remove what `make fast` has compiled
 	@find $(COMPILED) -name '*.so' -delete
 	@rm -rf build/lib.*
 
-test: setup ## Run the tests (all but the slow ones, and those that need a Debian package or the network)
+test: setup ## Run the tests (the quick ones that need neither a Debian package nor the network)
 	$(PY) -m pytest -m "$(TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+
+test-medium: setup ## Run the tests that take a little too long for `make test`
+	$(PY) -m pytest -m "medium and $(BASIC_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 test-changed: $(if $(filter --list,$(ARGS)),setup,lint) ## Lint, and run the tests that your change touches, slow ones included; ARGS=--list only names them
 	@$(PY) -m tests.changed --since "$(SINCE)" --marks "$(CHANGED_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
-test-processes: setup ## Of the tests that `make test` leaves out, run those with real processes: two files at a time
+test-processes: setup ## Of the tests that `make test` and `test-medium` leave out, run those with real processes: two files at a time
 	$(PY) -m pytest -m "process and $(OTHER_TESTS)" -n 2 --dist loadfile $(ARGS)
 
 test-virtual: setup ## Of the same tests, run those that wait only in virtual time
 	$(PY) -m pytest -m "virtual and not system and not process and $(OTHER_TESTS)" -n 2 --dist worksteal $(ARGS)
 
-test-rest: setup ## Run all tests that those three leave out, except the `long` ones
+test-rest: setup ## Run all tests that those four leave out, except the `long` ones
 	$(PY) -m pytest -m "(system or not virtual) and not process and $(OTHER_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
-test-slow: setup ## Run the tests that take too long for `make test`
+test-slow: setup ## Run the tests marked `slow`
 	$(PY) -m pytest -m "slow and not system and not scenario" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 test-tools: setup ## Install what the tests marked `system` use; the Debian packages only as root
@@ -176,7 +181,7 @@ docs: build/api/api.md ## Check that docs/reference/api*.md are up to date, and 
 		{ echo 'the API pages are stale: run `make api`, and commit them' >&2; exit 1; }; done
 	$(SPHINX) -c docs . build/docs
 
-check: lint types test smoke scenarios simulate ## Lint, types, tests, scenarios and some seeds
+check: lint types test test-medium smoke scenarios simulate ## Lint, types, tests, scenarios and some seeds
 
 lint: setup
 	$(PY) -m ruff check .
@@ -197,9 +202,9 @@ simulate: setup ## Run a fixed set of seeds, hunt three planted bugs, and run ne
 scenarios: setup ## Run the labs' tests by name, all of them in all variants
 	$(PY) -m tests.scenarios --match "$(SCENARIOS)"
 
-coverage: setup pure ## Print which branches of raftlog, ctrler and shardkv/machine `make test` misses
+coverage: setup pure ## Print which branches of raftlog, ctrler and shardkv/machine `make test test-medium` misses
 	@rm -f build/coverage/data* $(if $(ARGS),,build/coverage/reach.json)
-	$(PY) -m pytest -p tests.mistakes.recording -m "$(TESTS)" -n $(WORKERS) --dist loadgroup \
+	$(PY) -m pytest -p tests.mistakes.recording -m "$(BASIC_TESTS)" -n $(WORKERS) --dist loadgroup \
 		--cpu-times=build/coverage/times.tsv $(ARGS); tests=$$?; $(PY) -m tests.mistakes.reach && exit $$tests
 
 mistakes: setup pure ## Try random mistakes in those folders, after `make coverage`; ARGS="--since main" for a change

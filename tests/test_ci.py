@@ -26,7 +26,7 @@ case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;;
 """
 PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
 STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke"}
-STEPS |= {"test", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
+STEPS |= {"test", "test-medium", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
 
 
 def start(folder: Path, *steps: str, **what: str) -> subprocess.Popen[str]:
@@ -80,6 +80,7 @@ def test_half_of_the_seeds_run_the_real_peer() -> None:
     assert sorted(draw(seed).tcp for seed in range(first, first + count)) == [False] * 5 + [True] * 5
 
 
+@pytest.mark.medium
 def test_all_steps_run_and_each_failure_is_named(tmp_path: Path) -> None:
     code, failed, calls = run(tmp_path, FAILS="lint types test", LEAVES="smoke")
     assert (code, failed, len(calls)) == (1, {"lint", "types", "test", "smoke"}, len(STEPS))
@@ -90,6 +91,7 @@ def test_nothing_runs_without_the_set_up(tmp_path: Path) -> None:
     assert run(tmp_path, FAILS="setup") == (1, {"setup"}, ["setup"])
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("step", ["test", *sorted(STEPS - {"test"})])
 def test_a_named_step_runs_alone_after_what_it_needs(step: str, tmp_path: Path) -> None:
@@ -100,6 +102,7 @@ def test_a_named_step_runs_alone_after_what_it_needs(step: str, tmp_path: Path) 
     assert ci.returncode == 0 and last_line.endswith(f"only these steps were asked for: {step}")
 
 
+@pytest.mark.medium
 def test_named_steps_keep_their_options_and_their_failures_are_named(tmp_path: Path) -> None:
     code, failed, calls = run(tmp_path, "smoke", "test", "types", "test", FAILS="types", LEAVES="smoke")
     assert (code, failed, len(calls), still_running(tmp_path)) == (1, {"types", "smoke"}, 4, [])
@@ -116,6 +119,7 @@ def test_an_unknown_step_starts_nothing_and_the_steps_are_listed(
     assert not (tmp_path / "calls").exists()
 
 
+@pytest.mark.medium
 def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "hangs")
     with (tmp_path / "hangs").open("r+b", buffering=0) as hangs, start(tmp_path, HANGS="test-virtual test") as ci:
@@ -125,6 +129,7 @@ def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
     assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 8)
 
 
+@pytest.mark.medium
 def test_each_step_has_its_cpu_time(tmp_path: Path) -> None:
     with start(tmp_path) as ci:
         said = ci.communicate()[0]
@@ -137,6 +142,7 @@ def with_our_conftest(folder: Path, *options: str) -> subprocess.CompletedProces
     return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
 
 
+@pytest.mark.medium
 def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('no_such_package')")
     (tmp_path / "test_functions.py").write_text(

@@ -138,6 +138,7 @@ def test_the_first_changes_work_and_break_nothing(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("right", "wrong", "said"),

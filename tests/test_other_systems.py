@@ -36,6 +36,7 @@ def on(system, program, folder):
     return done.stdout.splitlines() + done.stderr.splitlines()[-1:]
 
 
+@pytest.mark.medium
 def test_a_folder_works_on_another_unix_and_what_needs_linux_says_so(tmp_path):
     program = f"use(shardkv.open_sync('notes'))\nfor name in {NEED_LINUX}: cli(name)\nimport shardkv.testing"
     refusals = [f"3 shardkv: `shardkv {name}` needs Linux, and this system is darwin" for name in NEED_LINUX]

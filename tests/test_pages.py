@@ -211,6 +211,7 @@ def sections() -> list[tuple[str, str]]:
     return found + [(text.splitlines()[0], text) for text in PAGES["accidents.md"].split("\n## ")[1:] if "```" in text]
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("story", [text for _, text in sections()], ids=[name for name, _ in sections()])
 def test_a_story_is_true(story: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,6 +41,7 @@ def test_a_compaction_a_start_and_an_installation_survive_a_crash_at_every_momen
     assert re.search(r"^(\d+) of \1 crashes played, 0 failed$", crashes("--change", "snapshot"), re.MULTILINE)
 
 
+@pytest.mark.medium
 def test_those_moments_have_each_point_that_a_healthy_disk_can_reach(shardkv_sim: Simulation) -> None:
     played = shardkv_sim(lambda world: Restart(world, "snapshot", 4, lambda moments: None).run())
     reached = {moment.rpartition(" at ")[2] for moment in played.moments}
@@ -85,6 +86,7 @@ def test_steps_in_the_wrong_order_are_found_only_by_a_crash(bug: str, at: str, w
     assert wrong in said and f"--seed 1 --bug {bug}\n" in said
 
 
+@pytest.mark.medium
 def test_the_shards_of_the_sweep_move_live_under_writes(shardkv_sim: Simulation) -> None:
     marks = shardkv_sim(lambda world: Play(world, "leave", 4, lambda moments: None).run()).ledger.move_marks()
     assert marks["move: live, with patches"] and not marks["move: frozen"]

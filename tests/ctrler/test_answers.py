@@ -30,6 +30,7 @@ def play(body: Callable[[Operator], Awaitable[None]]) -> None:
     simulate(whole, limit_s=200.0, seed=1)
 
 
+@pytest.mark.medium
 def test_a_change_of_the_last_leader_is_cancelled_by_its_request() -> None:
     async def body(operator: Operator) -> None:
         cluster, client = operator.cluster, operator.client
@@ -45,6 +46,7 @@ def test_a_change_of_the_last_leader_is_cancelled_by_its_request() -> None:
     play(body)
 
 
+@pytest.mark.medium
 def test_the_repeats_of_a_cancel_leave_the_next_change_alone() -> None:
     async def body(operator: Operator) -> None:
         await operator.join_a_stopped_group(3)
@@ -84,6 +86,7 @@ def test_a_token_is_withdrawn_without_an_error_if_the_reply_is_lost() -> None:
     play(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fail_over", [False, True])
 def test_a_lost_group_that_comes_back_stops_serving_while_another_change_waits(
     monkeypatch: pytest.MonkeyPatch, fail_over: bool
@@ -106,6 +109,7 @@ def test_a_lost_group_that_comes_back_stops_serving_while_another_change_waits(
     play(body)
 
 
+@pytest.mark.medium
 def test_a_lost_group_that_reports_its_start_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(operator: Operator) -> None:
         cluster = operator.cluster
@@ -122,6 +126,7 @@ def test_a_lost_group_that_reports_its_start_is_told_at_once(monkeypatch: pytest
     play(body)
 
 
+@pytest.mark.medium
 def test_no_token_of_a_lost_group_is_given_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(operator: Operator) -> None:
         kv, key = await operator.move_to_a_group_that_is_then_cut_off(monkeypatch)

@@ -155,6 +155,7 @@ def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
     with_two_groups(body)
 
 
+@pytest.mark.medium
 def test_a_group_whose_addresses_are_anothers_does_not_join() -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         with pytest.raises(Refused, match="group 5 is not at these addresses: server-1-0"):
@@ -205,6 +206,7 @@ def test_what_the_target_may_serve_goes_back_only_if_the_loss_is_accepted(monkey
     with_two_groups(body)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_cancel_at_any_moment_leaves_each_shard_with_one_group(seed: int) -> None:
@@ -289,6 +291,7 @@ def test_a_shard_that_is_refused_again_and_again_is_copied_after_longer_and_long
     with_two_groups(body)
 
 
+@pytest.mark.medium
 def test_a_change_that_another_controller_has_finished_is_told_to_who_posted_it() -> None:
     """The answer to the post is lost, and by the time that its controller looks again the change is over."""
 

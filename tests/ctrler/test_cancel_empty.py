@@ -57,6 +57,7 @@ async def is_refused_and_cancelled(cluster, controller, shard):
     assert config.num == num and config.shards[shard] == 0
 
 
+@pytest.mark.medium
 def test_a_group_with_too_few_shards_does_not_block_the_cancel():
     async def body(world):
         cluster, controller = await started(world)

@@ -59,6 +59,7 @@ async def ask_as_group_2(cluster, addresses):
     await Standing(caller, 2, {}, lambda: OwnPast(0, True), None).ask(print, 0.0)
 
 
+@pytest.mark.medium
 def test_the_highest_epoch_wins_in_any_order_and_from_any_new_controller():
     async def body(old, new):
         num = (await new.controller_client().query()).num
@@ -72,6 +73,7 @@ def test_the_highest_epoch_wins_in_any_order_and_from_any_new_controller():
     after_the_return(body)
 
 
+@pytest.mark.medium
 def test_a_slow_new_controller_is_waited_for():
     async def body(old, new):
         net, leader = old._world.net, new.store.names[await new.store.wait_leader()]
@@ -102,6 +104,7 @@ def test_one_new_controller_without_a_leader_outweighs_the_old_ones():
     after_the_return(body)
 
 
+@pytest.mark.medium
 def test_a_client_that_works_with_the_old_machines_leaves_them_when_it_reaches_a_new_controller():
     async def body(old, new):
         kv = client_of(old, (*old.controllers, new.controllers[0]))
@@ -116,6 +119,7 @@ def test_a_client_that_works_with_the_old_machines_leaves_them_when_it_reaches_a
     after_the_return(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("tcp", [False, True])
 @pytest.mark.parametrize("idle", [False, True])
 def test_a_client_leaves_old_controllers_that_answer_when_its_group_restarts_with_new_ones(tcp, idle):
@@ -143,6 +147,7 @@ def test_a_client_leaves_old_controllers_that_answer_when_its_group_restarts_wit
     simulate(body, tcp=tcp)
 
 
+@pytest.mark.medium
 def test_a_client_leaves_old_controllers_also_if_its_group_was_down_for_many_rounds():
     async def body(world):
         old = await start_cluster(world, groups=1, replicas=3, ctrl_peers=1, shards=1)
@@ -182,6 +187,7 @@ def test_a_first_call_waits_only_for_a_controller_that_is_silent_and_not_beyond_
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("tcp", [False, True])
 def test_a_client_learns_new_peers_and_controllers_while_it_works_and_is_silent_otherwise(tcp):
     """With TCP its calls are first attempts, which never reach its loop."""
@@ -209,6 +215,7 @@ def test_a_client_learns_new_peers_and_controllers_while_it_works_and_is_silent_
     simulate(body, tcp=tcp)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fault", ["crash", "pause"])
 def test_a_client_of_the_controllers_does_not_fall_back_to_old_ones_during_an_election(fault):
     async def body(old, new):
@@ -260,6 +267,7 @@ def test_a_client_with_an_old_file_finds_the_controllers_through_the_other_peers
     simulate(body)
 
 
+@pytest.mark.medium
 def test_the_repairs_are_those_of_the_new_controllers_also_in_a_first_call():
     async def body(old, new):
         control = api.ControllerClient(rpc_of(old), (*old.controllers, *new.controllers), Random(1))
@@ -284,6 +292,7 @@ async def test_a_refusal_stays_the_cause_while_other_peers_are_asked(autojump_cl
     assert isinstance(caught.value.__cause__, TurnedAway)
 
 
+@pytest.mark.medium
 def test_controllers_that_other_peers_name_are_compared_before_a_call():
     async def body(old, new):
         contacts = Contacts(["gone"])
@@ -349,6 +358,7 @@ def test_a_client_leaves_a_second_group_also_if_that_names_another_owner(monkeyp
     simulate(body, seed=1)
 
 
+@pytest.mark.medium
 def test_old_controllers_that_were_down_at_the_first_call_get_no_later_one():
     async def body(old, new):
         old.store.crash()
@@ -364,6 +374,7 @@ def test_old_controllers_that_were_down_at_the_first_call_get_no_later_one():
     after_the_return(body)
 
 
+@pytest.mark.medium
 def test_a_client_of_old_controllers_whose_group_is_silent_asks_the_other_groups():
     async def body(old, new):
         kv = client_of(old, old.controllers, deadline_s=4 * FRESH_S)
@@ -378,6 +389,7 @@ def test_a_client_of_old_controllers_whose_group_is_silent_asks_the_other_groups
     after_the_return(body)
 
 
+@pytest.mark.medium
 def test_new_controllers_that_were_down_at_the_first_call_are_found_when_the_old_ones_end():
     async def body(oldest, old):
         oldest.store.crash()

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.virtual
 SHARDS = 8
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("shard_bytes", "at_once"), [(100, 4), (4_000, 2), (30_000, 1)])
 def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, at_once):
     monkeypatch.setattr(freeze_limit, "FROZEN_BYTES", 10_000)
@@ -53,6 +54,7 @@ def test_only_the_groups_of_a_frozen_shard_wait():
     assert limit.has_room((5, 2), large)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_a_shard_that_is_frozen_already_moves_first(monkeypatch, seed):
     monkeypatch.setattr("shardkv.ctrler.attempt.MOVES_AT_ONCE", 1)

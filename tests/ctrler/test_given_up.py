@@ -79,6 +79,7 @@ def test_a_key_that_came_after_the_look_is_kept_and_so_is_the_group() -> None:
     last_group_leaves(body)
 
 
+@pytest.mark.medium
 def test_without_a_key_the_last_group_leaves_and_one_that_comes_later_serves() -> None:
     async def body(cluster: SimCluster, controller: Controller, empty: ShardConfig) -> None:
         assert await controller.leave([1]) == 2
@@ -89,6 +90,7 @@ def test_without_a_key_the_last_group_leaves_and_one_that_comes_later_serves() -
     last_group_leaves(body)
 
 
+@pytest.mark.medium
 def test_who_finishes_a_given_up_change_later_gives_it_up_too() -> None:
     """The first controller dies with the decision in the history and nothing kept yet; then the key goes. For the one that
     comes later all shards freeze, and yet they must be served again."""
@@ -110,6 +112,7 @@ def test_who_finishes_a_given_up_change_later_gives_it_up_too() -> None:
     last_group_leaves(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("given_up", [False, True])
 def test_the_first_to_record_decides_and_the_other_yields(given_up: bool) -> None:
     """One controller meets a key. It goes, and another one freezes all shards. Now the history says which it is."""
@@ -163,6 +166,7 @@ class Gate:
         controller.records.store.put = waits  # type: ignore[method-assign, assignment]
 
 
+@pytest.mark.medium
 def test_a_change_that_could_not_be_given_up_is_not_posted() -> None:
     """It names a server of the group that might have to stay under another one."""
 
@@ -177,6 +181,7 @@ def test_a_change_that_could_not_be_given_up_is_not_posted() -> None:
     last_group_leaves(body)
 
 
+@pytest.mark.medium
 def test_a_member_that_keeps_a_shard_is_named() -> None:
     async def body(cluster: SimCluster, controller: Controller, empty: ShardConfig) -> None:
         current, _ = await controller.current()

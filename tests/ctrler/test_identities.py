@@ -118,6 +118,7 @@ def test_a_join_does_not_mix_a_group_that_has_left_with_a_twin_that_reported_sin
     in_a_cluster(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("after_ms", range(0, 16, 2))
 def test_a_twin_that_reports_during_a_join_does_not_take_the_number(after_ms):
     async def body(cluster, control):
@@ -216,6 +217,7 @@ def test_a_renewed_incarnation_is_known_and_not_lower(least):
     assert is_renewed(new) and not is_renewed(least) and least < new == renewed_incarnation(new) < least + (1 << 32)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("level", [features.IDENTITIES - 1, LEVEL])
 def test_an_empty_group_in_place_of_the_target_gives_a_shard_back_only_if_the_loss_is_accepted(level):
     async def body(cluster, stack):

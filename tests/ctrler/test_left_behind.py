@@ -71,6 +71,7 @@ def test_a_shard_that_is_to_be_kept_is_kept_though_older_deletes_are_left_there(
     with_two_groups(body)
 
 
+@pytest.mark.medium
 def test_a_restored_cluster_ends_a_change_to_a_group_that_was_not_restored() -> None:
     """It knows no addresses but of those that have reported theirs."""
 
@@ -89,6 +90,7 @@ def test_a_restored_cluster_ends_a_change_to_a_group_that_was_not_restored() -> 
     with_two_groups(body)
 
 
+@pytest.mark.medium
 def test_a_member_that_is_to_join_again_keeps_its_addresses() -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         with pytest.raises(Refused, match="group 1 is a member already"):

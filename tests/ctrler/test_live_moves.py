@@ -97,6 +97,7 @@ def moved(disturb=None, keys=100, **options):
     return simulate(body, limit_s=300)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("keys", [40, 400])
 def test_the_frozen_part_does_not_grow_with_the_shard(keys):
     scene = moved(keys=keys)
@@ -151,6 +152,7 @@ def test_the_commands_show_progress_also_for_older_controllers():
     assert progress_bar(new) == "[##########          ] 10.0 of 20.0 MB, shards: 1 copying, 1 moved"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("gid", [0, 1, 2])
 def test_the_copy_goes_on_where_it_was_after_a_leader_is_killed(gid):
     async def kill(scene, number):
@@ -168,6 +170,7 @@ async def restart(scene, *peers):
     scene.cluster.group(1).start()
 
 
+@pytest.mark.medium
 def test_a_rolling_restart_of_the_source_does_not_restart_the_copy():
     async def roll(scene, number):
         if number in (3, 9, 15):
@@ -177,6 +180,7 @@ def test_a_rolling_restart_of_the_source_does_not_restart_the_copy():
     assert moved(roll, keys=200, replicas=3).restarts == 0
 
 
+@pytest.mark.medium
 def test_a_source_that_loses_its_notes_is_copied_again_and_the_third_time_frozen():
     async def once(scene, number):
         if number == 4:
@@ -192,6 +196,7 @@ def test_a_source_that_loses_its_notes_is_copied_again_and_the_third_time_frozen
     assert (scene.restarts, scene.fallbacks) == (3, 1) and scene.frozen_pages > 9
 
 
+@pytest.mark.medium
 def test_a_peer_that_installs_a_snapshot_drops_its_notes():
     async def lag(scene, number):
         if number == 3:
@@ -209,6 +214,7 @@ def test_a_peer_that_installs_a_snapshot_drops_its_notes():
     moved(lag, replicas=3, limits=NodeLimits(log_bytes=1000, keep_bytes=0, behind_bytes=0))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "writes",
     [lambda page: range(30), lambda page: range(100 + 20 * page, 120 + 20 * page)],
@@ -221,6 +227,7 @@ def test_a_move_ends_although_the_writers_are_faster(writes):
         assert scene.frozen_pages <= 5, "the rows that nobody writes were copied before"
 
 
+@pytest.mark.medium
 def test_a_move_ends_soon_although_its_patches_are_only_deletes_of_large_rows():
     async def put_and_delete(scene, number):
         for key in (b"!a", b"!b", b"!c"):
@@ -231,6 +238,7 @@ def test_a_move_ends_soon_although_its_patches_are_only_deletes_of_large_rows():
     assert scene.fallbacks == 1 and scene.steps.count("copy") < 40
 
 
+@pytest.mark.medium
 def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
     full = [True]
     monkeypatch.setattr(FreezeLimit, "has_room", lambda *args: not full)
@@ -243,6 +251,7 @@ def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
     assert (scene.restarts, scene.fallbacks, scene.frozen_pages) == (0, 0, 1) and scene.steps.count("note") > 10
 
 
+@pytest.mark.medium
 def test_a_copy_that_a_frozen_shard_slows_down_does_not_fall_back(monkeypatch):
     limit, frozen = FreezeLimit(), ExitStack()
     monkeypatch.setattr("shardkv.ctrler.copier.FreezeLimit", lambda: limit)
@@ -269,6 +278,7 @@ def test_a_backup_does_not_wait_for_a_live_copy():
     assert moved(back_up).fallbacks == 0 and stream.getvalue().count(RIGHT_VALUE) == 100
 
 
+@pytest.mark.medium
 def test_a_damaged_live_copy_is_not_served():
     async def damage(scene, number):
         scene.ledger.wrong_pages = number in (3, 4)
@@ -277,6 +287,7 @@ def test_a_damaged_live_copy_is_not_served():
     assert (scene.steps.count("install"), scene.fallbacks) == (2, 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("by", ["an operator", "a dead target"])
 def test_a_cancel_before_the_freeze_leaves_no_trace_at_the_source(by):
     async def body(world):

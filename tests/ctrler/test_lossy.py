@@ -41,6 +41,7 @@ def spoil(world: SimWorld) -> None:
                 world.net.links[source, target] = LOSSY
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("controllers", [3, 5, 7])
 def test_scenario_5d_with_a_controller_down_takes_seconds(controllers: int) -> None:

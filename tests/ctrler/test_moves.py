@@ -61,6 +61,7 @@ def record_of(peer: SimPeer) -> ShardRecord:
     return peer.machine.record(peer.node.view, 0)
 
 
+@pytest.mark.medium
 def test_a_copy_goes_on_beside_a_peer_of_the_source_that_never_heard_of_the_freeze() -> None:
     """The source's leader dies in the middle of the copy; the peer that is asked next has been cut off from the others since
     before the freeze. Any peer that has applied it gives the pages, also without a leader."""
@@ -96,6 +97,7 @@ def test_a_copy_goes_on_beside_a_peer_of_the_source_that_never_heard_of_the_free
     simulate(body, limit_s=60.0)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_while_the_target_is_dead_it_is_the_target_that_is_waited_for(seed: int) -> None:

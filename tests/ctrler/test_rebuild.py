@@ -143,6 +143,7 @@ def with_keys(body, groups=2):
     simulate(whole, limit_s=200.0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("gid", "state", "owner"), [(2, State.STAGING, 1), (1, State.FROZEN, 1), (2, State.SERVING, 2)]
 )
@@ -166,6 +167,7 @@ def test_a_rebuild_in_the_middle_of_a_move_loses_no_key(gid, state, owner):
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_a_silent_group_stops_the_rebuild_and_a_lost_one_keeps_its_shards():
     async def body(old):
         old.store.crash()
@@ -209,6 +211,7 @@ def test_old_controllers_with_higher_numbers_move_nothing():
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
     async def body(old):
         await old.controller_client().grant("app", Token(bytes(32)), Role.READ)
@@ -252,6 +255,7 @@ def test_a_peer_whose_group_has_seen_a_rebuild_drops_the_old_tokens(tmp_path):
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_a_group_that_joins_empty_controllers_while_it_is_down_gets_no_empty_shards():
     async def body(old):
         old.group(1).crash()

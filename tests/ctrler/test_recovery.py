@@ -79,6 +79,7 @@ def test_a_survivor_whose_log_was_cut_says_what_it_lacks():
     with_keys(body, replicas=2)
 
 
+@pytest.mark.medium
 def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
     async def body(cluster, stack):
         kv, control = cluster.client(), cluster.controller_client()
@@ -139,6 +140,7 @@ def test_a_group_that_runs_on_empty_disks_blocks_no_change():
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("newer", ["backup", "survivor"])
 def test_each_shard_comes_from_its_last_copy(newer, tmp_path):
     async def body(cluster, stack):
@@ -163,6 +165,7 @@ def test_each_shard_comes_from_its_last_copy(newer, tmp_path):
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("rebuilt", [False, True])
 @pytest.mark.parametrize(
@@ -209,6 +212,7 @@ def test_all_groups_and_the_controllers_are_lost():
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
 def test_a_recovery_is_killed_cancelled_and_run_again_on_a_bad_network(seed):
     async def body(cluster, stack):
@@ -255,6 +259,7 @@ async def lose_target_of_a_move(old, rebuilt, meanwhile):
     return old
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rebuilt", [False, True])
 def test_a_shard_that_goes_back_to_its_source_is_named_and_repeats_no_version(rebuilt):
     async def body(old, stack):
@@ -276,6 +281,7 @@ def test_a_shard_that_goes_back_to_its_source_is_named_and_repeats_no_version(re
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rebuilt", [False, True])
 def test_a_backup_comes_before_the_frozen_copy_of_a_move_that_has_not_ended(rebuilt, tmp_path):
     async def body(old, stack):
@@ -298,6 +304,7 @@ def test_a_backup_comes_before_the_frozen_copy_of_a_move_that_has_not_ended(rebu
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_groups_that_a_rebuild_has_left_out_are_recovered_together():
     async def body(old, stack):
         for group in old._raft_groups():
@@ -341,6 +348,7 @@ async def backup_of(cluster, stack, file):
     return open_sources(stack, [file], Cluster(b"id", SHARDS, []), lambda: 1)
 
 
+@pytest.mark.medium
 def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
     async def body(cluster, stack):
         sources, versions = await backup_of(cluster, stack, tmp_path / "backup"), []
@@ -358,6 +366,7 @@ def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_a_silent_target_refuses_the_recovery_which_can_be_run_again():
     async def body(cluster, stack):
         cluster.group(2).crash()
@@ -374,6 +383,7 @@ def test_a_silent_target_refuses_the_recovery_which_can_be_run_again():
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_a_group_that_a_rebuild_has_left_out_cannot_leave_before_its_recovery():
     async def body(old, stack):
         old.store.crash()
@@ -391,6 +401,7 @@ def test_a_group_that_a_rebuild_has_left_out_cannot_leave_before_its_recovery():
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_a_copy_that_was_given_up_loses_to_its_source_if_both_are_recovered():
     async def body(old, stack):
         await lose_target_of_a_move(old, False, trio.lowlevel.checkpoint)
@@ -421,6 +432,7 @@ def test_a_recovery_goes_on_with_the_change_that_a_killed_one_has_asked_for_afte
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("change", ["join", "leave", "move from it", "move to it"])
 def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(change, monkeypatch):
     checked, retired, post = trio.Event(), trio.Event(), Controller._post
@@ -458,6 +470,7 @@ def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(c
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("run", ["first", "rerun", "rerun with slow reads"])
 def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(run, monkeypatch):
     """In a rerun, the request of the interrupted command waits behind the leave."""
@@ -506,6 +519,7 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(r
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("copied", [(), (1,)])
 def test_a_recovery_whose_number_has_jumped_can_be_cancelled(copied):
     async def body(old, stack):

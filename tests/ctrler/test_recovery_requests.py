@@ -64,6 +64,7 @@ async def cancel(cluster):
         await trio.sleep(0.1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("stage", "stored"), [*((one, True) for one in STAGES), *((one, False) for one in STAGES[1:])])
 def test_another_request_is_told_of_the_first_and_the_same_one_goes_on(stage, stored, monkeypatch):
     if not stored:
@@ -100,6 +101,7 @@ def test_the_controllers_refuse_a_request_that_has_passed_all_its_own_checks():
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", STAGES[:-1])
 def test_a_cancel_frees_the_groups_and_the_cancelled_command_does_not_succeed(stage):
     async def body(cluster, stack):
@@ -119,6 +121,7 @@ def test_a_cancel_frees_the_groups_and_the_cancelled_command_does_not_succeed(st
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_a_recovery_is_not_posted_while_its_cancel_is_being_stored(monkeypatch):
     create = Records.create
 
@@ -167,6 +170,7 @@ def test_silent_controllers_do_not_count_as_a_silent_group():
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stage", ["posted", "done"])
 def test_a_request_does_not_count_if_a_command_without_a_record_was_faster(stage, monkeypatch):
     async def body(cluster, stack):
@@ -186,6 +190,7 @@ def test_a_request_does_not_count_if_a_command_without_a_record_was_faster(stage
     with_keys(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("foreign", [False, True])
 def test_the_order_of_the_copies_counts_only_if_it_decides_which_one_is_taken(foreign):
     async def body(cluster, stack):
@@ -200,6 +205,7 @@ def test_the_order_of_the_copies_counts_only_if_it_decides_which_one_is_taken(fo
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_without_records_each_group_is_judged_by_its_own_last_recovery(monkeypatch):
     monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
 
@@ -216,6 +222,7 @@ def test_without_records_each_group_is_judged_by_its_own_last_recovery(monkeypat
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_without_records_a_survivor_is_not_taken_for_the_frozen_copy_of_a_member(monkeypatch):
     monkeypatch.setattr(features, "RECORDED_REQUESTS", LEVEL + 1)
 
@@ -235,6 +242,7 @@ def test_without_records_a_survivor_is_not_taken_for_the_frozen_copy_of_a_member
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
     async def body(old, stack):
         async def come_back():

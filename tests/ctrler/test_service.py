@@ -26,6 +26,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 pytestmark = pytest.mark.virtual
 
 
+@pytest.mark.medium
 def test_a_waiting_request_is_dropped_or_cancelled_and_can_be_asked_about() -> None:
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, service=True, shards=4)
@@ -212,6 +213,7 @@ def test_a_controller_that_stops_leading_answers_all_that_it_was_asked() -> None
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_long_history_is_read_in_pages_with_one_round_among_the_controllers_each(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -243,6 +245,7 @@ def test_reports_that_come_together_cost_one_entry_each_also_on_slow_disks() -> 
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(4))
 def test_a_slow_change_does_not_blame_a_missing_leader(seed: int) -> None:
     async def body(world: SimWorld) -> None:

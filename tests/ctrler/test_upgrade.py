@@ -39,6 +39,7 @@ async def all_keys_are_there(kv):
     assert len([row async for row in kv.scan()]) == 20
 
 
+@pytest.mark.medium
 def test_an_upgrade_raises_all_members_and_a_later_group_follows():
     async def main(world):
         cluster, control, kv = await old_cluster(world)
@@ -54,6 +55,7 @@ def test_an_upgrade_raises_all_members_and_a_later_group_follows():
     simulate(main)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("behind_is", ["source", "target"])
 def test_a_group_that_missed_the_upgrade_is_named_and_is_raised_before_a_shard_moves(behind_is):
     async def main(world):
@@ -71,6 +73,7 @@ def test_a_group_that_missed_the_upgrade_is_named_and_is_raised_before_a_shard_m
     simulate(main)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("raised_by", ["upgrade", "join"])
 def test_a_group_is_raised_although_the_controllers_lack_the_address_of_its_leader(raised_by):
     async def main(world):
@@ -91,6 +94,7 @@ def test_a_group_is_raised_although_the_controllers_lack_the_address_of_its_lead
     simulate(main)
 
 
+@pytest.mark.medium
 def test_a_follower_names_the_leader_and_a_leader_that_is_deposed_meanwhile_says_maybe():
     async def main(world):
         cluster, _, _ = await old_cluster(world)
@@ -114,6 +118,7 @@ def test_a_follower_names_the_leader_and_a_leader_that_is_deposed_meanwhile_says
     simulate(main)
 
 
+@pytest.mark.medium
 def test_an_upgrade_waits_for_the_change_that_runs():
     async def main(world):
         cluster, control, kv = await old_cluster(world)
@@ -131,6 +136,7 @@ def test_an_upgrade_waits_for_the_change_that_runs():
     simulate(main)
 
 
+@pytest.mark.medium
 def test_a_group_that_is_ahead_of_the_cluster_gets_no_shard():
     async def main(world):
         cluster, control, kv = await old_cluster(world)
@@ -152,6 +158,7 @@ def test_a_group_that_is_ahead_of_the_cluster_gets_no_shard():
     simulate(main)
 
 
+@pytest.mark.medium
 def test_a_group_with_an_old_peer_cannot_join_an_upgraded_cluster(monkeypatch):
     async def main(world):
         cluster, control, _ = await old_cluster(world)

@@ -29,6 +29,7 @@ def test_what_was_found_once_is_refused_now_and_examples_are_read(name: str) -> 
             TARGETS[name].read(finding)
 
 
+@pytest.mark.medium
 @given(st.data())
 def test_a_changed_example_is_read_or_refused(data: st.DataObject) -> None:
     name = data.draw(st.sampled_from(sorted(TARGETS)))
@@ -38,6 +39,7 @@ def test_a_changed_example_is_read_or_refused(data: st.DataObject) -> None:
     check(TARGETS[name], bytes(example))
 
 
+@pytest.mark.medium
 def test_values_of_wrong_types_are_refused() -> None:
     assert len([*odd_values.decoded(), *odd_values.served()]) > 2000
 

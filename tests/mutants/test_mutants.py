@@ -149,6 +149,7 @@ def test_the_command_lists_and_refuses_strangers() -> None:
     assert isinstance(stranger, Failure) and stranger.exit_code == 2 and "no planted bug" in stranger.message
 
 
+@pytest.mark.medium
 def test_the_production_code_knows_nothing_of_mutants() -> None:
     found = subprocess.run(
         [

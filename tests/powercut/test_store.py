@@ -73,6 +73,7 @@ def test_cutting_a_range_is_what_the_store_does() -> None:
     assert len(list(contents(1))) == len(script(1)) + 1
 
 
+@pytest.mark.medium
 def test_a_state_that_kills_its_reader_is_a_finding_and_the_next_is_read_all_the_same() -> None:
     told: list[list[str]] = []
     empty = Tree({"peer": None, "peer/environment": None, "peer/environment/data.mdb": Contents(b"", 0)})

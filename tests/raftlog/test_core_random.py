@@ -49,6 +49,7 @@ def play(seed: int, seconds: float = 5.0, config: RaftConfig | None = None) -> W
     return world
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(24))
 def test_nothing_breaks_under_random_faults(seed: int) -> None:
@@ -56,6 +57,7 @@ def test_nothing_breaks_under_random_faults(seed: int) -> None:
     assert world.steps > 100
 
 
+@pytest.mark.medium
 def test_the_same_seed_plays_the_same() -> None:
     first, again = play(3), play(3)
     assert (first.steps, first.acked, first.events) == (again.steps, again.acked, again.events)
@@ -154,6 +156,7 @@ def test_a_read_answered_without_its_round_is_found(monkeypatch: pytest.MonkeyPa
     assert found_within(20, first=80) is not None  # rare, thanks to check-quorum: 80 finds it
 
 
+@pytest.mark.medium
 def test_a_won_election_without_votes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def won(state: CoreState) -> bool:
         assert isinstance(state.role, Candidate)

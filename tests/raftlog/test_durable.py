@@ -221,6 +221,7 @@ def test_a_line_of_the_journal_with_another_number_of_items_is_damaged(items: in
         list(read_journal(txn))
 
 
+@pytest.mark.medium
 def test_the_journal_keeps_its_newest_records_and_no_more() -> None:
     peer = Peer()
     for start in range(0, JOURNAL_MAX + 300, 100):

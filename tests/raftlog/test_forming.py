@@ -27,6 +27,7 @@ def modes(group: SimGroup) -> dict[int, Mode]:
     return {number: peer.node.core.state.mode for number, peer in sorted(group.peers.items())}
 
 
+@pytest.mark.medium
 def test_peers_that_are_started_one_by_one_vote_when_the_last_one_is_there() -> None:
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine, forming=True)
@@ -52,6 +53,7 @@ def test_a_group_of_one_needs_nobody() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("forming", [False, True], ids=["made together", "made one by one"])
 def test_an_emptied_disk_is_no_new_peer(forming: bool) -> None:
     """Peer F is away, the leader and G hold the writes; both die, and G's disk is emptied. F and a new G are a majority that
@@ -81,6 +83,7 @@ def test_an_emptied_disk_is_no_new_peer(forming: bool) -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_two_emptied_disks_wait_for_the_third_member_and_are_refused_by_it() -> None:
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine, forming=True)
@@ -131,6 +134,7 @@ class Disk:
     refused: bool = False
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [2, 3, 4])
 def test_no_disk_is_formed_after_another_one_was_in_its_place(size: int) -> None:
     """Questions, answers, steps and emptied disks in any order, as long as one disk of the beginning is left. The answers

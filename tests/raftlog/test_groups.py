@@ -318,6 +318,7 @@ def test_an_idle_group_sends_a_heartbeat_each_second_and_hands_over_at_once() ->
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["killed", "paused", "cut off"])
 def test_an_idle_group_elects_another_leader_as_fast_as_a_busy_one(how: str) -> None:
     """A killed leader closes its connections. Of any other, a client's request tells."""
@@ -347,6 +348,7 @@ def test_an_idle_group_elects_another_leader_as_fast_as_a_busy_one(how: str) -> 
         simulate(body, seed=seed)
 
 
+@pytest.mark.medium
 def test_a_snapshot_goes_on_where_it_was_cut_off() -> None:
     """The follower is behind the log's base; the link breaks in the middle of the snapshot, longer than the sender is
     patient; afterwards the chunks that had come are not sent again. The state before the snapshot is removed."""
@@ -409,6 +411,7 @@ def spare_rows(peer: SimPeer) -> list[bytes]:
         return [key for table in peer.node.rsm.machine.tables for key, _ in txn.scan(f"{table}@{spare}")]
 
 
+@pytest.mark.medium
 def test_half_a_snapshot_is_removed_at_the_next_start() -> None:
     async def body(world: SimWorld) -> None:
         limits = NodeLimits(log_bytes=200_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
@@ -531,6 +534,7 @@ def test_nobody_hands_over_where_that_brings_no_space() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("commit_s", [0.2, 0.3, 0.4, 0.8, 1.5])
 def test_a_group_elects_a_leader_and_keeps_it_though_a_commit_takes_longer_than_an_election(commit_s: float) -> None:

@@ -46,6 +46,7 @@ def above_applied(world: SimWorld, group: SimGroup, peer: int) -> bytes:
     return keys[-1]
 
 
+@pytest.mark.medium
 def test_a_lost_entry_is_got_back_before_the_peer_votes_or_counts() -> None:
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
         await put_some(kv)
@@ -83,6 +84,7 @@ def test_a_committed_entry_that_its_only_other_holder_lost_is_not_voted_away() -
     run(body, NodeLimits(flush_idle_s=60.0))
 
 
+@pytest.mark.medium
 def test_a_crash_in_the_middle_of_recovering_forgets_nothing() -> None:
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
         await put_some(kv)
@@ -101,6 +103,7 @@ def test_a_crash_in_the_middle_of_recovering_forgets_nothing() -> None:
     run(body, NodeLimits(flush_idle_s=60.0))
 
 
+@pytest.mark.medium
 def test_a_lost_state_comes_back_in_a_snapshot_while_the_peer_votes_on() -> None:
     """The log is compacted, so only a snapshot helps. Meanwhile the group has lost another peer: the one without a
     state is half of its quorum, with its vote and its log."""
@@ -122,6 +125,7 @@ def test_a_lost_state_comes_back_in_a_snapshot_while_the_peer_votes_on() -> None
     run(body, SMALL)
 
 
+@pytest.mark.medium
 def test_a_damaged_record_that_a_read_finds_kills_and_heals_the_peer() -> None:
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
         await put_some(kv, 60)
@@ -146,6 +150,7 @@ def test_a_damaged_record_that_a_read_finds_kills_and_heals_the_peer() -> None:
     run(body, SMALL)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("limits", [SMALL, NodeLimits(flush_idle_s=60.0)])
 @pytest.mark.parametrize(
@@ -179,6 +184,7 @@ def test_each_kind_of_record_heals(kind: str, table: str, which: bytes | int, li
     run(body, limits)
 
 
+@pytest.mark.medium
 def test_a_whole_environment_that_is_gone_heals_if_it_held_no_promise() -> None:
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
         await put_some(kv, 60)
@@ -225,6 +231,7 @@ def test_a_running_peer_writes_its_log_again_from_memory(table: str, which: byte
     run(body, SMALL)
 
 
+@pytest.mark.medium
 def test_a_scrub_that_finds_a_damaged_state_has_the_peer_start_over() -> None:
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
         await put_some(kv, 40)
@@ -245,6 +252,7 @@ def test_a_scrub_that_finds_a_damaged_state_has_the_peer_start_over() -> None:
 # --- a disk that is gone ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("limits", [SMALL, NodeLimits()])
 def test_the_successor_of_a_lost_disk_is_refilled_and_counts_again(limits: NodeLimits) -> None:
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:

@@ -89,6 +89,7 @@ def test_the_silence_of_an_idle_leader_is_no_pause():
     assert longest > lone.state.config.election_min_s
 
 
+@pytest.mark.medium
 async def test_a_peer_that_is_cut_off_for_long_still_knows_how_that_began(autojump_clock):
     peer = await LoneNode().leading()
     peer.puppets = set()

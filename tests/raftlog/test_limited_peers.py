@@ -61,6 +61,7 @@ def test_a_voter_gets_its_snapshot_while_a_learner_is_getting_one():
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("peers", "dead", "refused"), [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)])
 def test_a_dead_peer_does_not_count_as_one_with_room(peers, dead, refused):
     async def body(world):
@@ -81,6 +82,7 @@ def test_a_dead_peer_does_not_count_as_one_with_room(peers, dead, refused):
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("slow_follower", [None, 0, 1])
 def test_a_leader_whose_state_is_slow_hands_over_to_a_peer_that_can_write(slow_follower):
     async def body(world):
@@ -100,6 +102,7 @@ def test_a_leader_whose_state_is_slow_hands_over_to_a_peer_that_can_write(slow_f
     simulate(body)
 
 
+@pytest.mark.medium
 def test_if_all_states_are_slow_the_lead_goes_round_once_and_the_leader_says_why():
     async def body(world):
         group, kv, leader, _ = await started(world)
@@ -130,6 +133,7 @@ async def deletes_until_refused(kv):
     raise AssertionError("no delete was refused")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("who", "commits"), [("all", 12), ("all", 0), ("followers", 3)])
 def test_disks_that_another_program_fills_refuse_deletes_serve_gets_and_end_no_peer(who, commits):
     async def body(world):
@@ -157,6 +161,7 @@ def test_disks_that_another_program_fills_refuse_deletes_serve_gets_and_end_no_p
     simulate(body)
 
 
+@pytest.mark.medium
 def test_committed_entries_wait_for_space_in_the_state_and_are_not_skipped():
     async def body(world):
         group, kv, leader, (full, _) = await started(world)
@@ -174,6 +179,7 @@ def test_committed_entries_wait_for_space_in_the_state_and_are_not_skipped():
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("followers_wait", [False, True])
 def test_a_new_leader_counts_the_wait_for_its_followers_from_its_election(followers_wait):
     async def body(world):

@@ -41,6 +41,7 @@ def kept_bytes(txn):
     return sum(len(reply) for name, reply in export_sessions(txn, SCOPE) if len(name) == 16)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(("level", "kept", "first"), [(1, 70, bytes(MIB)), (2, 53, b"EXPIRED")], ids=["1", "2"])
 def test_the_oldest_long_replies_go_from_level_2_on_and_their_repeats_have_no_effect(level, kept, first):
@@ -58,6 +59,7 @@ def test_the_oldest_long_replies_go_from_level_2_on_and_their_repeats_have_no_ef
         assert tally(txn, SCOPE) == (70, counters(txn, SCOPE).hash)
 
 
+@pytest.mark.medium
 @pytest.mark.pure
 @settings(max_examples=60, deadline=None)
 @given(

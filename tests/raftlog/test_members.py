@@ -90,6 +90,7 @@ def test_a_request_and_each_disk_are_recorded_whoever_leads():
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("committed", [False, True])
 def test_an_interrupted_admission_makes_no_voter_that_a_peer_rejects(committed):
     """Such a voter may have the longest log, and then three of four voters could elect nobody."""

@@ -184,6 +184,7 @@ def test_an_old_log_beside_the_present_state_is_refused() -> None:
     run(body, limits=SMALL)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("wrong", ["the hash", "the hash of a state that was made anew", "a record"])
 def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapshot(wrong: str) -> None:
     async def body(scene: Scene) -> None:

@@ -306,6 +306,7 @@ MOVES = st.lists(
 )
 
 
+@pytest.mark.medium
 @settings(deadline=None)
 @given(MOVES, st.integers(1, 3))
 def test_no_operation_is_ever_applied_twice(moves: list[tuple[int, str, int]], sessions_max: int) -> None:
@@ -337,6 +338,7 @@ def test_no_operation_is_ever_applied_twice(moves: list[tuple[int, str, int]], s
     assert rig.text.count(b";") == len(applied)
 
 
+@pytest.mark.medium
 @given(
     st.lists(
         st.tuples(st.integers(0, 5), st.integers(1, 8), st.sampled_from([b"a", b"ab", b"b", b"-"]), st.integers(0, 40)),

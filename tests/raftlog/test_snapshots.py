@@ -67,6 +67,7 @@ def keys_of(shard: int, count: int) -> list[bytes]:
     return [key for key in (b"%d" % n for n in range(4 * count)) if shard_of(key, 2) == shard][:count]
 
 
+@pytest.mark.medium
 def test_a_snapshot_is_not_resumed_in_a_snapshot_from_which_rows_were_removed_meanwhile() -> None:
     """The transfer is cut off; before the next one begins, at the same position of the log, the leader has removed the
     rows of a shard that moved away. Pieces of the two do not fit together: the peer would miss rows for ever, and its
@@ -123,6 +124,7 @@ def spare_rows(world: SimWorld, name: str) -> int:
         return sum(len(list(txn.scan(f"{table}@{spare}"))) for table in KvMachine().tables)
 
 
+@pytest.mark.medium
 def test_what_a_snapshot_replaces_and_what_is_left_of_one_does_not_stay_on_the_disk() -> None:
     """A peer that was behind holds its state once, not twice: the state before a snapshot goes after it, the chunks of a
     transfer that ended with the peer go when it starts."""
@@ -263,6 +265,7 @@ class Behind:
 STEADY = NodeLimits(log_bytes=20_000, keep_bytes=10_000, flush_idle_s=0.02, snapshot_patience_s=1.0)
 
 
+@pytest.mark.medium
 def test_a_follower_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     """More is written while a snapshot is on its way than the log holds in memory: what follows it comes from the disk, and
     when the follower has it, it is removed there."""
@@ -308,6 +311,7 @@ def test_who_leads_next_has_kept_the_log_for_a_peer_that_is_behind() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.medium
 def test_a_peer_that_is_gone_does_not_keep_the_log_for_ever() -> None:
     async def body(world: SimWorld) -> None:
         behind = Behind(world, STEADY)
@@ -321,6 +325,7 @@ def test_a_peer_that_is_gone_does_not_keep_the_log_for_ever() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.medium
 def test_a_snapshot_arrives_however_long_it_takes() -> None:
     """A transfer that makes progress is not given up for its age."""
 
@@ -334,6 +339,7 @@ def test_a_snapshot_arrives_however_long_it_takes() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("crash_at", [None, 3, 9])
 def test_chunks_share_commits_and_those_that_a_crash_loses_come_again(crash_at: int | None) -> None:
@@ -360,6 +366,7 @@ def test_chunks_share_commits_and_those_that_a_crash_loses_come_again(crash_at: 
     simulate(body, seed=3)
 
 
+@pytest.mark.medium
 def test_the_first_commit_of_each_snapshot_has_one_chunk() -> None:
     """Until then LMDB cannot use the pages of a state that was dropped to make room."""
 
@@ -508,6 +515,7 @@ def test_a_peer_that_has_no_room_for_two_states_drops_its_own_first() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.medium
 def test_who_has_the_end_of_the_log_and_no_state_leads_until_another_one_has_it() -> None:
     """A peer that waits for a snapshot has acknowledged an entry with the leader, which dies. The third peer lacks the
     entry, so it is not elected: the two would have no leader for ever."""
@@ -664,6 +672,7 @@ def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("times", [1.5, 3])
 def test_a_peer_takes_no_snapshot_of_entries_that_it_is_saving(times: float) -> None:
     """With a small disk it would delete its state. With a large one it would keep a second copy."""

@@ -37,6 +37,7 @@ def test_the_page_of_the_commands_is_up_to_date() -> None:
     assert PAGES["docs/reference/commands.md"] == commands_page.page(), renew
 
 
+@pytest.mark.medium
 def test_each_command_is_there_with_its_options_and_exit_codes() -> None:
     entries = dict(re.findall(r"^\* \*\*`(.+?)`\*\*(.*(?:\n  .*)*)", commands_page.page(), re.MULTILINE))
     tree = {name: command for name, command in commands() if name != "shardkv" and not command.hidden}
@@ -136,6 +137,7 @@ NOT_OFFERED = {"SHARDKV_COMPILE_LEVEL"}
 """The C compiler's optimization, for those who work on the compiled build."""
 
 
+@pytest.mark.medium
 def test_the_table_has_the_variables_of_the_code_and_no_page_has_others() -> None:
     folders = ("store", "raftlog", "shardkv", "ctrler", "tools")
     files = [ROOT / "setup.py", *(file for folder in folders for file in (ROOT / folder).rglob("*.py"))]

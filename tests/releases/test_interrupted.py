@@ -32,6 +32,7 @@ def shard_in(directory):
         return view.machine.record(player.view, 0)
 
 
+@pytest.mark.medium
 def test_the_stored_cluster_is_in_the_middle_of_a_live_copy(top):
     source, target = shard_in(top / SOURCE), shard_in(top / TARGET)
     assert (source.state, target.state) == (State.SERVING, State.STAGING)
@@ -73,6 +74,7 @@ def test_values_that_only_the_kept_past_has_are_read(top):
     call(*replay, code=3)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shared", [True, False])
 async def test_a_shared_store_whose_processes_were_killed_goes_on(top, shared):
     wanted = expected(top, "shared")

@@ -113,6 +113,7 @@ def test_keys_and_configuration_are_migrated(cases, name):
     assert judge([cases / name]).result == "fine"
 
 
+@pytest.mark.medium
 def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):
     folder = cases / "init"
     call("upgrade", "--dir", folder)
@@ -124,6 +125,7 @@ def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):
     assert stored_level(folder, need_manifest(folder)).level == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", MOVES)
 def test_a_move_that_is_only_in_the_logs_is_migrated(cases, name):
     for state in (cases / name).glob("*/state"):
@@ -132,6 +134,7 @@ def test_a_move_that_is_only_in_the_logs_is_migrated(cases, name):
     assert on_disk(cases / name) == of_case(cases / name)
 
 
+@pytest.mark.medium
 def test_the_original_is_kept_and_secrets_are_private(top):
     folder = top / "cluster"
     before = contents(folder)
@@ -143,6 +146,7 @@ def test_the_original_is_kept_and_secrets_are_private(top):
         assert storage.read_base(txn)[0].index > 0, "a peer that loses its state would rebuild it without the keys"
 
 
+@pytest.mark.medium
 def test_the_old_rules_give_the_state_that_the_release_has_stored(top, cases):
     def shown(machine):
         held = {number: one for number, one in machine.shards.items() if one.state}
@@ -192,6 +196,7 @@ def test_a_copy_is_served_only_if_it_is_what_its_source_has():
 # --- which log counts ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 def test_a_longer_log_of_an_older_term_does_not_count(top):
     def diverge(txn):
         term, index = cut_log(txn, 5)
@@ -205,6 +210,7 @@ def test_a_longer_log_of_an_older_term_does_not_count(top):
     assert on_disk(top / "cluster") == of_part(top)
 
 
+@pytest.mark.medium
 def test_what_a_group_survives_is_migrated(top):
     folder = top / "cluster"
     shutil.rmtree(folder / "server-0-0")
@@ -215,6 +221,7 @@ def test_what_a_group_survives_is_migrated(top):
     assert on_disk(folder) == of_part(top)
 
 
+@pytest.mark.medium
 def test_a_state_that_ends_inside_a_long_value_is_passed_over(top):
     state = top / "cluster/server-1-0/state"
     os.truncate(state / "data.mdb", 72_203)
@@ -235,6 +242,7 @@ def of_another_peer(directory):
     shutil.copytree(directory.with_name("server-1-2"), directory)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "spoil",
     [
@@ -275,6 +283,7 @@ def test_a_group_from_before_a_move_is_refused(cases):
 # --- exports ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 def test_one_export_of_each_group_is_migrated_only_on_request(top):
     for gid in range(3):
         restore_peer(top / f"exports/server-{gid}-1.skv", top / f"restored/server-{gid}-1")
@@ -297,6 +306,7 @@ def test_the_export_of_one_shard_peer_gives_its_keys(top):
 # --- the number of shards --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 def test_without_controllers_the_states_say_how_many_shards_there_are(top):
     folder = top / "cluster"
     for directory in folder.glob("server-0-*/"):
@@ -494,6 +504,7 @@ def test_it_can_be_killed(cases, tmp_path, chosen):
         assert {path.name for path in left.iterdir()} == {path.name for path in folder.iterdir()}
 
 
+@pytest.mark.medium
 def test_writes_after_a_kill_are_not_lost(cases):
     """The result was complete, but the old release went on before the next try."""
     folder = cases / "kvsrv"

@@ -78,6 +78,7 @@ def test_an_export_of_newer_data_is_refused(files):
     assert done.exit_code and len(done.output.splitlines()) == 1 and SAID in done.output
 
 
+@pytest.mark.medium
 @pytest.mark.process
 def test_peers_that_were_created_at_different_levels_form_no_group(files):
     settings = read_settings(files / f"{PEER}.toml")

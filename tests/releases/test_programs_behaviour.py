@@ -28,6 +28,7 @@ pytestmark = pytest.mark.real_starts
 # --- a lock whose client is dropped ----------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 def test_a_held_lock_keeps_its_dropped_client_open_until_it_is_lost(tmp_path: Path) -> None:
     kv = shardkv.open_sync(tmp_path)
     ExitStack().enter_context(kv.lock("only-one", ttl=3600))
@@ -148,6 +149,7 @@ class Echo(SimpleMachine):
         return command
 
 
+@pytest.mark.medium
 def test_a_service_is_made_once_for_each_start_before_that_returns() -> None:
     made, ran = [], []
 

@@ -118,6 +118,7 @@ def explained_by_brute_force(ops: list[Op]) -> bool:
     return go(frozenset(ops), (None, 0))
 
 
+@pytest.mark.medium
 def test_the_search_finds_what_brute_force_finds() -> None:
     verdicts = []
     for seed in range(400):

@@ -126,6 +126,7 @@ def test_which_powercut_is_meant(line: str, words: str | None) -> None:
     assert commands._old_powercut(line.split()) == (words and words.split())
 
 
+@pytest.mark.medium
 def test_they_run_in_a_checkout(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests/__init__.py").write_text("raise SystemExit('these are the tests of the user')")
@@ -143,6 +144,7 @@ def test_scenarios_and_powercut_run_in_a_checkout(tmp_path: Path) -> None:
     assert (report["target"], report["failures"]) == ("store", []) and report["recovered"] >= 10
 
 
+@pytest.mark.medium
 def test_without_a_checkout_they_say_where_they_are(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "shardkv", tmp_path / "shardkv", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     (line,) = python(f"{SHARDKV} powercut store", tmp_path, 3).splitlines()

@@ -75,6 +75,7 @@ print(tools.WHOSE, ctrler.WHOSE, store.mine.WHOSE, store.engine.ReadTxn.__module
     assert said == "own own own shardkv.store.engine None\n"
 
 
+@pytest.mark.medium
 def test_a_program_is_run_as_python_would(tmp_path: Path) -> None:
     program = "import sys, beside, raftlog.types\nprint(__name__, sys.argv[1:])\nsys.exit(7)"
     write(tmp_path, {"in/program.py": program, "in/beside.py": ""})

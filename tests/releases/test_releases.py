@@ -91,12 +91,14 @@ def test_exports_become_a_cluster(top, monkeypatch):
     run_and_use(upgraded(top, "restored", monkeypatch), expected(top, "exports") | {"jumps": jumps})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("top", [release for release in RELEASES if release != FIRST], indirect=True)
 async def test_a_folder_that_was_killed_goes_on(top):
     async with shardkv.open(top / "folder") as kv:
         await use(kv, expected(top, "folder"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("top", WITH_A_BACKUP, indirect=True)
 def test_a_backup_becomes_a_folder(top):
     async def as_owner():
@@ -120,6 +122,7 @@ def test_a_backup_becomes_a_cluster(top, monkeypatch):
         call("down")
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.process
 def test_settings_without_data_start_a_cluster(top, monkeypatch):

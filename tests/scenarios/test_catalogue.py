@@ -54,12 +54,14 @@ def test_titles_are_unique_and_those_without_faults_exist() -> None:
     assert set(FAULT_FREE) <= set(titles)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("title", QUICK)
 def test_those_without_faults_have_none(title: str, faults: set[str]) -> None:
     assert play(title, seed=5).passed
     assert faults == set()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("title", "kinds"),
     [("TestLeaderFailure3B", {"partition"}), ("TestPersist13C", {"death"}), ("TestUnreliableAgree3C", {"loss"})],

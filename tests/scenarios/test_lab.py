@@ -73,6 +73,7 @@ def test_kills_are_no_fault() -> None:
     play_in_world(killed, seed=1)
 
 
+@pytest.mark.medium
 def test_a_peer_that_died_of_itself_fails_a_scenario() -> None:
     assert "server-0-1 died of its own error: CorruptRecord" in failure(one_dies)
     assert "server-1-2 died of its own error" in failure(one_dies_and_comes_back)

@@ -68,6 +68,7 @@ def test_lab_5(name: str, scenario: Scenario, kind: StoreKind, monkeypatch: pyte
     assert ops == OPS.get(name, ops)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", [KVRAFT_3, KVRAFT_5, KVRAFT_7], ids=str)
 @pytest.mark.parametrize("name", LAB_5D)
@@ -76,6 +77,7 @@ def test_5d(name: str, kind: StoreKind) -> None:
     assert ops == OPS.get(name, ops)
 
 
+@pytest.mark.medium
 def test_5d_with_a_kvsrv_waits_for_it() -> None:
     assert play(LAB_5D["TestRaftPeerDown5D"], KVSRV)[0] == 120
 

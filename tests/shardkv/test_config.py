@@ -224,6 +224,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.medium
 @given(st.integers(1, 24), STEPS)
 def test_every_join_and_leave_balances_and_moves_as_little_as_it_can(
     shards: int, steps: list[tuple[str, list[int]]]

@@ -29,6 +29,7 @@ from tests.store.helpers import disarm_all
 from tests.support.client_calls import awaited, blocked, check_calls, from_everywhere
 
 
+@pytest.mark.medium
 @from_everywhere
 def test_a_folder_has_the_calls_of_a_cluster_and_keeps_everything(tmp_path: Path, call: Callable[..., Any]) -> None:
     check_calls(call, tmp_path / "new" / "notes")
@@ -96,6 +97,7 @@ def test_inspect_reads_a_folder_while_it_is_open(tmp_path: Path) -> None:
         assert CliRunner().invoke(cli, ["inspect", "verify", str(tmp_path)]).exit_code == 0
 
 
+@pytest.mark.medium
 def test_the_shell_reads_and_writes_a_folder(tmp_path: Path) -> None:
     with shardkv.open_sync(tmp_path) as kv:
         kv.put("k", b"")
@@ -274,6 +276,7 @@ async def test_a_closed_folder_says_so(tmp_path: Path) -> None:
         await server.call("", 1, [b"k"])
 
 
+@pytest.mark.medium
 def test_ctrl_c_ends_a_call_and_the_folder_is_free(tmp_path: Path) -> None:
     code = "import sys, shardkv\nkv = shardkv.open_sync(sys.argv[1])\nchanges = kv.watch('k')\n"
     code += "with kv.lock('l', 9): print(next(changes), flush=True); next(changes)"

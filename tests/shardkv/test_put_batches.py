@@ -16,6 +16,7 @@ VALUES = st.sampled_from([0, 23, 24, 255, 256, 65535]).map(bytes) | st.binary(ma
 STEP = SetStep(b"k", b"v")
 
 
+@pytest.mark.medium
 @settings(max_examples=50, deadline=None)
 @given(st.dictionaries(KEYS, VALUES, min_size=1, max_size=5), st.none() | st.integers(1, 1 << 40))
 def test_a_batch_is_encoded_and_decoded_like_any_transaction(values: dict[bytes, bytes], ttl_ms: int | None) -> None:
@@ -48,6 +49,7 @@ def test_anything_else_is_left_to_the_general_decoder(command: Transact) -> None
     assert decode_puts(encode_command(command)) is None
 
 
+@pytest.mark.medium
 def test_no_changed_byte_makes_the_two_decoders_differ() -> None:
     data = encode_command(Transact((), (STEP, SetStep(b"\xf6\x80", b"\xf6\x84\x02"), SetStep(b"", bytes(24)))))
     taken = 0

@@ -22,6 +22,7 @@ def test_a_wrong_ttl_is_refused_for_its_own_reason(ttl: float, why: str) -> None
         ttl_ms(ttl)
 
 
+@pytest.mark.medium
 def test_a_blocking_lock_has_acquire_and_release(tmp_path: Path) -> None:
     with shardkv.open_sync(tmp_path / "store") as kv:
         lock, other = kv.lock("job", ttl=600), kv.lock("job", ttl=600, deadline_s=0)

@@ -13,6 +13,7 @@ PIECES = [*(bytes([byte]) for byte in range(1, 256)), *(one.encode() for one in 
 ODD = [b" ", b"  ", b"'", b'"', b"\\", b"\n", b"`", b"$HOME", b"%s", b"-", b"~", b"*", b"{a,b}", b"7", b"\xff", b"!!"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 def test_a_shell_reads_any_bytes_back(shell: str, tmp_path: Path) -> None:
     rng = Random(0)

@@ -83,6 +83,7 @@ def test_a_creation_without_room_says_so_and_leaves_nothing(tmp_path: Path) -> N
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.medium
 def test_creation_syncs_file_and_directory_before_the_rename_and_the_parent_after(tmp_path: Path) -> None:
     code = (
         "import sys; from pathlib import Path; from tests.store.boxes import *; "
@@ -229,6 +230,7 @@ def test_a_second_open_in_the_process_is_refused_and_the_first_goes_on(path: Pat
         assert content(engine, "a") == {b"k": b"v"}
 
 
+@pytest.mark.medium
 def test_the_owner_is_named_to_another_process_and_its_death_frees_the_environment(path: Path) -> None:
     with owner(path) as child:
         line = the_line(lambda: LmdbEngine.open(path, TABLES, STAMP))
@@ -240,6 +242,7 @@ def test_the_owner_is_named_to_another_process_and_its_death_frees_the_environme
             assert sorted(content(engine, "a")) == [b"0"]
 
 
+@pytest.mark.medium
 def test_a_reader_sees_a_file_grow_while_it_has_a_transaction_open(path: Path) -> None:
     with (
         owner(path) as child,
@@ -251,6 +254,7 @@ def test_a_reader_sees_a_file_grow_while_it_has_a_transaction_open(path: Path) -
         assert before.get("a", b"1") is None
 
 
+@pytest.mark.medium
 def test_a_file_may_grow_while_an_online_copy_begins(path: Path, tmp_path: Path, monkeypatch) -> None:
     def open_and_grow(*args: Any, real: Any = lmdb.open, **options: Any) -> Any:
         env = real(*args, **options)
@@ -265,6 +269,7 @@ def test_a_file_may_grow_while_an_online_copy_begins(path: Path, tmp_path: Path,
         assert len(content(engine, "a")) == 20
 
 
+@pytest.mark.medium
 def test_one_may_look_beside_a_live_owner_whose_map_grows_beyond_ours(path: Path) -> None:
     with owner(path) as child, looking(path) as engine:
         assert content(engine, "a") == {}
@@ -278,6 +283,7 @@ def test_one_may_look_beside_a_live_owner_whose_map_grows_beyond_ours(path: Path
             pass
 
 
+@pytest.mark.medium
 def test_an_owner_that_is_alive_is_trusted_with_a_short_file(path: Path) -> None:
     with owner(path):
         size = (path / "data.mdb").stat().st_size
@@ -309,6 +315,7 @@ def forked(work: Callable[[], object]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
+@pytest.mark.medium
 def test_an_owner_that_copies_its_files_keeps_its_snapshot_beside_any_reader(path: Path, tmp_path: Path) -> None:
     """Without the lock on byte 0 the reader empties the table of readers. Without the other one, its sweep does."""
     for attempt in range(2):
@@ -406,6 +413,7 @@ def test_free_pages_are_counted(path: Path) -> None:
         assert empty.free_pages - full.free_pages >= 100
 
 
+@pytest.mark.medium
 def test_readers_that_died_are_swept(path: Path) -> None:
     code = (
         "import os, sys; from pathlib import Path; from tests.store.boxes import *\n"

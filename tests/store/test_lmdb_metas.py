@@ -26,6 +26,7 @@ def numbers(path: Path) -> list[int]:
     return [struct.unpack_from("=Q", head, at + 144)[0] for at in (0, PAGE)]
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_commit_leaves_metas_that_follow(tmp_path: Path, seed: int) -> None:
@@ -50,6 +51,7 @@ def test_every_commit_leaves_metas_that_follow(tmp_path: Path, seed: int) -> Non
     LmdbEngine.open(path, TABLES, STAMP).close()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("commits", [0, 1, 7])
 def test_a_flipped_bit_in_a_number_is_found(tmp_path: Path, commits: int) -> None:
     """Bit 1 of the newest is the one that only the free pages betray: the commit before would be taken for the latest."""

@@ -88,6 +88,7 @@ with other.read() as txn:
 """
 
 
+@pytest.mark.medium
 def test_a_process_with_little_address_space_writes_and_follows_a_file_that_grows(tmp_path):
     for name in ("own", "other"):
         LmdbEngine.create(tmp_path / name, TABLES, STAMP, lambda txn: None)

@@ -146,6 +146,7 @@ def test_the_fake_does_what_lmdb_does(steps: list[Step]) -> None:
             subject.close_all()
 
 
+@pytest.mark.medium
 @given(
     batches=st.lists(
         st.dictionaries(st.integers(0, 60).map(lambda n: n.to_bytes(2, "big")), st.none() | PAYLOADS), max_size=5
@@ -225,6 +226,7 @@ class Flusher:
             self.step(name)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", sorted(BOXES))
 @settings(max_examples=80, deadline=None)

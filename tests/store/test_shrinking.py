@@ -51,6 +51,7 @@ def size(path: Path) -> int:
     return (path / "data.mdb").stat().st_size
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("commits", [1, 2])
 def test_the_file_is_short_again_and_has_all_it_had_though_another_process_reads_the_old_one(
     path: Path, commits: int

@@ -361,6 +361,7 @@ def test_a_request_is_answered_once(kind: str) -> None:
     play(kind, body)
 
 
+@pytest.mark.medium
 @both
 def test_requests_can_be_answered_while_others_are_taken(kind: str) -> None:
     async def body(world: World) -> None:
@@ -452,6 +453,7 @@ def test_what_is_sent_to_a_dead_or_unknown_peer_is_dropped_and_a_restarted_one_i
     play(kind, body)
 
 
+@pytest.mark.medium
 @both
 def test_large_messages_arrive(kind: str) -> None:
     async def body(world: World) -> None:

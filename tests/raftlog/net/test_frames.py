@@ -50,6 +50,7 @@ def only(frames: list[bytes]) -> bytes:
     return one[4:]
 
 
+@pytest.mark.medium
 @given(st.lists(st.binary(max_size=50), max_size=8), st.data())
 def test_any_cut_of_a_stream_gives_the_same_frames(bodies: list[bytes], data: st.DataObject) -> None:
     stream = b"".join(frame(body) for body in bodies)
@@ -147,6 +148,7 @@ def test_a_handshake_with_a_wrong_field_is_refused(row: list[Any]) -> None:
         decode_hello(dumps(row))
 
 
+@pytest.mark.medium
 @given(st.binary(max_size=60) | st.lists(st.integers() | st.binary(max_size=5), max_size=9).map(dumps))
 def test_hostile_bodies_raise_codec_error_and_nothing_else(body: bytes) -> None:
     for decode in (decode_hello, decode_welcome, decode_messages, decode_requests, decode_replies):
@@ -178,6 +180,7 @@ def test_requests_and_replies_come_back_in_order() -> None:
     assert decode_replies(only(encode_batch([encode_reply(*row) for row in replies]))) == replies
 
 
+@pytest.mark.medium
 @given(
     st.lists(st.tuples(NUMBERS, NUMBERS, st.lists(st.binary(max_size=40) | st.lists(NUMBERS), max_size=4)), max_size=9),
     st.integers(1, 200),

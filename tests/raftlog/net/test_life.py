@@ -148,6 +148,7 @@ async def test_a_long_request_has_more_time_at_a_server_without_signs(
         assert world.now() - began == pytest.approx(1.5, abs=0.1)
 
 
+@pytest.mark.medium
 async def test_a_server_that_has_promised_no_signs_may_be_silent(
     server: TcpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ async def test_an_error_says_that_the_address_may_be_outdated(world, dns):
 ERRORS = (socket.EAI_AGAIN, socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_FAIL, socket.EAI_SYSTEM)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("delay_s", "error"), [(5, None), (1000, None), *((0, error) for error in ERRORS)])
 async def test_a_restarted_peer_is_reached_at_its_last_address(world, dns, delay_s, error):
     host = world.host("server", serve)

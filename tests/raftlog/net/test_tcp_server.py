@@ -610,6 +610,7 @@ async def test_each_connection_of_a_flood_closes_another_one() -> None:
         assert server.connections <= 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("passes", range(6))
 async def test_connections_that_have_just_ended_keep_nobody_out(passes: int) -> None:
     """A flood ends, and a client connects a few passes of the event loop later."""

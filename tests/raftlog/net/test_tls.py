@@ -106,6 +106,7 @@ async def test_many_handshakes_at_once_do_not_hold_the_event_loop(monkeypatch: p
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["anybody", server_name(token_id(PROGRAM.verifier))], ids=["stranger", "program"])
 async def test_a_peer_gets_through_a_flood_of_handshakes(
     mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, name: str
@@ -224,6 +225,7 @@ async def shown(address: tuple[str, int], ca: Path | None = None) -> bytes:
     return stream.certificate
 
 
+@pytest.mark.medium
 async def test_a_new_certificate_is_taken_without_a_restart_and_a_bad_one_is_not(tmp_path: Path) -> None:
     cert, key, ca = authority(tmp_path)
     own, troubles = Certificate(cert, key, ca), list[str]()
@@ -250,6 +252,7 @@ async def test_a_new_certificate_is_taken_without_a_restart_and_a_bad_one_is_not
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 async def test_a_caller_with_an_authority_refuses_other_servers_that_know_its_token(tmp_path: Path) -> None:
     """For example somebody who has a copy of the controllers' disk. Without an authority, only the token counts."""
     cert, key, ca = authority(tmp_path / "ours")
@@ -305,6 +308,7 @@ def commented(text: str) -> str:
     return indent(text, "# ")
 
 
+@pytest.mark.medium
 def test_what_openssl_skips_does_not_count(tmp_path: Path) -> None:
     cert, key, ca = authority(tmp_path)
     own, signer = cert.read_text(), ca.read_text()
@@ -345,6 +349,7 @@ def test_the_file_that_is_wrong_is_blamed(tmp_path: Path, name: str) -> None:
             Certificate(cert, key, ca)
 
 
+@pytest.mark.medium
 def test_an_authority_that_expires_first_is_named_in_either_file(tmp_path: Path) -> None:
     cert, key, ca = authority(tmp_path)
     signed(tmp_path, "server", datetime(9999, 12, 31, 23, 59, 59))
@@ -404,6 +409,7 @@ def test_files_that_could_not_be_used_are_read_again_later(tmp_path: Path, monke
         assert files.current() == 2 and not files.problem
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("year", [1999, 2001, 2049, 2050, 9999])
 def test_the_date_of_expiry_is_read_in_both_of_its_forms(tmp_path: Path, year: int) -> None:
     cert, key, _ = authority(tmp_path)

@@ -39,6 +39,7 @@ def cluster() -> Iterator[Cluster]:
 # --- the same everywhere ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @from_everywhere
 def test_a_call_gives_or_raises_the_same_from_everywhere(cluster: Cluster, call: Callable[..., Any]) -> None:
     check_calls(call, cluster.address)
@@ -82,6 +83,7 @@ def test_who_can_open_no_more_files_is_told_and_may_try_again() -> None:
     loop.end()
 
 
+@pytest.mark.medium
 def test_threads_may_share_a_client(cluster: Cluster) -> None:
     def count_up(kv: shardkv.SyncClient) -> None:
         for _ in range(10):
@@ -401,6 +403,7 @@ called.wait()
 """
 
 
+@pytest.mark.medium
 def test_a_process_exits_quietly_while_daemon_threads_call(cluster: Cluster) -> None:
     done = subprocess.run(
         [sys.executable, "-c", EXITING, cluster.address], capture_output=True, text=True, timeout=LIMIT_S

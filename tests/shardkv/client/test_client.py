@@ -41,6 +41,7 @@ async def test_what_is_no_list_of_addresses_is_told_at_once() -> None:
 # --- one key ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 def test_versions_count_up_also_when_a_key_was_deleted() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         with pytest.raises(NoKey, match="'k'"):
@@ -67,6 +68,7 @@ def test_versions_count_up_also_when_a_key_was_deleted() -> None:
     play(body)
 
 
+@pytest.mark.medium
 def test_the_limits_are_those_that_are_told() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         longest, largest = "k" * MAX_KEY_BYTES, bytes(MAX_VALUE_BYTES)
@@ -171,6 +173,7 @@ async def keys_of(kv: Client, **bounds: Any) -> list[bytes]:
     return [key async for key, _, _ in kv.scan(**bounds)]
 
 
+@pytest.mark.medium
 def test_a_scan_gives_its_range_in_key_order_across_shards_and_pages() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         names = [b"a/%04d" % i for i in range(400)] + [b"b", b"b\xff" * 200, b"c" * 400, b"\xff\xff"]
@@ -199,6 +202,7 @@ def test_a_scan_goes_on_behind_a_longest_key() -> None:
     play(body)
 
 
+@pytest.mark.medium
 def test_a_scan_that_makes_no_sense_is_refused_at_the_call() -> None:
     wrong = [{"prefix": "a", "start": "b"}, {"prefix": "a", "stop": "b"}, {"limit": -1}, {"limit": 1.5}, {"prefix": 7}]
 
@@ -262,6 +266,7 @@ def test_a_scan_whose_page_fails_loses_no_shard(failing: int) -> None:
     trio.run(main)
 
 
+@pytest.mark.medium
 def test_silent_controllers_are_asked_for_as_long_as_the_longest_call_waits() -> None:
     """Calls share a query. It must outlive the deadline of the call that made it."""
 
@@ -282,6 +287,7 @@ def test_silent_controllers_are_asked_for_as_long_as_the_longest_call_waits() ->
     play(body)
 
 
+@pytest.mark.medium
 def test_the_first_step_of_a_scan_has_a_deadline_too() -> None:
     """Also if the controllers are silent."""
 

@@ -52,6 +52,7 @@ def test_a_program_of_the_chapter_prints_its_sample_in_each_loop(
     assert_is_excerpt(sample, run("-c", definitions.replace('connect("shardkv-data")', store) + loop))
 
 
+@pytest.mark.medium
 def test_the_other_calls_from_a_thread(cluster: Cluster) -> None:
     program = f"""
 import shardkv
@@ -85,6 +86,7 @@ def test_the_script(cluster: Cluster) -> None:
     assert [run("count_runs.py", cluster.address) for _ in range(2)] == ["run 1\n", "run 2\n"]
 
 
+@pytest.mark.medium
 def test_the_example_counts_exactly_although_its_writes_arrive_late(cluster: Cluster) -> None:
     count = runpy.run_path(str(EXAMPLES / "count_exactly.py"))["count"]
     with shardkv.connect_sync(cluster.address) as kv:

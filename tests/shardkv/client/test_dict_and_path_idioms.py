@@ -17,6 +17,7 @@ from shardkv.errors import LockLost, NoKey, VersionMismatch
 from tests.support.client_calls import play
 
 
+@pytest.mark.medium
 def test_the_default_of_a_get_may_follow_the_key():
     async def body(cluster, kv):
         assert await kv.get("k", None) is None
@@ -27,6 +28,7 @@ def test_the_default_of_a_get_may_follow_the_key():
     play(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("locked", [False, True])
 def test_a_delete_may_find_nothing(locked):
     async def body(cluster, kv):
@@ -47,6 +49,7 @@ def test_a_delete_may_find_nothing(locked):
     play(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("key", ["{a}k", "{a}missing"])
 def test_who_has_lost_the_lock_deletes_nothing(key):
     async def body(cluster, kv):
@@ -62,6 +65,7 @@ def test_who_has_lost_the_lock_deletes_nothing(key):
     play(body)
 
 
+@pytest.mark.medium
 def test_a_ttl_may_be_a_timedelta():
     async def body(cluster, kv):
         day = timedelta(days=1, seconds=30)
@@ -79,6 +83,7 @@ def test_a_ttl_may_be_a_timedelta():
     play(body)
 
 
+@pytest.mark.medium
 def test_a_ttl_in_the_place_of_the_version_is_named():
     async def body(cluster, kv):
         with pytest.raises(NoKey, match=r"asks for version 60.*ttl"):
@@ -117,6 +122,7 @@ def test_a_wrong_lock_step_or_check_is_named(tmp_path):
             assert kv.put("k", b"v", lock=SimpleNamespace(held=lock.held)), "a program's own wrapper of a lock"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("wrong", [timedelta(seconds=5), "5"])
 def test_a_deadline_that_is_no_number_is_named(wrong):
     async def body(cluster, kv):
@@ -145,6 +151,7 @@ def test_a_deadline_that_is_no_number_is_named(wrong):
     play(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("down", [False, True])
 def test_a_closed_watch_ends_its_loop_and_sends_nothing_more(down):
     async def body(cluster, kv):
@@ -170,6 +177,7 @@ def test_a_closed_watch_ends_its_loop_and_sends_nothing_more(down):
     play(body)
 
 
+@pytest.mark.medium
 def test_a_cancelled_block_closes_its_watch_and_another_continues_there():
     async def body(cluster, kv):
         await kv.put("k", b"1")

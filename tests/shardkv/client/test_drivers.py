@@ -85,6 +85,7 @@ def test_the_usual_calls_stay_with_their_caller_on_one_connection(connect, encry
         cluster.end()
 
 
+@pytest.mark.medium
 @everywhere
 def test_polling_the_controllers_changes_neither_the_path_of_calls_nor_their_connection(cluster, connect, patient):
     cluster.faults.append(cluster.new_leader())  # most clients ask a follower first
@@ -220,6 +221,7 @@ def test_closing_ends_a_first_attempt_with_maybe(cluster, connect, patient):
             write.result(LIMIT_S)
 
 
+@pytest.mark.medium
 @everywhere
 def test_callers_and_the_loop_share_a_session_and_a_few_connections(cluster, connect, patient):
     """More writes than the window has places, and large ones, which only the loop sends."""
@@ -396,6 +398,7 @@ def test_a_thread_may_meet_a_new_group_while_the_loop_lists_the_peers():
     assert router.peers() == [(1, "a")]
 
 
+@pytest.mark.medium
 def test_clients_in_a_world_with_tcp_make_first_attempts():
     """So the seeds of `shardkv simulate` cover them."""
 
@@ -667,6 +670,7 @@ def test_ctrl_c_while_a_thread_waits_keeps_the_connection(cluster, patient, monk
         assert kv.put("k", b"v") == 2 and len(cluster.connections) == 1 and not wire.holder and not wire.guests
 
 
+@pytest.mark.medium
 def test_a_handler_has_the_whole_client_while_its_thread_is_in_a_connection(cluster, patient, monkeypatch):
     """It makes more writes than a session has places. No reply counts as late, so nothing is mended by a time-out."""
 

@@ -60,6 +60,7 @@ def test_a_tenth_of_the_frames_lost_costs_a_call_little(seed: int) -> None:
     simulate(body, seed=seed)
 
 
+@pytest.mark.medium
 def test_a_healthy_network_gets_no_request_twice() -> None:
     async def body(world: SimWorld) -> None:
         _, client = await made(world)
@@ -76,6 +77,7 @@ def test_a_healthy_network_gets_no_request_twice() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_write_without_a_session_is_sent_once_however_late_its_answer() -> None:
     async def body(world: SimWorld) -> None:
         _, client = await made(world, sessions=False)

@@ -158,6 +158,7 @@ def test_calls_to_a_cluster_may_be_interrupted_anywhere(seed):
         cluster.end()
 
 
+@pytest.mark.medium
 def test_a_handler_may_go_on_with_the_scan_that_it_has_interrupted(tmp_path):
     def handler(frame, event, arg):
         if event in ("call", "c_return") and next(points) == point:

@@ -64,6 +64,7 @@ def interrupted(call: Callable[[], object], at: int, handler: Callable[[], objec
     return bool(ran)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("writes", [False, True], ids=["ctrl-c", "a handler that writes"])
 def test_the_first_call_may_be_interrupted_anywhere(tmp_path: Path, writes: bool) -> None:
     loop.started()
@@ -101,6 +102,7 @@ def test_a_paused_caller_holds_nothing_that_the_loop_or_the_writer_needs(tmp_pat
     assert at > 30
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("how", ["after it", "in the handler", "put_many", "in a second handler"])
 def test_an_interrupted_write_never_follows_a_later_one(tmp_path: Path, how: str) -> None:
@@ -189,6 +191,7 @@ def test_ctrl_c_anywhere_in_a_with_block_leaves_the_lock_free(cluster: Cluster) 
     assert at > 50
 
 
+@pytest.mark.medium
 def test_a_lock_is_held_while_the_collector_closes_its_generator(tmp_path: Path) -> None:
     def job(cycle: list[object]) -> Iterator[None]:
         with lock:
@@ -387,6 +390,7 @@ def test_what_a_program_keeps_of_a_client_keeps_it_open(tmp_path: Path, keep: An
     background.close()
 
 
+@pytest.mark.medium
 def test_a_finalizer_in_the_same_garbage_may_use_the_client(tmp_path: Path) -> None:
     class Saver:
         def __init__(self, kv: shardkv.SyncClient) -> None:
@@ -417,6 +421,7 @@ def test_a_client_without_a_call_may_be_sent_to_another_process(tmp_path: Path) 
 # --- whole programs --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("opener", ["open_sync", "connect_sync"])
 @pytest.mark.parametrize(("program", "expected"), PROGRAMS, ids=["last words", "first call at exit", "fork"])

@@ -125,6 +125,7 @@ def test_writes_that_wait_for_their_session_cost_nothing_meanwhile() -> None:
     assert steps_of_writes(1280, 1280) < 2 * steps_of_writes(WINDOW, 1280)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("call", ["get", "put"])
 def test_calls_without_a_session_wait_in_the_client_too(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """At the server they would time out. A write without a session then ends in `Maybe`."""
@@ -215,6 +216,7 @@ async def test_a_request_that_fits_into_no_frame_is_not_tried_again() -> None:
             await rpc.call("never dialled", Method.WRITE, [bytes(MAX_FRAME_BYTES)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_tick", [False, True])
 def test_a_lock_goes_first_also_if_writes_wait_behind_many_reads(
     has_tick: bool, monkeypatch: pytest.MonkeyPatch

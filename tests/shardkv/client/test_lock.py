@@ -75,6 +75,7 @@ def test_a_lock_renews_itself_and_is_free_after_its_time_if_the_holder_dies() ->
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_holder_that_is_cut_off_knows_it_before_anybody_else_gets_the_lock() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)
@@ -122,6 +123,7 @@ def test_the_store_refuses_an_earlier_holder() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_lock_that_was_asked_for_in_vain_is_not_taken_later() -> None:
     """The caller gives up while its request is on its way: at the deadline, or because it is cancelled."""
 
@@ -141,6 +143,7 @@ def test_a_lock_that_was_asked_for_in_vain_is_not_taken_later() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_lock_object_can_be_used_again() -> None:
     """It must not take what is left of its own old hold for a new one."""
 
@@ -164,6 +167,7 @@ def test_a_lock_object_can_be_used_again() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("away_s", [3, 4.5, 12])
 def test_a_lock_is_held_on_entry_however_late_the_answer_came(away_s: float) -> None:
     async def body(world: SimWorld) -> None:
@@ -188,6 +192,7 @@ def test_a_lock_is_held_on_entry_however_late_the_answer_came(away_s: float) -> 
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_deadline_tells_a_holder_from_silence_and_0_tries_once() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1)
@@ -244,6 +249,7 @@ def test_tasks_that_share_a_lock_object_exclude_each_other_also_when_it_is_lost(
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("deadline_s", [0, 5])
 def test_tasks_that_share_a_lock_object_tell_a_holder_from_silence(deadline_s: float) -> None:
     async def body(world: SimWorld) -> None:

@@ -64,6 +64,7 @@ async def warns_soon_and_then_rarely(nursery, caplog, wait, cause):
     assert len(caplog.messages) == 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("cause", OUTAGES)
 @pytest.mark.parametrize("wait", WAITS)
 async def test_each_wait_names_each_outage(wait, cause, nursery, autojump_clock, caplog):
@@ -71,6 +72,7 @@ async def test_each_wait_names_each_outage(wait, cause, nursery, autojump_clock,
     await warns_soon_and_then_rarely(nursery, caplog, partial(WAITS[wait], kv), cause)
 
 
+@pytest.mark.medium
 async def test_a_lock_warns_although_each_of_its_calls_is_short(nursery, autojump_clock, caplog):
     kv = make_client(Network(nursery, drops=True), ["controller:1"], rng=Random(0), deadline_s=0.5)
     await warns_soon_and_then_rarely(nursery, caplog, kv.lock("k", 5).acquire, "the controllers are silent")

@@ -37,6 +37,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
 async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_its_own(fork: str) -> None:
     """Otherwise a put of the child would have the number of one of the parent, and get the answer to that."""
@@ -70,6 +71,7 @@ os.kept = kv, sys.modules["shardkv.client.presence"]
 """
 
 
+@pytest.mark.medium
 def test_a_client_that_is_freed_after_its_modules_ends_quietly(tmp_path) -> None:
     """That happens in a worker of uWSGI."""
     assert said(OUTLIVES_ITS_MODULES, tmp_path) == "1\n"

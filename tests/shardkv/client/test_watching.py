@@ -23,6 +23,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 pytestmark = pytest.mark.virtual
 
 
+@pytest.mark.medium
 def test_first_the_present_state_and_then_each_change() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=2)

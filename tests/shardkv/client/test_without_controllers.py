@@ -41,6 +41,7 @@ async def move_all_to_group_2(cluster: SimCluster) -> None:
     cluster.group(1).crash(*cluster.group(1).names)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("silent", [False, True])
 def test_reads_writes_watches_and_locks_go_on_through_an_election(silent: bool) -> None:
@@ -108,6 +109,7 @@ def test_a_wrong_hint_does_not_keep_a_call_from_its_group(is_up: bool) -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_client_that_was_given_one_controller_uses_the_others() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=2, shards=2)
@@ -127,6 +129,7 @@ def test_a_client_that_was_given_one_controller_uses_the_others() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_the_groups_tell_where_the_controllers_are_now() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=2, shards=2)
@@ -141,6 +144,7 @@ def test_the_groups_tell_where_the_controllers_are_now() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_an_address_that_is_no_controller_any_more_is_dropped() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1, replicas=1, shards=1)

@@ -59,6 +59,7 @@ def test_a_write_that_never_left_is_without_effect() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("sessions", [False, True])
 def test_without_a_session_a_write_of_any_version_is_not_sent_twice(sessions: bool) -> None:
     """If it were sent again after a lost reply, it would take effect twice."""

@@ -158,6 +158,7 @@ def test_while_the_disk_hangs_reads_see_the_last_commit_and_writers_wait_for_one
     assert len(threads) == 3
 
 
+@pytest.mark.medium
 @also_shared
 def test_threads_lose_no_write_and_a_watch_misses_none(kv: shardkv.SyncClient) -> None:
     changes = kv.watch(prefix="k")
@@ -303,6 +304,7 @@ def test_ctrl_c_at_any_point_harms_no_other_write_and_no_watch(kv: shardkv.SyncC
     assert outcomes == {False, True} and at > 50
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("stride", [11, pytest.param(1, marks=pytest.mark.slow)])
 @also_shared
 def test_a_handler_at_any_point_may_write_and_wait_for_other_writers(kv: shardkv.SyncClient, stride: int) -> None:
@@ -319,6 +321,7 @@ def test_a_handler_at_any_point_may_write_and_wait_for_other_writers(kv: shardkv
     assert sorted(counts) == list(range(1, len(counts) + 1)) and at > 50
 
 
+@pytest.mark.medium
 def test_a_handler_at_any_point_may_close_the_folder(tmp_path: Path) -> None:
     version = 0
     for at in itertools.count(0, 7):
@@ -350,6 +353,7 @@ def test_a_real_signal_handler_may_write(kv: shardkv.SyncClient) -> None:
     assert sorted(counts) == list(range(1, 1001))
 
 
+@pytest.mark.medium
 def test_a_finalizer_may_write_whenever_garbage_is_collected(kv: shardkv.SyncClient) -> None:
     counts, main = [], threading.current_thread()
 

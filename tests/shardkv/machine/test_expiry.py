@@ -43,6 +43,7 @@ def test_an_expired_key_is_gone_at_every_peer_within_a_tenth_of_a_second() -> No
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_new_leader_lets_keys_expire_and_an_expired_one_never_returns() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)
@@ -63,6 +64,7 @@ def test_a_new_leader_lets_keys_expire_and_an_expired_one_never_returns() -> Non
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("wrong_s", [YEAR_S, -YEAR_S])
 @pytest.mark.parametrize("wrong", [0, 1, 2])
@@ -88,6 +90,7 @@ def test_one_wrong_clock_expires_nothing_and_stops_nothing(wrong: int, wrong_s: 
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_key_keeps_its_time_when_its_shard_moves() -> None:
     async def body(world: SimWorld) -> None:
         for name in SimCluster(world).group(2)._addresses:
@@ -109,6 +112,7 @@ def test_a_key_keeps_its_time_when_its_shard_moves() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_puts_with_a_ttl_take_versions_and_adding_counts_once() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)

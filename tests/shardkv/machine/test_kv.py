@@ -214,6 +214,7 @@ COMMANDS = st.lists(
 )
 
 
+@pytest.mark.medium
 @settings(deadline=None)
 @given(COMMANDS)
 def test_the_machine_is_a_dict_with_versions(commands: list[Put | Delete]) -> None:

@@ -188,6 +188,7 @@ def test_the_largest_rows_and_patches_take_turns_and_fit_into_a_command():
     copy.finish()
 
 
+@pytest.mark.medium
 def test_the_memory_of_notes_is_bounded(monkeypatch):
     monkeypatch.setattr(notes, "NOTES_BYTES", 1 << 20)
     taken = notes.Notes()

@@ -45,6 +45,7 @@ def test_shards_share_an_expire_only_at_the_new_level(level, removed, monkeypatc
     assert [old - new for old, new in zip(before, rows(box), strict=True)] == removed
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("level", [FAIR_EXPIRY - 1, FAIR_EXPIRY])
 def test_a_peer_that_remembers_where_to_start_does_the_same_as_one_that_does_not(level, monkeypatch) -> None:
     monkeypatch.setattr(expiry, "EXPIRE_ROWS", 3)

@@ -27,6 +27,7 @@ def test_keys_are_in_a_shard_if_each_is(keys: list[bytes], shard: int) -> None:
     assert all_in_shard(keys, shard, 3) == all(shard_of(key, 3) == shard for key in keys)
 
 
+@pytest.mark.medium
 @given(st.dictionaries(KEYS, VALID | ODD, max_size=3), st.integers(1, 2))
 def test_a_page_is_refused_for_its_first_wrong_row(rows: dict[bytes, bytes], shards: int) -> None:
     keys = sorted(rows)

@@ -49,6 +49,7 @@ async def restart(group: SimGroup, down_s: float, *peers: int) -> None:
 # --- clusters --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("step_s", "level", "replicas"), [(HOUR_S, LEVEL, 3), (-HOUR_S, FIRST_LEVEL, 3), (HOUR_S, LEVEL, 1)]
 )
@@ -80,6 +81,7 @@ def test_a_wrong_clock_that_the_group_has_followed_is_no_downtime() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("peers", "step_s", "left_s"), [((0,), 50, 69), ((0, 1), 50, 19), ((0, 1), -HOUR_S, 85)])
 def test_clocks_that_are_set_while_a_group_is_down(peers: tuple[int, ...], step_s: float, left_s: float) -> None:
     """Of two downtimes the smaller counts, and none is below 0. The idle time before still counts, but for 10 s at most."""
@@ -97,6 +99,7 @@ def test_clocks_that_are_set_while_a_group_is_down(peers: tuple[int, ...], step_
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("level", "left_s"), [(LEVEL, 98), (FIRST_LEVEL, 94)])
 def test_peers_that_were_away_while_the_time_ran_slower_do_not_outvote_the_leader(level: int, left_s: float) -> None:
     """At the first level they may not say that they are behind: version 0.1.0 could not read it."""

@@ -57,6 +57,7 @@ def recording():
     return Askers(node, AUTHORS, lambda: [GRANT]), lines
 
 
+@pytest.mark.medium
 async def test_a_caller_in_a_loop_neither_fills_the_journal_nor_hides_other_callers(autojump_clock):
     askers, lines = recording()
     for number in range(2 * JOURNAL_MAX):

@@ -97,6 +97,7 @@ def test_a_save_stays_with_the_disk_that_is_replaced(peer):
     assert saves(peer.with_suffix(".replaced")) == {"cut-entries.1": BEHIND}
 
 
+@pytest.mark.medium
 def test_no_flipped_bit_or_missing_end_gives_a_wrong_entry_or_hides_a_lost_one(tmp_path):
     file = tmp_path / save_cut_entries(tmp_path, 1, 0, BEHIND[:2])
     whole = file.read_bytes()

@@ -102,6 +102,7 @@ def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Pa
         assert ((path / "data.mdb").stat().st_size < before) is helps, f"{free_mib} MiB free"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kept_bytes", [2 * SHRINK_BYTES, SHRINK_LOG_BYTES + SHRINK_BYTES])
 def test_a_log_that_was_long_is_shrunk_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept_bytes: int) -> None:
     """Otherwise a group would have less room for good after a follower was away."""

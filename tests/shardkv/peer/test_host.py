@@ -13,6 +13,7 @@ from shardkv.peer.replica import FATAL_EXIT
 DIE = "import time; from shardkv.peer.replica import die; die('server-1-0', {on_event}, OSError('the disk hangs'))"
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("on_event", ["lambda event: None", "lambda event: time.sleep(60)", "lambda event: 1 / 0"])
 def test_a_peer_dies_whether_it_can_say_why_or_not(on_event: str) -> None:

@@ -66,6 +66,7 @@ def test_waiters_come_in_order_for_four_requests_each(waiters: int) -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("cut_off", "most_s"), [(True, 2.2), (False, 0.4)])
 def test_lost_waiters_delay_the_others_once_and_cancelled_ones_not_at_all(cut_off: bool, most_s: float) -> None:
     async def body(world: SimWorld) -> None:
@@ -102,6 +103,7 @@ async def leave_dead_waiters(world: SimWorld, cluster: SimCluster, count: int) -
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("deadline_s", [0.1, 1, 1.8, 2.3])
 def test_a_short_deadline_gets_a_free_lock_behind_dead_waiters(deadline_s: float) -> None:
     async def body(world: SimWorld) -> None:
@@ -115,6 +117,7 @@ def test_a_short_deadline_gets_a_free_lock_behind_dead_waiters(deadline_s: float
     simulate(body)
 
 
+@pytest.mark.medium
 def test_dead_waiters_cost_their_time_once_although_others_take_the_lock_out_of_turn() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await small_cluster(world)
@@ -137,6 +140,7 @@ def test_dead_waiters_cost_their_time_once_although_others_take_the_lock_out_of_
     simulate(body)
 
 
+@pytest.mark.medium
 def test_places_last_and_a_waiter_that_dies_with_the_key_keeps_its_ttl() -> None:
     async def body(world: SimWorld) -> None:
         first, *clients = await connected(await small_cluster(world), 5)
@@ -163,6 +167,7 @@ def test_an_expired_lock_is_taken_although_its_row_is_not_removed(monkeypatch: p
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("what", ["old peers", "some old clients", "a full peer"])
 def test_waiters_without_a_place_still_get_the_lock_alone(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = _Place.ask
@@ -187,6 +192,7 @@ def test_waiters_without_a_place_still_get_the_lock_alone(what: str, monkeypatch
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("what", ["crash", "pause", "move"])
 def test_waiters_follow_the_leader_and_the_shard(what: str) -> None:
     async def body(world: SimWorld) -> None:
@@ -206,6 +212,7 @@ def test_waiters_follow_the_leader_and_the_shard(what: str) -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_waiter_far_back_tells_a_holder_from_silence_at_its_deadline() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await small_cluster(world)

@@ -70,6 +70,7 @@ ACCIDENTS = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("accident", ACCIDENTS)
 async def test_a_peer_saves_its_databases_and_its_next_start_puts_them_back(tmp_path, accident):
     store, happen = ACCIDENTS[accident]
@@ -84,6 +85,7 @@ async def test_a_peer_saves_its_databases_and_its_next_start_puts_them_back(tmp_
     assert not copy.exists() and not (peer.directory / "put-back").exists()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("store", "file"), [("kvraft", "log/lock.mdb"), ("kvraft", "state/owner.lock"), ("kvsrv", "state/owner.lock")]
 )

@@ -135,6 +135,7 @@ def test_in_a_turn_at_once_no_time_passes() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.pure
 def test_a_follower_acknowledges_new_entries_before_it_applies_older_ones() -> None:
     """The news of a commit comes with the next entries: it is those that the leader waits for."""
@@ -182,6 +183,7 @@ async def follower_of_one_writer(world: SimWorld, value: bytes, puts: int) -> tu
     return leader, node, len(applied)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("value", "turns"), [(b"v", range(1, 20)), (bytes(GATHER_BYTES), range(50, 61))], ids=["1", "8K"]
 )

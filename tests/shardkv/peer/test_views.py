@@ -101,6 +101,7 @@ async def test_a_silent_process_does_not_hold_up_the_answer(tmp_path: Path) -> N
         assert await ask(found, "more", number) == [Code.OK, b"", None, ""]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["closed", "forgotten", "stopped"])
 async def test_no_process_stays(tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     script, others = "time.sleep(1000)", children(os.getpid())  # a test before this one may have left a helper
@@ -164,6 +165,7 @@ async def test_views_that_are_opened_at_once_start_one_reader(tmp_path: Path) ->
         assert len(children(os.getpid()) - others) == 1
 
 
+@pytest.mark.medium
 async def test_the_reader_ends_when_no_view_is_open_and_comes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

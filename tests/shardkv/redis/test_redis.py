@@ -622,6 +622,7 @@ def test_who_has_kept_bytes_for_longest_is_disconnected_first() -> None:
     assert [client.close.called for client in clients] == [True, False, True]
 
 
+@pytest.mark.medium
 @given(st.lists(st.lists(st.binary(max_size=5), min_size=1, max_size=4), max_size=5), st.lists(st.integers(0, 200)))
 def test_commands_may_arrive_in_any_pieces(commands: list[list[bytes]], cuts: list[int]) -> None:
     data = b"".join(encode(command, 2) for command in commands)

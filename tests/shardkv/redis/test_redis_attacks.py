@@ -126,6 +126,7 @@ def test_the_peer_goes_on_while_a_slow_pattern_is_matched(words: list[bytes]) ->
     assert turns.count >= 50
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 def test_a_reply_is_limited_but_a_pipeline_is_not(cluster: Cluster, peer: int) -> None:
     values = {f"k{number}": bytes([number]) * (1 << 20) for number in range(9)}
@@ -302,6 +303,7 @@ async def test_only_a_client_without_progress_is_disconnected(cluster: Cluster) 
     assert [connection.closed.is_set() for connection in connections] == [False, False, True]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("command", [b"GET a\n", b"MGET a a\n"])
 def test_clients_that_read_wait_for_room(monkeypatch: pytest.MonkeyPatch, command: bytes) -> None:
     """Their replies are also more than `UNREAD_TIMES` allows, so they must not all be kept."""
@@ -330,6 +332,7 @@ def small_buffers(stream: trio.SocketStream, _: float) -> None:
         stream.setsockopt(socket.SOL_SOCKET, option, 100_000)
 
 
+@pytest.mark.medium
 def test_a_client_may_send_a_pipeline_before_it_reads(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_server, "tune", small_buffers)
     values = [bytes([number]) * 100_000 for number in range(100)]

@@ -87,6 +87,7 @@ CASES = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 def test_alone_together_and_in_multi(cluster: Cluster, peer: int) -> None:
     with talking(cluster, peer) as ask:
@@ -184,6 +185,7 @@ def test_django_redis_learns_that_an_outcome_is_unknown(cluster: Cluster) -> Non
         assert replies.read().startswith(b"+OK\r\n-LOADING MAYBE ")
 
 
+@pytest.mark.medium
 def test_the_limits_of_a_transaction_are_those_of_the_page(cluster: Cluster) -> None:
     def multi(line: str, count: int) -> Any:
         return ask(";".join(["MULTI", *[line] * count, "EXEC"]))[-1]

@@ -55,6 +55,7 @@ def test_a_shard_that_begins_again_leaves_no_trace():
     assert made(write) == made()
 
 
+@pytest.mark.medium
 def test_every_cut_and_every_changed_byte_is_refused():
     data = made()
     for at in range(len(data)):

@@ -42,6 +42,7 @@ def pages_of(spool, shard, max_bytes, after=b""):
         after = page.last
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("rows", [SMALL, LARGE], ids=["small", "large"])
 @pytest.mark.parametrize(("old", "new", "per_page"), [(1, 1, 5000), (1, 7, 9), (3, 3, 70), (5, 3, 70), (40, 1, 9)])
 def test_a_move_can_go_on_after_any_key_with_pages_of_any_size(rows, old, new, per_page):
@@ -64,6 +65,7 @@ def test_with_the_same_shards_a_page_is_not_decoded_again(monkeypatch):
         assert rows_of(spool, 0) == sorted(SMALL.items())
 
 
+@pytest.mark.medium
 def test_only_a_few_runs_are_in_memory_at_once(monkeypatch):
     merged, merge = [], sorter.heapq.merge
     monkeypatch.setattr(sorter.heapq, "merge", lambda *runs: merged.append(len(runs)) or merge(*runs))
@@ -83,6 +85,7 @@ def size_in_backup(rows):
     return len(encode_entries([(b"\0" + key, row) for key, row in rows.items()]))
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("count", "key_bytes", "value_bytes", "old", "new", "factor"),

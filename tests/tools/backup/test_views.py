@@ -38,6 +38,7 @@ async def values(cluster, progress=lambda step, size: None, host=None):
     return {key: row[8:] for _, page in pages for key, row in zip(*page.rows, strict=True)}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("event", ["it moves", "its leader dies"])
 def test_a_shard_is_as_of_one_moment_whatever_happens_while_it_is_read(event):
     async def body(world):
@@ -115,6 +116,7 @@ def test_a_deposed_leader_shows_no_shard():
     simulate(body, seed=1)
 
 
+@pytest.mark.medium
 def test_a_shard_that_nobody_serves_is_named_and_only_an_admin_may_ask():
     async def body(world):
         cluster = await filled(world, replicas=1)
@@ -171,6 +173,7 @@ def test_the_simulator_notices_a_shard_of_two_moments():
         check(3.5, 1, 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("event", ["nothing", "a group leaves", "a group is down"])
 def test_many_small_shards_are_read_from_all_groups_at_once(event):
     rows = {b"k%d" % number: b"small" for number in range(200)}

@@ -48,6 +48,7 @@ def test_the_readme_has_the_figures_of_the_tables():
     assert block("headlines", (ROOT / README).read_text()) == headlines((ROOT / PERFORMANCE).read_text())
 
 
+@pytest.mark.medium
 def test_a_table_is_written_with_its_headline_and_one_that_fails_stays(pages):
     before = (pages / PERFORMANCE).read_text()
     killed = report({"way": "kill", "figures": medians(p50_ms=777, max_ms=888)})

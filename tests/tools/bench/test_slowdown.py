@@ -25,6 +25,7 @@ with contextlib.suppress(ChildProcessError):
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("program", [BUSY_ORPHAN, BUSY_IGNORED_CHILD], ids=["orphan", "ignored"])
 def test_a_process_that_nobody_waits_for_is_counted(tmp_path, program):
     assert cpu_seconds([sys.executable, "-c", program], tmp_path) >= 0.2

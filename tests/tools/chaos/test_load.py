@@ -180,6 +180,7 @@ def findings(system: System, clients: int = 3, seconds: float = 5) -> list[str]:
     return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+@pytest.mark.medium
 def test_a_system_with_a_model_is_judged_by_it() -> None:
     assert findings(Counters()) == []
     assert any("illegal" in line for line in findings(Forgetful()))

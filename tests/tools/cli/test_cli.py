@@ -61,6 +61,7 @@ def test_help_lists_every_command_without_loading_it() -> None:
         assert f" {heavy}\n" not in done.stderr
 
 
+@pytest.mark.medium
 def test_a_peer_loads_no_command_line_and_nothing_for_show() -> None:
     code = "import sys, shardkv.tools.serve, shardkv.peer.host, shardkv.ctrler.service; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
@@ -195,6 +196,7 @@ def test_init_makes_a_cluster_once(tmp_path: Path) -> None:
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.medium
 def test_init_makes_certificates_for_addresses_that_others_reach(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,6 +255,7 @@ def test_serve_tells_a_typo_in_one_line(tmp_path: Path) -> None:
     assert "did you mean shards?" in done.stderr
 
 
+@pytest.mark.medium
 def test_serve_does_not_make_a_directory_unasked(tmp_path: Path) -> None:
     call("init", "--out", tmp_path, *INIT)
     done = serve(tmp_path / "server-1-0.toml", "--json")
@@ -263,6 +266,7 @@ def test_serve_does_not_make_a_directory_unasked(tmp_path: Path) -> None:
     assert not (tmp_path / "server-1-0").exists()
 
 
+@pytest.mark.medium
 def test_serve_refuses_to_run_without_assertions(tmp_path: Path) -> None:
     done = serve(tmp_path / "x.toml", optimize=True)
     assert done.returncode == 2 and "-O" in done.stderr

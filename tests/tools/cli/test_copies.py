@@ -42,6 +42,7 @@ def copy_of(folder):
     return shutil.copytree(folder, folder.with_name("copy"), ignore=shutil.ignore_patterns("ballast"))
 
 
+@pytest.mark.medium
 def test_commands_refuse_a_copy_while_the_original_runs(original):
     copy = copy_of(original)
     try:

@@ -158,6 +158,7 @@ def test_up_says_what_several_shards_mean_for_redis(tmp_path, monkeypatch, words
 # --- serve -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 def test_serve_names_the_port_that_is_taken_and_a_secret_that_others_can_read(tmp_path):
     call("init", "--out", tmp_path, *INIT)
     file = tmp_path / "server-1-0.toml"
@@ -180,6 +181,7 @@ def test_serve_refuses_other_shards_than_the_manifest_has(tmp_path):
     assert not (tmp_path / "server-1-0").exists()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["ca.crt", "server-1-0.crt", "server-1-0.key"])
 def test_certificates_from_windows_are_read_or_the_cause_is_named(tmp_path, name):
     call("init", "--out", tmp_path, "--tls", *INIT)
@@ -195,6 +197,7 @@ def test_certificates_from_windows_are_read_or_the_cause_is_named(tmp_path, name
 # --- streams ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("line", "words", "code", "told"),

@@ -64,6 +64,7 @@ def test_no_object_and_no_error_of_the_library_shows_a_token(tmp_path, monkeypat
     assert not shows(repr(things), TOKEN.secret) and not shows(repr(things), TOKEN.verifier)
 
 
+@pytest.mark.medium
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("words", "variable"),
@@ -194,6 +195,7 @@ async def test_an_old_refusal_fails_no_call_that_a_peer_can_answer(autojump_cloc
         assert await caller.call(1, [], deadline_s=3) == [0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("make", [make_client, make_group_client])
 @pytest.mark.parametrize("use", ["get", "lock"])
 async def test_a_call_without_a_deadline_logs_that_it_is_refused(make, use, nursery, autojump_clock, caplog):

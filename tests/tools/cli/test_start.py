@@ -86,6 +86,7 @@ def loaded_by(module: str) -> set[str]:
     return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
 
 
+@pytest.mark.medium
 @pytest.mark.process
 def test_a_controller_loads_what_an_emergency_needs_but_no_client_of_keys() -> None:
     modules = loaded_by("shardkv.ctrler.service")
@@ -93,6 +94,7 @@ def test_a_controller_loads_what_an_emergency_needs_but_no_client_of_keys() -> N
     assert not modules & {"shardkv.client.api", "shardkv.redis.server"}
 
 
+@pytest.mark.medium
 @pytest.mark.process
 def test_the_redis_port_loads_at_its_start_what_its_client_would_load_later() -> None:
     assert "shardkv.client.compare" in loaded_by("shardkv.redis.server")

@@ -26,6 +26,7 @@ def test_the_commands_are_found():
     } <= names
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["missing", "foreign", "empty"])
 def test_a_wrong_directory_is_one_line_and_no_change(kind, tmp_path):
     assert list(problems(tmp_path, kind)) == []

@@ -129,6 +129,7 @@ async def cancel_halfway(cluster: SimCluster, client: ControllerClient, goal) ->
             await trio.sleep(0.2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("change", ["join", "leave"])
 def test_two_reruns_at_once_give_a_group_the_share_that_a_cancelled_change_has_withheld(change) -> None:
     async def body(world: SimWorld) -> None:

@@ -439,6 +439,7 @@ async def test_nothing_is_armed_in_a_peer_that_was_not_started_for_it(tmp_path: 
         assert controllers(cluster)
 
 
+@pytest.mark.medium
 async def test_what_cannot_be_armed_is_refused_and_then_nothing_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

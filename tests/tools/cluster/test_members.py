@@ -70,6 +70,7 @@ async def listed(cluster: LocalCluster, gid: int) -> set[str]:
         return set((await controller_client(rpc, cluster.manifest.controllers).routing()).addresses[gid])
 
 
+@pytest.mark.medium
 def test_a_client_follows_a_group_and_controllers_whose_only_peers_are_exchanged(cluster: LocalCluster) -> None:
     async def play() -> None:
         await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1))

@@ -81,6 +81,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.medium
 def test_in_the_file_of_a_peer(folder: Path) -> None:
     file = folder / "server-0-0.toml"
     for text in mistakes(file.read_text(), File.PEER):

@@ -92,6 +92,7 @@ async def test_a_peer_that_dies_of_itself_fails_the_demo(tmp_path: Path, monkeyp
     assert len(outcome.findings) == 1 and "died of its own error: fatal: " in outcome.findings[0]
 
 
+@pytest.mark.medium
 async def test_shutdown_5a(tmp_path: Path) -> None:
     """Every group is shut down at once and started again: all keys are back."""
     layout = Layout(ctrl_peers=3, groups=3, replicas=1)
@@ -289,6 +290,7 @@ async def test_a_command_finds_the_cluster_by_the_address_of_any_peer(tmp_path: 
         assert code == 1 and "group 1: CANNOT SERVE" in text
 
 
+@pytest.mark.medium
 async def test_a_port_in_use_and_a_typo_are_one_line(tmp_path: Path) -> None:
     cluster = await made(tmp_path / "c")
     file = cluster.folder / "server-1-0.toml"

@@ -207,6 +207,7 @@ def test_what_is_no_address_is_refused(text: str) -> None:
         parse_address(text)
 
 
+@pytest.mark.medium
 @given(st.text(CHARACTERS), st.integers(-(1 << 63), (1 << 63) - 1), st.booleans())
 def test_toml_is_read_as_it_was_written(text: str, number: int, truth: bool) -> None:
     import tomllib

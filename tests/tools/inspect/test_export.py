@@ -84,6 +84,7 @@ def test_an_export_leads_from_another_generation_of_lmdb_to_this_one(peer: Path,
     assert not findings([tmp_path / "new"])
 
 
+@pytest.mark.medium
 def test_any_cut_and_any_flip_is_refused_and_nothing_is_left(peer: Path, tmp_path: Path) -> None:
     export_peer(peer, tmp_path / "x.skv")
     whole = (tmp_path / "x.skv").read_bytes()

@@ -119,6 +119,7 @@ def test_a_minority_of_the_disks_may_lack_the_newest_writes(tmp_path: Path) -> N
     assert "-- last known, at index 5 of server-1-1: k: version 2" in out and "newest writes" not in out
 
 
+@pytest.mark.medium
 def test_if_no_disk_serves_the_shard_any_minority_may_lack_its_arrival(tmp_path: Path) -> None:
     def limits() -> list[str]:
         return told(tmp_path, "k", "--shards", 1)[1]["limits"]
@@ -378,6 +379,7 @@ input("grown\\n")
 """
 
 
+@pytest.mark.medium
 def test_the_log_of_a_running_peer_may_grow_while_it_is_read(tmp_path: Path) -> None:
     directory = Made(0, log(p.Put(b"k", b"1")), 3, gid=0).write(tmp_path)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}

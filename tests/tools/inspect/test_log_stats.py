@@ -40,6 +40,7 @@ def sums(table: dict) -> list[tuple]:
     return [tuple(row.values()) for row in table["rows"]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("place", [".", "server-1-0"])
 def test_each_operation_counts_once_and_a_read_is_no_write(folder: Path, place: str) -> None:
     found = stats(folder / place)
@@ -54,6 +55,7 @@ def test_each_operation_counts_once_and_a_read_is_no_write(folder: Path, place: 
     assert all(line.isprintable() for line in text.split("\n")) and "estimate" not in text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("place", [".", "server-1-0"])
 def test_the_filters_of_the_log_choose_what_counts(folder: Path, place: str) -> None:
     assert sums(stats(folder / place, "--prefix", "user/")["prefixes"]) == [("user/", 3, 27), ("user/ann/", 1, 18)]
@@ -68,6 +70,7 @@ def test_the_filters_of_the_log_choose_what_counts(folder: Path, place: str) -> 
     assert {words: stats(folder / place, *words.split())["operations"] for words in operations} == operations
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("place", [".", "server-1-0"])
 def test_damage_is_named_beside_the_sums(folder: Path, place: str) -> None:
     peer = folder / "server-1-0"

@@ -206,6 +206,7 @@ def check(folder: Path, name: str, seed: int, logs: str) -> tuple[int, int]:
     return len(truth), len(listed)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("name", "logs"),
@@ -221,6 +222,7 @@ def test_the_list_is_the_truth_as_far_as_the_logs_reach(tmp_path, name, logs):
     assert bool(lost) == bool(listed) == (name != "nothing")
 
 
+@pytest.mark.medium
 def test_a_backup_is_found_in_the_log_although_it_has_moved_times_of_expiry(tmp_path):
     assert check(tmp_path / "case", "backup", 11, "whole") == (1, 1)
 
@@ -263,6 +265,7 @@ def answers(folder: Path) -> list[tuple[bytes, bytes | None, str]]:
     return [(one.key[len(TAG) :], one.value, one.written_since) for one in disks.open(folder).lost_writes().writes]
 
 
+@pytest.mark.medium
 def test_two_losses_in_a_row(tmp_path):
     async def script(accident: Accident, kv) -> None:
         cluster, (a, b, c, d, e, f) = accident.cluster, KEYS[:6]
@@ -330,6 +333,7 @@ def test_a_delete_that_found_no_key_and_voters_that_are_not_at_hand(tmp_path):
     assert (code, "may have committed more on server-1-1 and server-1-2" in text) == (3, True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("knows", [True, False])
 def test_the_last_write_is_in_doubt_if_the_only_disk_with_it_lacks_its_commit(tmp_path, knows):
     async def script(accident: Accident, kv) -> None:
@@ -348,6 +352,7 @@ def test_the_last_write_is_in_doubt_if_the_only_disk_with_it_lacks_its_commit(tm
     assert ("server-1-0 ends with writes that are not known to be committed" in lost(folder)[1]) != knows
 
 
+@pytest.mark.medium
 def test_a_group_of_which_only_an_empty_replacement_is_left_is_not_known(tmp_path):
     async def script(accident: Accident, kv) -> None:
         await kv.put(KEYS[0], b"value")
@@ -362,6 +367,7 @@ def test_a_group_of_which_only_an_empty_replacement_is_left_is_not_known(tmp_pat
     assert (code, "no majority of group 1 is at hand" in text) == (3, True)
 
 
+@pytest.mark.medium
 def test_a_key_that_one_loss_leaves_missing_is_still_in_doubt_after_another(tmp_path):
     async def script(accident: Accident, kv) -> None:
         cluster, (a, b, c) = accident.cluster, KEYS[:3]
@@ -488,6 +494,7 @@ def test_after_a_fork_both_sides_are_shown(forked, tmp_path):
     assert "not known: no majority of group 1" in text
 
 
+@pytest.mark.medium
 def test_writes_that_were_never_committed_are_not_lost_and_damage_is_not_none(tmp_path):
     stories.make("partitioned-leader", folder := tmp_path / "cluster")
     assert lost(folder) == (0, "These disks hold no committed write that the cluster has lost.\n")
@@ -497,6 +504,7 @@ def test_writes_that_were_never_committed_are_not_lost_and_damage_is_not_none(tm
     assert lost(tmp_path / "nowhere")[0] == 3
 
 
+@pytest.mark.medium
 def test_a_recovery_is_warned_of_and_named_and_no_byte_of_a_key_reaches_the_terminal(tmp_path):
     check(tmp_path / "case", "survivor", 2, "whole")
     folder, given = tmp_path / "case" / "cluster", tmp_path / "case" / "survivor" / "server-1-0"

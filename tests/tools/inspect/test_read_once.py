@@ -28,6 +28,7 @@ def replicas(folder: Path) -> list[Path]:
     return [past.write(folder, 10, past.last, peer=peer) for peer in range(3)]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("compacted", [(0, 0, 0), (20, 10, 0), (10, 0, 20)])
 def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, compacted: tuple[int, ...]) -> None:
     past = make_past(1)
@@ -48,6 +49,7 @@ def test_equal_logs_are_compared_without_decoding_them(tmp_path: Path, monkeypat
     assert (code, [(row["index"], row["peers"]) for row in rows]) == (0, [(32, names), (33, names)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("damage", ["flipped", "missing"])
 def test_an_old_damaged_entry_of_the_last_replica_is_reported(tmp_path: Path, damage: str) -> None:
     last = replicas(tmp_path)[-1]

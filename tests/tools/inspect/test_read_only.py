@@ -194,6 +194,7 @@ def test_a_commit_changes_the_mark_also_if_the_times_of_the_files_do_not_show_it
     assert len(marks) == 5
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_peer_that_has_started_and_stopped_again_is_noticed_and_not_taken_for_damage(peer, fails):
     with pytest.raises(Started), open_peer(peer) as opened, opened.log.read():

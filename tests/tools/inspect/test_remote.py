@@ -108,6 +108,7 @@ async def refusals(address: str, directory: str, tmp_path: Path) -> None:
     assert mixed.exit_code == 3 and json.loads(mixed.output)[directory] == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("words", "why"),
     [

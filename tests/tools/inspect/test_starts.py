@@ -46,6 +46,7 @@ def start(directory: Path, gather=config_after) -> disks.Start:
         return disks.open(directory).peers[directory.name].starts()[-1]
 
 
+@pytest.mark.medium
 def test_every_command_tells_a_start_and_older_ones_are_not_recorded(tmp_path: Path) -> None:
     journal = [note(0, "start", 1), note(0, FACTS + "[]", 1), note(1, "snapshot installed", 1)]
     found = start(directory := Made(0, LOG, 5, gid=0, journal=journal).write(tmp_path))

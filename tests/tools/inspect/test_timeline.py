@@ -174,6 +174,7 @@ def test_the_steps_of_an_election_within_one_millisecond_are_in_the_order_of_the
     assert kinds == ["candidate", "vote", "leader", "follow", "crash", "crash"]
 
 
+@pytest.mark.medium
 def test_a_range_keeps_each_crash_that_may_lie_in_it_in_the_command_and_in_python(tmp_path: Path) -> None:
     cluster(tmp_path)
     since, until = f"{NOON_MS + 520}ms", f"{NOON_MS + 540}ms"

@@ -89,6 +89,7 @@ def two_leaders(folder, old_end, cause=()):
     return folder
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("lines", "cause", "words"),
     [

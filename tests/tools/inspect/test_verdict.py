@@ -242,6 +242,7 @@ def test_the_peer_whose_state_differs_from_a_majority_has_diverged(cluster: Path
     assert diverged((5, "aa"), (5, "bb"), (6, "cc")) == [("diverged", ("server-1-0", "server-1-1"))]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["emptied", "deleted", "cut"])
 def test_compacted_entries_are_lost_with_the_last_state(tmp_path: Path, how: str) -> None:
     peers = write(tmp_path, *(Made(peer, LOG, 9, compact=LogId(2, 8)) for peer in range(3)))

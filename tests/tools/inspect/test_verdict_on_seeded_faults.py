@@ -70,6 +70,7 @@ def check_commitment(one: Play) -> None:
                 )
 
 
+@pytest.mark.medium
 def test_a_few_mishaps(tmp_path: Path) -> None:
     plays = [play(seed, tmp_path / str(seed), rounds=2) for seed in (0, 1)]
     check_crashes(plays[1:])

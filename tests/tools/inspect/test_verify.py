@@ -70,6 +70,7 @@ def test_rows_and_sessions_are_held_against_their_counts(tmp_path: Path, table: 
     assert findings([directory])
 
 
+@pytest.mark.medium
 def test_a_long_log_to_measure_with_is_fine(tmp_path: Path) -> None:
     make_long_log(tmp_path / "long", 9000)
     assert not findings([tmp_path / "long"])

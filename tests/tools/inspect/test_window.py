@@ -107,12 +107,14 @@ def test_the_commands_reach_behind_the_compaction(whole):
         assert code == 0 and "done" in out and "not known" not in out and "remembers" not in out
 
 
+@pytest.mark.medium
 def test_the_budget_is_used_and_not_exceeded(tmp_path):
     directory, states = play(tmp_path, 20_000)
     assert 16_000 < sum(DiskFiles(directory / "past").sizes().values()) <= 20_000
     assert 0 < check(directory, states) < max(states) - 20
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("budget", [0, 100])
 def test_without_room_for_one_flush_nothing_is_kept(tmp_path, budget):
     files = MemoryFiles()
@@ -173,6 +175,7 @@ def test_a_missing_piece_is_noticed_although_it_only_removed_garbage(tmp_path, m
     assert check(directory, states, every=20) > 0
 
 
+@pytest.mark.medium
 def test_a_write_that_fails_ends_the_window_and_not_the_peer(tmp_path):
     class Failing(MemoryFiles):
         calls = 0
@@ -212,6 +215,7 @@ def test_only_finished_files_are_written_back_and_a_refusal_does_no_harm(tmp_pat
     assert sizes == [2, 2, 4] and files.sizes() == {1: 2, 2: 4, 3: 6}
 
 
+@pytest.mark.medium
 def test_writes_that_keep_failing_leave_no_files(tmp_path):
     class OverQuota(MemoryFiles):
         def append(self, number: int, data: bytes) -> None:
@@ -224,6 +228,7 @@ def test_writes_that_keep_failing_leave_no_files(tmp_path):
     assert not files.files
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fits", [True, False])
 def test_the_past_gives_way_to_a_snapshot(fits):
     class Small(MemoryFiles):

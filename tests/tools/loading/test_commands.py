@@ -56,6 +56,7 @@ def cluster():
     cluster.end()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("old_peers", [False, True])
 def test_keys_values_and_expiry_survive_the_round_trip(cluster, monkeypatch, old_peers):
     """The group's clock is decades from the wall clock."""

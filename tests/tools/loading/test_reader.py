@@ -293,6 +293,7 @@ def test_a_repeated_key_is_found_across_batches_and_equal_hashes_are_no_error(mo
             checked(data + b"7,w\n")
 
 
+@pytest.mark.medium
 def test_memory_does_not_follow_the_size_of_the_file(monkeypatch):
     monkeypatch.setattr(rows, "BATCH_BYTES", 200_000)
     data = b"key,value\n" + b"".join(b"%d,%s\n" % (n, b"v" * 10_000) for n in range(1000))

@@ -47,6 +47,7 @@ def server(line, folder, port):
             process.kill()
 
 
+@pytest.mark.medium
 def test_the_programs_print_what_their_comments_say(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     programs, cluster = blocks(SAVED.sub("", PAGE), "python"), Cluster(shards=12)

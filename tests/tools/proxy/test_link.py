@@ -188,6 +188,7 @@ def test_a_handshake_waits_until_the_cut_is_over() -> None:
     play(line, body)
 
 
+@pytest.mark.medium
 def test_a_way_that_is_slow_is_not_read_from_without_end() -> None:
     line = Line(Conditions(delay_s=(60.0, 60.0)))
     large = bytes(1 << 20)

@@ -13,6 +13,7 @@ from shardkv.tools.proxy import CUT, behind_proxy
 LAYOUT = Layout(ctrl_peers=1, groups=1, replicas=3, shards=2)
 
 
+@pytest.mark.medium
 @pytest.mark.process
 def test_a_leader_that_is_cut_off_is_replaced_and_what_it_had_is_there(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)

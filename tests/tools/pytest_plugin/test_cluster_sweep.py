@@ -47,6 +47,7 @@ async def write(cluster: SimCluster) -> None:
     await settle(cluster)
 
 
+@pytest.mark.medium
 def test_a_peer_or_its_group_crashes_at_each_occurrence_and_is_back_before_the_test_goes_on() -> None:
     sweep = PointSweep(["server-1-2", "server-1-*", 1], ["start.done"])
     assert swept(sweep, restart_twice) == {
@@ -59,6 +60,7 @@ def test_a_peer_or_its_group_crashes_at_each_occurrence_and_is_back_before_the_t
     assert sweep.summary().startswith("4 of 4 crashes") and "limited to the points start.done" in sweep.summary()
 
 
+@pytest.mark.medium
 def test_the_preparation_is_left_out_and_a_missing_restart_is_reported() -> None:
     async def body(cluster: SimCluster) -> None:
         await restart_twice(cluster)
@@ -89,6 +91,7 @@ def test_a_group_without_a_cluster_is_swept() -> None:
     assert starts == [1, 2, 2]
 
 
+@pytest.mark.medium
 def test_a_sample_has_each_point_and_is_called_a_sample() -> None:
     sweep = PointSweep([1], ["*"], most=4)
     _, *crashes = swept(sweep, write)
@@ -109,6 +112,7 @@ def test_an_argument_that_selects_nothing_fails_the_sweep(sweep: PointSweep, pro
     assert sweep.problem.startswith(problem) and sweep.summary() == "no crash was tried"
 
 
+@pytest.mark.medium
 def test_a_run_that_differs_before_its_crash_does_not_count() -> None:
     runs, sweep = count(1), PointSweep([1], ["reply"])
 

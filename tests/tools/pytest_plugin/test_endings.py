@@ -42,6 +42,7 @@ class Service:
         pass
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("action", ["ignore", "error"])
 @pytest.mark.parametrize("method", ["plain", "decorated"])
 def test_dropped_and_kept_calls_are_reported_under_any_warning_filter(action, method):

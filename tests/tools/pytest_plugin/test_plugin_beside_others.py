@@ -102,6 +102,7 @@ def test_ours(shardkv_seed):
 GIVEN = " ".join(f"{name}=word" for name in OPTIONS)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("file", "plugins", "line"),
@@ -151,6 +152,7 @@ def test_names_that_are_free_stay_ours(project: Project) -> None:
     assert re.findall(r"--shardkv-[\w-]+", said) == ["--shardkv-sim-seed"] and "--shrink" in said
 
 
+@pytest.mark.medium
 def test_a_conftest_may_load_the_plugin(project: Project) -> None:
     project.write(
         {
@@ -204,6 +206,7 @@ def test_fails(world, shardkv_seed):
 """
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("file", "plugins"), [("conftest.py", "shardkv"), ("other.py", "other shardkv"), ("other.py", "shardkv other")]

@@ -333,6 +333,7 @@ def test_a_command_takes_effect_once_and_is_refused_if_its_session_is_gone() -> 
     Simulation(1, 60.0)(body)
 
 
+@pytest.mark.medium
 def test_a_cluster_gets_faults_settles_and_is_checked() -> None:
     async def body(world: SimWorld) -> str:
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=3)
@@ -348,6 +349,7 @@ def test_a_cluster_gets_faults_settles_and_is_checked() -> None:
     assert Simulation(1, 60.0)(body) == "done"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", FAULTS)
 def test_each_fault_happens_and_ends(kind: str) -> None:
     async def body(world: SimWorld) -> None:

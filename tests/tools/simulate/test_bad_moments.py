@@ -15,6 +15,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 pytestmark = pytest.mark.virtual
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("what", MOMENTS)
 def test_a_cluster_gets_through_each_drill(what: str) -> None:
     async def body(world: SimWorld) -> None:
@@ -25,6 +26,7 @@ def test_a_cluster_gets_through_each_drill(what: str) -> None:
     simulate(body, seed=1, limit_s=40)
 
 
+@pytest.mark.medium
 def test_many_seeds_have_each_drill() -> None:
     seeds_with = Counter(moment_of(draw(seed)) for seed in range(300))
     assert min(seeds_with[what] for what in MOMENTS) >= 8

@@ -46,11 +46,13 @@ def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float
     return simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("raft", [RaftConfig(effects_bytes_max=1), RaftConfig(append_bytes_max=1, window_messages=1)])
 def test_a_new_peer_may_need_a_commit_for_each_entry(monkeypatch, raft):
     assert add_a_peer(monkeypatch, raft, DISK) > LIMIT_S + 2
 
 
+@pytest.mark.medium
 def test_a_new_peer_that_is_slower_than_it_must_be_runs_out_of_time(monkeypatch):
     with pytest.raises(BaseExceptionGroup) as caught:
         add_a_peer(monkeypatch, RaftConfig(effects_bytes_max=1), replace(DISK, commit_s=(0.29, 0.3)))

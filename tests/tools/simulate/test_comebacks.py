@@ -37,6 +37,7 @@ def no_requests_from_the_old_disk(monkeypatch):
     monkeypatch.setattr(tcp_server, "YIELDING_PROTOCOL", 99)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("what", DRILLS)
 def test_a_group_gets_through_each_drill_and_many_seeds_have_it(what):
     play(what)

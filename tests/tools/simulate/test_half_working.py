@@ -32,6 +32,7 @@ def play(what: str, seed: int = 1) -> None:
     simulate(partial(play_half_working, what=what), seed=seed, tcp=what in OVER_TCP, limit_s=60)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("what", ANYWHERE | OVER_TCP)
 def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: str) -> None:
@@ -39,6 +40,7 @@ def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: s
     assert sum(what in half_working_of(replace(draw(seed), tcp=True)) for seed in range(100)) >= 10
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("what", "owner", "name", "instead", "found"),

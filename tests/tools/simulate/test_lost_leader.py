@@ -25,6 +25,7 @@ def play(seed: int, *, tcp: bool = False, mixed: bool = False) -> dict[str, int]
     return simulate(body, seed=seed, disk=shape.disk, tcp=tcp, limit_s=300 if mixed else 100)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("seeds", "tcp"),
     [

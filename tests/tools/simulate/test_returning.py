@@ -50,16 +50,19 @@ def come_back(*, small_disk: bool, passing_bytes: int = 0) -> dict[str, int]:
     return found
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("small_disk", [False, True])
 def test_it_needs_one_snapshot_and_then_the_log(small_disk: bool) -> None:
     marks = come_back(small_disk=small_disk)
     assert marks["snapshot wanted"] == 1 and marks["entries read from the disk"] > 0, marks
 
 
+@pytest.mark.medium
 def test_the_small_disk_has_room_for_what_the_peer_has_in_its_own_log() -> None:
     assert come_back(small_disk=True, passing_bytes=8000)["snapshot wanted"] == 1
 
 
+@pytest.mark.medium
 def test_the_ledger_does_not_see_a_write_that_only_the_returning_peer_has() -> None:
     ledger = Ledger(exactly_once=True, strict=True)
 
@@ -96,6 +99,7 @@ def test_without_the_log_on_the_disk_it_never_catches_up(monkeypatch: pytest.Mon
     assert found.group_contains(trio.TooSlowError)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("passing_bytes", [0, 8000])
 def test_a_snapshot_beside_a_state_that_leaves_no_room_ends_the_peer(
     monkeypatch: pytest.MonkeyPatch, passing_bytes: int

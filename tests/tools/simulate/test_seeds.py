@@ -54,6 +54,7 @@ def whole(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.simulate.shape.EVENTS", float("inf"))
 
 
+@pytest.mark.medium
 def test_the_faults_end_when_a_world_has_had_its_events(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(world: SimWorld) -> None:
         run = Run(world, Outcome(world.seed), invariants=True)
@@ -112,6 +113,7 @@ def test_the_operator_cancels_a_late_change_that_holds_up_the_upgrade() -> None:
     assert (outcome.verdict, outcome.text) == ("passed", "")
 
 
+@pytest.mark.medium
 def test_a_seed_whose_virtual_time_stands_still_ends_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.simulate.run.CPU_MAX_S", 0.3)
     outcome = play(3)
@@ -130,6 +132,7 @@ def test_seeds_draw_every_fault_and_every_kind_of_cluster() -> None:
     assert draw(17) == draw(17)
 
 
+@pytest.mark.medium
 def test_another_kind_of_fault_changes_nothing_in_worlds_that_do_not_have_it(monkeypatch: pytest.MonkeyPatch) -> None:
     before = {seed: draw_faults(seed) for seed in range(50)}
     monkeypatch.setitem(FAULTS, "new", Fault("new", 9.0, FAULTS["pause"].act))
@@ -319,6 +322,7 @@ async def test_the_operator_repeats_a_cancel_that_was_refused(autojump_clock: tr
     assert asked == [Cancel.YES, Cancel.YES, Cancel.ACCEPT_LOSS, Cancel.ACCEPT_LOSS]
 
 
+@pytest.mark.medium
 def test_a_drill_moves_no_shard_to_a_group_that_a_dead_controller_has_begun_to_remove() -> None:
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=2, service=False)
@@ -387,6 +391,7 @@ def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: py
     assert "not so that every group has a leader; group 1 has no leader, and 1 of 3 peers run" in outcome.text
 
 
+@pytest.mark.medium
 def test_a_run_whose_virtual_time_is_over_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.simulate.run.VIRTUAL_MAX_S", 2.0)
     assert play(QUICK[0]).text.startswith("NoConvergence: at 2 virtual s it is not so that the first phase is over")

@@ -11,6 +11,7 @@ def test_without_strace_it_says_what_to_install(folder, monkeypatch):
         check_crashes(print, check=lambda: None, folder=folder)
 
 
+@pytest.mark.medium
 def test_a_strace_that_may_not_attach_is_quoted(folder, tmp_path, monkeypatch):
     (fake := tmp_path / "strace").write_text("#!/bin/sh\necho Operation not permitted >&2; exit 1")
     fake.chmod(0o755)

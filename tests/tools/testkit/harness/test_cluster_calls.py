@@ -228,6 +228,7 @@ async def test_a_call_that_can_have_no_effect_raises(shardkv_both):
         assert cluster._faults.at_end() == [f"disk_error() had no effect: {A} has not written to its disk since"]
 
 
+@pytest.mark.medium
 def test_simple_simulated_peers_take_the_same_calls(shardkv_sim):
     async def body(world):
         cluster = await start_cluster(world, **ONE | {"replicas": 3})
@@ -260,6 +261,7 @@ def test_the_real_controller_client_keeps_its_leader_from_one_event_loop_to_the_
         assert min(sent) <= 2  # the query, and a question for the addresses; to ask all three would take more
 
 
+@pytest.mark.medium
 @pytest.mark.process
 async def test_settle_waits_for_no_timer_and_the_end_leaves_no_reserve(tmp_path, monkeypatch):
     site = "from shardkv.raftlog import limits\nlimits.NodeLimits.flush_idle_s = property(lambda _: 1e6, lambda *_: None)\n"

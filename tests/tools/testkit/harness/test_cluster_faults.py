@@ -227,6 +227,7 @@ def test_a_simple_peer_that_was_stopped_has_ended_cleanly_and_a_killed_one_has_n
     shardkv_sim(body)
 
 
+@pytest.mark.medium
 def test_simple_peers_take_the_same_calls_and_settle_beside_a_writer(shardkv_sim):
     async def body(world):
         async def write():

@@ -148,6 +148,7 @@ def test_a_simulated_peer_dies_in_its_turn_its_writers_and_its_tasks_and_nobody_
     on_both_simulators(body, ctrl_peers=3, replicas=3)
 
 
+@pytest.mark.medium
 def test_a_crash_before_a_commit_loses_it_and_one_after_it_does_not(shardkv_sim: Simulation) -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, **LAYOUT | {"groups": 1})
@@ -259,6 +260,7 @@ def test_inspect_explains_the_empty_entry() -> None:
     assert [entry.kind for entry in disk.entries(3) if not entry.operations] == ["command"]
 
 
+@pytest.mark.medium
 def test_snapshots_on_demand_lose_nothing_under_faults(shardkv_sim: Simulation) -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, shards=1)

@@ -17,6 +17,7 @@ from tests.support.machines import Bank
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("store", ["kvsrv", pytest.param("kvraft", marks=pytest.mark.system)])
 def test_the_configuration_is_changed_and_read_from_a_disk_without_async(tmp_path: Path, store: str) -> None:
     with ProcessCluster(tmp_path, ctrl_peers=1, groups=2, replicas=1, store=store, shards=4) as cluster:
@@ -67,6 +68,7 @@ def test_a_controller_that_has_never_run_has_configuration_0(tmp_path: Path) -> 
     assert cluster.run(cluster.stored_config, "server-0-0") == ShardConfig.initial(4)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("source", ["ours/server-0-1", "other/server-0-0"])
 def test_the_disk_of_another_peer_gives_no_configuration(tmp_path: Path, source: str) -> None:
     ours, other = (ProcessCluster(tmp_path / name, groups=1, replicas=1) for name in ("ours", "other"))

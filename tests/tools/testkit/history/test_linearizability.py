@@ -204,6 +204,7 @@ def explained_by_brute_force(ops: list[Op]) -> bool:
     return go(frozenset(), frozenset(), MISSING)
 
 
+@pytest.mark.medium
 def test_the_search_finds_what_brute_force_finds() -> None:
     """On small histories, legal and not, with and without versions, with many unknown outcomes."""
     verdicts = []

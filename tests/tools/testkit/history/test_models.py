@@ -128,6 +128,7 @@ def explained_by_brute_force(kind: str, ops: list[Op]) -> bool:
     return go(frozenset(range(len(ops))), None)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", OBJECTS)
 def test_the_judges_decide_as_brute_force_does(kind: str) -> None:
     """On small histories, legal and not, with many unknown outcomes."""
@@ -188,6 +189,7 @@ def test_an_answer_that_was_found_out_later_is_checked_and_counted(
         assert MODELS[kind]()._has_answer(ops[1])
 
 
+@pytest.mark.medium
 def test_queues_with_gaps_in_the_record_are_decided_as_by_brute_force() -> None:
     """Answers are left out, outcomes are found out later, and null is a value."""
     verdicts = []
@@ -206,6 +208,7 @@ def test_queues_with_gaps_in_the_record_are_decided_as_by_brute_force() -> None:
     assert 100 < sum(verdicts) < 550
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", OBJECTS)
 def test_one_hot_key_is_decided(kind: str) -> None:
     """Twelve clients at once: without the rules of a model this would take for ever."""
@@ -264,6 +267,7 @@ def with_a_wrong_answer(rng: random.Random, kind: str) -> list[Op]:
     return [*ops[:at], op, *ops[at + 1 :]]
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", OBJECTS)
 def test_one_wrong_answer_in_a_long_history_is_found_and_shown_alone(kind: str) -> None:

@@ -68,6 +68,7 @@ def under_faults(work: Callable[[SimWorld, shardkv.Client, str], Awaitable[None]
     Simulation(1, 600.0)(body)
 
 
+@pytest.mark.medium
 def test_transactions_are_strictly_serializable() -> None:
     check_history(used(in_one=True), AppendModel())
 

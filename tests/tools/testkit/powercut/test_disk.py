@@ -131,6 +131,7 @@ def test_a_file_that_was_cut_off_shows_zeros_when_it_grows_again() -> None:
     assert files(tape.disk()) == {b"ab\0\0"}
 
 
+@pytest.mark.medium
 @given(st.lists(st.tuples(st.integers(0, 1500), st.binary(min_size=1, max_size=1200)), max_size=8))
 def test_the_newest_versions_together_are_what_a_reader_sees(writes: list[tuple[int, bytes]]) -> None:
     tape, expected = Tape(), bytearray()

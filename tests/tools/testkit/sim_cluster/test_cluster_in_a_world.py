@@ -73,6 +73,7 @@ def test_faults_of_the_world_and_of_the_cluster_at_once(seed):
     world.run(main)
 
 
+@pytest.mark.medium
 async def test_a_peer_and_its_host_share_their_fate(world):
     group = (await start_cluster(world, **SMALL)).group(1)
     host = world.net.hosts[group.names[0]]
@@ -92,6 +93,7 @@ async def test_a_peer_and_its_host_share_their_fate(world):
     await settle(group)
 
 
+@pytest.mark.medium
 async def test_cuts_of_the_world_hold_for_peers_and_clients(world):
     cluster = await start_cluster(world, **SMALL)
     group, kv = cluster.group(1), cluster.client(deadline_s=1)
@@ -111,6 +113,7 @@ async def test_cuts_of_the_world_hold_for_peers_and_clients(world):
         await inject_faults(cluster, 1, kinds=["crahs"])
 
 
+@pytest.mark.medium
 async def test_the_worlds_faults_of_disks_go_to_hosts_that_have_files(world):
     await start_cluster(world, **SMALL)
     with pytest.raises(ValueError, match="does not reach the disks of peers"):
@@ -148,6 +151,7 @@ def test_a_seed_repeats():
     assert trace(1) == trace(1) != trace(2)
 
 
+@pytest.mark.medium
 def test_a_hang_counts_the_tasks_of_the_peers():
     async def main():
         world.host("shop", shop, await start_cluster(world, **SMALL))

@@ -188,6 +188,7 @@ def test_a_first_start_in_any_order_makes_a_configuration_only_if_asked(seed: in
     simulate(body, seed=seed, tcp=True, limit_s=120)
 
 
+@pytest.mark.medium
 def test_a_follower_is_ready_only_when_it_has_applied_what_its_leader_has_committed() -> None:
     async def story(cluster: SimCluster) -> None:
         group = cluster.group(1)
@@ -222,6 +223,7 @@ async def all_is_lost(cluster: SimCluster) -> None:
         assert "`kubectl delete pod -l app=shardkv,group=1`" in health.steps[0].text
 
 
+@pytest.mark.medium
 def test_without_found_a_cluster_of_empty_peers_waits_and_status_finds_them_all_from_one() -> None:
     play(all_is_lost)
 
@@ -408,6 +410,7 @@ async def heals_without_its_group(rpc, settings, waiting):
     return settings, LogId(1, 1)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("name", "broken", "story"),
@@ -437,6 +440,7 @@ def test_the_file_of_a_new_peer_lists_no_more_peers_than_a_real_one_can() -> Non
     play(story, replicas=1)
 
 
+@pytest.mark.medium
 def test_a_peer_whose_disks_are_deleted_is_rescuing_until_it_has_a_copy() -> None:
     async def story(cluster: SimCluster) -> None:
         group, disks = cluster.group(1), cluster._world._disks

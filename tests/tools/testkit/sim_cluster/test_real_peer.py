@@ -86,6 +86,7 @@ def test_after_damage_the_process_goes_on_with_a_replica_that_is_watched_too() -
     simulate(body, tcp=True, limit_s=30)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("point", "starts_recorded"), [("start.begin", 1), ("start.done", 2)])
 @pytest.mark.parametrize("down_s", [0, 0.5])
 def test_a_crash_while_it_reopens_its_disk_ends_the_peer(point: str, starts_recorded: int, down_s: float) -> None:
@@ -141,6 +142,7 @@ def test_a_users_machine_runs_at_the_level_of_an_earlier_release_also_for_the_fi
     simulate(body, tcp=True, limit_s=30)
 
 
+@pytest.mark.medium
 def test_the_controllers_stay_idle_while_peers_poll_them_for_tokens() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)

@@ -64,6 +64,7 @@ async def is_echoed(size=1):
 # --- network and time ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 async def test_a_server_is_unreachable_during_each_fault_and_answers_afterwards(world):
     server, client = world.host("echo", serve_echo, backend="asyncio"), world.host("client", backend="asyncio")
     await trio.sleep(1)
@@ -321,6 +322,7 @@ def test_a_task_that_outlives_its_host_is_an_error():
         world.run(trio.sleep, 1)
 
 
+@pytest.mark.medium
 def test_a_world_is_freed():
     async def main(world):
         host = world.host("echo", serve_echo, backend="asyncio")

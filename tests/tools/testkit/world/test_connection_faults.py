@@ -113,6 +113,7 @@ async def test_a_server_gets_no_reset_from_a_client_that_gives_up_connecting(wor
 SEEN = dict(zip(OF_CONNECTIONS, ("ECONNRESET", "silent", "full", "EHOSTUNREACH", "no name"), strict=True))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", OF_CONNECTIONS)
 @pytest.mark.parametrize("victim", ["server", "test"])
 async def test_a_random_fault_reaches_short_connections_and_ends(world, kind, victim) -> None:
@@ -186,6 +187,7 @@ def test_a_sweep_mixes_crashes_with_other_kinds_within_its_limits() -> None:
     assert "a sample of 3 faults" in swept(one_request, [], kinds=["connections"], runs=3).summary()
 
 
+@pytest.mark.medium
 def test_a_sweep_says_what_it_cannot_try() -> None:
     async def by_address(world):
         await ask(name=world.host("server", echo).addresses[0])

@@ -50,6 +50,7 @@ def test_a_crash_strikes_while_a_program_starts() -> None:
     assert any(re.match(r"a crashes in \w+, at mistakes.py:\d+ ", text) for text in stories(program))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("in_thread", [False, True])
 @pytest.mark.parametrize("early", [False, True])
 def test_a_crash_by_the_test_finds_an_answer_before_its_sync(early, in_thread) -> None:
@@ -127,6 +128,7 @@ def test_a_hole_takes_no_memory() -> None:
     assert play(main) == (1 << 40) + 1
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("link", [os.link, os.symlink])
 def test_a_link_needs_a_sync_of_its_folder(link) -> None:
@@ -138,6 +140,7 @@ def test_a_link_needs_a_sync_of_its_folder(link) -> None:
     assert everything(program) == {(("a", b"1"),), (("a", b"1"), ("b", b"1"))}
 
 
+@pytest.mark.medium
 def test_links_and_modes_outlive_a_crash() -> None:
     async def program():
         write_synced("a", b"1")
@@ -196,6 +199,7 @@ def test_a_full_disk_takes_what_fits() -> None:
         play(main, seed, plan=Plan((Fault("disk-full", "a", 0.5, 2),)))
 
 
+@pytest.mark.medium
 def test_no_later_sync_stores_what_a_failed_one_had() -> None:
     async def program(errors):
         with Path("file").open("wb", buffering=0) as file:
@@ -268,6 +272,7 @@ def test_a_dead_program_changes_nothing(tmp_path) -> None:
     assert files.pop("kept") == b"1" and [name[:3] for name in files] == ["tmp"] and not list(tmp_path.iterdir())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["kill", "crash"])
 @pytest.mark.parametrize("journal", ["delete", "wal"])
 def test_sqlite_keeps_its_commits_and_loses_an_open_transaction(journal, how) -> None:

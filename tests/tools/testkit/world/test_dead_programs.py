@@ -40,6 +40,7 @@ async def until_it_is_down(host, program):
         await host.run(program)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("paused", [False, True])
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from tests.tools.testkit.world.brute_force import after, do, drawn, files_in, pr
 pytestmark = pytest.mark.virtual
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 25))])
 def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -> None:
     (calls, expected), done = drawn(seed), []
@@ -36,6 +37,7 @@ def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -
         assert found == of_powercut != set(), calls[:count]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("calls", "has_gap"),
     [
@@ -56,6 +58,7 @@ def test_the_models_agree_on_growth_and_on_renames_between_folders(calls, has_ga
     assert summary.split("; not tried: ")[1:] == gaps(model.tape.recording()) == [ONE_SIDED] * has_gap
 
 
+@pytest.mark.medium
 def test_the_states_depend_on_neither_the_seed_nor_the_name_of_the_host() -> None:
     calls = [("create", "b"), ("write", "b", 0, b"n" * 600), ("rename", "b", "a")]
 
@@ -70,6 +73,7 @@ def test_the_states_depend_on_neither_the_seed_nor_the_name_of_the_host() -> Non
     assert sorted(one) == sorted(two) and len(one) == 1 + 1 + 2 + 2 + 8 + 15 + 15
 
 
+@pytest.mark.medium
 def test_a_sample_begins_with_all_lost_all_kept_and_single_names() -> None:
     names, found = frozenset("abcde"), []
     summary = check_crashes(
@@ -86,6 +90,7 @@ def test_a_sample_begins_with_all_lost_all_kept_and_single_names() -> None:
     assert set(singles) == {one for name in names for one in (frozenset(name), names - {name})}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("limit", ["host.SWEPT_VERSIONS", "disk.model.REPLACED_PAGES", "disk.states.TORN_PAGES"])
 def test_a_limit_of_the_model_is_named(limit, monkeypatch) -> None:
     def program():

@@ -158,6 +158,7 @@ async def on_a_host(world, seed, results, left):
         assert everything(not_synced.folder) == after
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seeds", seed_ranges(15, 100, 600), ids=str)
 def test_file_programs_do_the_same_on_the_kernel_and_in_a_world(seeds, tmp_path, monkeypatch) -> None:
     for seed in seeds:

@@ -30,6 +30,7 @@ async def ask(world, seen, split=RARELY, deadline_s=2 * PAUSE_S):
     seen[str(world._sweep)] = tuple(pieces)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("kind", "in_parts"),
     [
@@ -57,6 +58,7 @@ def test_fine_points_come_last_and_displace_no_other_point() -> None:
         assert "a sample of" in sweep.summary()
 
 
+@pytest.mark.medium
 def test_the_name_of_a_fine_point_repeats_its_run() -> None:
     swept(ask, runs := {}, kinds=["reset"])
     (name,) = [name for name, pieces in runs.items() if pieces == (b"abc",)]
@@ -168,6 +170,7 @@ async def ask_once():
         await stream.receive_some()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("error", [ValueError, trio.BrokenResourceError], ids=["file", "channel"])
 def test_a_host_that_meets_what_the_test_has_closed_is_only_a_remark(error) -> None:
     async def test(world, waits):

@@ -87,6 +87,7 @@ def test_asynchronous_tests_run_in_their_world(tmp_path: Path, head: str, tail: 
     assert f" {5 if tail else 3} passed in" in said, said
 
 
+@pytest.mark.medium
 def test_a_failure_shows_its_seed_its_faults_and_the_command(tmp_path: Path) -> None:
     said = suite(tmp_path, FAILING, "--sim-seeds", "2", "--sim-limit", "50")
     assert "2 failed, 2 passed" in said, said

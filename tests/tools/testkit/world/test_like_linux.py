@@ -195,6 +195,7 @@ def differences(kind, seeds):
             yield "\n".join([f"seed {seed}:", *calls, f"Linux: {one[at]}", f"world: {other[at]}"])
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", [TcpProgram, UdpProgram])
 @pytest.mark.parametrize("seeds", seed_ranges(40, 200, 1000), ids=str)

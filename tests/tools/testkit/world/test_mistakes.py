@@ -37,6 +37,7 @@ def play_seeds(kinds, wrong, count, backend="trio"):
     return sum(play(kinds[seed % len(kinds)], wrong, seed, backend)[0] for seed in range(1, count + 1))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", SERVERS)
 @pytest.mark.parametrize("backend", ["trio", pytest.param("asyncio", marks=pytest.mark.slow)])
 def test_the_mistake_is_caught_within_20_seeds(kind, backend) -> None:
@@ -69,6 +70,7 @@ def test_twins_that_share_their_seeds_play_alike(kinds) -> None:
         assert len({story(kind, seed) for kind in kinds}) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", NEED_NO_DISK_FAULT)
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -87,6 +89,7 @@ def test_the_twin_passes_a_sweep(kind, backend) -> None:
     assert re.match(r"(\d\d) of \1 points of server, [a-z ]*\d+ disk states", summary), summary
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", [AnswerBeforeSync, TwoTransactions])
 def test_a_seed_repeats_exactly(kind) -> None:
     assert play(kind, False, 2) == play(kind, False, 2)

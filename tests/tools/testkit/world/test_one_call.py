@@ -64,6 +64,7 @@ def failure_of(action, **options):
 NOTE = (ROOT / "docs/examples/note/test_note.py").read_text()
 
 
+@pytest.mark.medium
 def test_the_example_of_a_note_needs_both_of_its_syncs() -> None:
     run_example(text := NOTE, "test_note.py")
     for sync, lost in zip(re.findall(r"os\.fsync\(.*", text), ("write", "replace"), strict=True):
@@ -118,6 +119,7 @@ the check fails after a power cut: FileNotFoundError: [Errno 2] No such file or 
 9 of 9 points of program, all 32 disk states; the test fails at 1 point"""
 
 
+@pytest.mark.medium
 def test_the_report_shows_a_new_file_that_is_lost_behind_a_rename() -> None:
     with pytest.raises(AssertionError) as raised:
         run_example(CURRENT, "test_current.py")
@@ -125,6 +127,7 @@ def test_the_report_shows_a_new_file_that_is_lost_behind_a_rename() -> None:
     run_example(CURRENT.replace("    sync(name)", '    sync(name); sync(".")'), "test_current.py")
 
 
+@pytest.mark.medium
 def test_a_correct_function_passes_and_leaves_nothing_behind(temporary) -> None:
     def with_scratch():
         with tempfile.TemporaryDirectory() as scratch, tempfile.NamedTemporaryFile():
@@ -140,6 +143,7 @@ def test_a_correct_function_passes_and_leaves_nothing_behind(temporary) -> None:
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.medium
 def test_each_cause_is_shown_once_with_the_folder_as_the_crash_left_it() -> None:
     def destroying_check():
         data = Path("note").read_bytes()
@@ -153,6 +157,7 @@ def test_each_cause_is_shown_once_with_the_folder_as_the_crash_left_it() -> None
     assert "TORN  write note (600 bytes at 0)" in report and "LOST" not in report
 
 
+@pytest.mark.medium
 def test_other_ways_to_fail_count() -> None:
     def overwrite():
         Path("note").write_text("new")
@@ -174,6 +179,7 @@ def cached_note():
     return Path("note").read_text()
 
 
+@pytest.mark.medium
 def test_a_check_that_would_pass_on_any_disk_does_not() -> None:
     overwrite, memory = partial(Path("note").write_text, "new"), {}
 
@@ -202,6 +208,7 @@ def test_an_unsynced_folder_of_a_database_is_named() -> None:
         assert ("not tried: the loss of the unsynced folder data" in summary) == (sync is tuple)
 
 
+@pytest.mark.medium
 def test_a_function_that_catches_its_crash_has_not_returned() -> None:
     def careless():
         with suppress(BaseException):  # tidy: the mistake under test
@@ -210,6 +217,7 @@ def test_a_function_that_catches_its_crash_has_not_returned() -> None:
     assert ", all " in sweep_of(careless)
 
 
+@pytest.mark.medium
 def test_what_cannot_be_swept_is_refused_with_advice_that_works(tmp_path) -> None:
     def raw():
         with io.FileIO("note", "w") as file:
@@ -238,6 +246,7 @@ def test_what_cannot_be_swept_is_refused_with_advice_that_works(tmp_path) -> Non
 INSERT = "INSERT INTO t VALUES (';');"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("send", "counts"),
     [

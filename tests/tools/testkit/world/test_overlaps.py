@@ -27,6 +27,7 @@ def played(kinds=USUAL, plan=None) -> World:
     return world
 
 
+@pytest.mark.medium
 def test_faults_overlap_and_all_end() -> None:
     world = played()
     a, b, c = (world.net.hosts[name]._states for name in "abc")
@@ -41,6 +42,7 @@ def test_faults_overlap_and_all_end() -> None:
     assert played(plan=Plan(tuple(world.faults))).report() == world.report(), "--shrink could not play it again"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("kinds", "states"), [(["kill"], {"killed"}), (["crash"], {"off"}), (["loss", "slow"], set())])
 def test_only_the_named_kinds_happen(kinds, states) -> None:
     world = played(kinds)

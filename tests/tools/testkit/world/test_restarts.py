@@ -51,6 +51,7 @@ def in_lmdb(db):
         txn.cursor().putmulti((b"key", log() or b"1") for _ in range(3))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "use",
     [
@@ -236,6 +237,7 @@ def test_an_attached_database_without_rows_is_trusted_too() -> None:
     assert after_crash(program)[0]["other"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("then", ["read", "sync", "commit"])
 @pytest.mark.parametrize("put", [shutil.copy, shutil.move])
 def test_opening_a_database_does_not_sync_it(put, then) -> None:

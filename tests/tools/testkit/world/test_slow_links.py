@@ -229,6 +229,7 @@ async def test_slow_commits_are_not_taken_for_a_slow_link(begin: Begin, work: st
 # --- silent is not alive -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("ways", ["both", "to the leader", "from the leader"])
 async def test_everybody_dials_again_when_connections_swallow_their_bytes(begin: Begin, ways: str) -> None:

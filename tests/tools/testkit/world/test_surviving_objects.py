@@ -77,6 +77,7 @@ class InTwoSteps(ByTime):
         return self.text or NOTE.read_text()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("cache", "loader"), [(ByExistence, "load"), (InTwoSteps, "cached")])
 def test_a_cache_that_only_asks_whether_the_file_exists_is_refused(cache, loader) -> None:
     with pytest.raises(NotSimulated, match=rf"never opened 'note', and .*\({loader}\) answers from a cache"):
@@ -154,6 +155,7 @@ def load(): return NOTE.exists() and (texts[0] or NOTE.read_text())
     return lambda: found["save"](), lambda: found["load"]()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "make", [in_a_closure, as_an_argument, in_a_stream, in_an_object_of_a_library, in_a_module_of_a_library]
 )
@@ -164,6 +166,7 @@ def test_a_cache_is_refused_wherever_the_action_has_put_its_contents(make, monke
         check_crashes(save, check=lambda: load() is not None)
 
 
+@pytest.mark.medium
 def test_the_expected_contents_may_come_from_an_object_that_the_action_only_reads() -> None:
     upload, acknowledged = io.StringIO("new"), []
 
@@ -178,6 +181,7 @@ def test_the_expected_contents_may_come_from_an_object_that_the_action_only_read
     assert "not tried: the files' contents, for which" in summary
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("strict", [True, False])
 def test_a_check_may_decide_by_the_time_and_read_only_if_it_differs(strict) -> None:
     acknowledged = []
@@ -208,6 +212,7 @@ def test_the_expected_contents_may_come_from_another_folder(tmp_path) -> None:
     assert ", all " in sweep_of(os.sync, check=lambda: NOTE.stat().st_size == len(expected()))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("check", [NOTE.exists, lambda: NOTE.stat().st_size == 3, lambda: NOTE.stat().st_mtime == 7])
 def test_checks_of_existence_size_and_time_are_valid(check) -> None:
     summary = sweep_of(os.sync, setup=lambda: put("old") or os.utime(NOTE, (7, 7)), check=check)
@@ -234,6 +239,7 @@ def test_an_error_from_the_empty_folder_or_from_asyncio_advises_a_folder(action)
         sweep_of(action, setup=None)
 
 
+@pytest.mark.medium
 def test_sqlite_from_before_the_call_may_be_read_but_not_written(tmp_path) -> None:
     def action(sql):
         with closing(sqlite3.connect(":memory:")):
@@ -263,6 +269,7 @@ def save_of(source, **variables):
     return runpy.run_path(str(file), {"put": put, **variables}, "models")["save"]
 
 
+@pytest.mark.medium
 def test_objects_that_many_variables_reach_are_compared_once_and_in_one_run(monkeypatch) -> None:
     registry, parts, visits = [[] for _ in range(3000)], ModuleState._parts, []
     fields = {f"field{n}": [registry] for n in range(30)}

@@ -58,6 +58,7 @@ def test_each_file_call_statement_and_send_is_a_point() -> None:
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", ["crash", "", "restart", "kill crash"])
 @pytest.mark.parametrize("how", ["run", "add", "thread"])
 def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, ending) -> None:
@@ -103,6 +104,7 @@ def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> Non
     assert swept(test, True).summary() == "3 of 3 points of a, all 5 disk states"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("steps", "fails"),
     [("save crash", False), ("save kill crash", False), ("save kill", True), ("crash", True), ("unsynced crash", True)],
@@ -145,6 +147,7 @@ def save_synced():
     os.sync()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("load", [Path.exists, Path.read_text, lambda _: list(Path().glob("*")), sqlite3.connect])
 def test_a_check_in_the_wrong_folder_is_named_with_advice_that_works(load, tmp_path, monkeypatch) -> None:
     async def test(world, advised):

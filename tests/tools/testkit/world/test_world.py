@@ -280,6 +280,7 @@ def test_an_interrupted_world_leaves_nothing_behind() -> None:
     assert done.stdout == "True None\n", done.stderr
 
 
+@pytest.mark.medium
 def test_a_world_keeps_no_object_of_its_caller_alive() -> None:
     """Python cannot finish a tuple to which somebody else has a reference: it raises `SystemError`."""
     gc.collect()
