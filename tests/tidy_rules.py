@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 # From the ground up. A house imports itself and the floors below it.
 HOUSES = ("store", "raftlog", "shardkv", "ctrler", "tools")
@@ -177,7 +178,7 @@ class Source:
                     nodes.append(value)
         return by_kind
 
-    def nodes(self, *kinds: type[ast.AST]) -> list[ast.AST]:
+    def nodes(self, *kinds: type[ast.AST]) -> list[Any]:
         """All nodes of exactly these classes."""
         return [node for kind in kinds for node in self._nodes_by_kind[kind]]
 
