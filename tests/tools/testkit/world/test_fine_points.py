@@ -112,6 +112,39 @@ def test_a_marked_block_that_awaits_nothing_is_named(backend) -> None:
     assert f"test_fine_points.py:{program.__code__.co_firstlineno + 1} (program)" in gap
 
 
+@pytest.mark.parametrize("library", ["plain", "swallows", "raises another error", "swallows in a task"])
+@pytest.mark.parametrize("awaits_again", [False, True])
+def test_a_block_counts_as_cancelled_at_a_fine_point_only_if_an_await_has_raised(library, awaits_again) -> None:
+    async def read(stream, raised):
+        try:
+            await stream.receive_some()
+            if awaits_again:
+                await trio.lowlevel.checkpoint()
+        except trio.Cancelled:
+            raised.append(True)
+            if library == "plain":
+                raise
+            if library == "raises another error":
+                raise TimeoutError from None
+
+    async def test(world):
+        world.host("server", trio.serve_tcp, echo, 7)
+        stream, raised = await trio.open_tcp_stream("server", 7), []
+        await stream.send_all(b"abcd")
+        with suppress(TimeoutError), world.cancellable() as call:
+            if library == "swallows in a task":
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(read, stream, raised)
+            else:
+                await read(stream, raised)
+        if str(world._sweep).startswith("f"):
+            seen.add((bool(raised), call.cancelled))
+
+    seen = set()
+    assert not swept(test, kinds=["cancel"]).failures
+    assert seen <= {(False, False), (True, True)} and (awaits_again, awaits_again) in seen
+
+
 def test_a_task_that_polls_does_not_keep_the_world_from_ending() -> None:
     async def poll():
         while True:

@@ -41,9 +41,12 @@ class MarkedCalls(trio.abc.Instrument):
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
         for call in self._beside(task):
+            # Trio does not tell in any public way whether an `await` is about to raise.
+            if call._is_pending and isinstance(getattr(task._next_send, "error", None), trio.Cancelled):
+                call.cancelled |= call._has_task(task)
             # Without a wake-up since the host's last step, this point would equal the one after that step.
             if call._has_new_wake_up and call._is_chosen("when a task is woken but has not run", is_fine=True):
-                call._cancel()
+                call._cancel_if_it_awaits()
 
 
 class Cancellable:
@@ -55,11 +58,14 @@ class Cancellable:
 
     def __init__(self, calls: MarkedCalls | None) -> None:
         self.cancelled = False
-        """Whether the sweep has cancelled the block. The call in the block may have ended normally all the same."""
+        """Whether the sweep has cancelled the block. The call in the block may have ended normally all the same, for example
+        if it swallows the cancellation."""
         self._calls = calls
         self._scope: trio.CancelScope | None = None
         self._outer_nurseries = 0
         self._has_new_wake_up = False
+        self._is_pending = False
+        """Whether its scope was cancelled at a moment after which the block may end without another `await`."""
 
     def __enter__(self) -> Cancellable:
         if self._calls is None:
@@ -105,6 +111,23 @@ class Cancellable:
             self.cancelled = True
             (self._scope or self._task).cancel()
 
+    def _cancel_if_it_awaits(self) -> None:
+        """Cancel the block at a fine point. On Trio its last wait may have succeeded already, so `cancelled` becomes true
+        only when an `await` raises. Otherwise a test that repeats a cancelled call would repeat a finished one."""
+        if self._scope is None:  # asyncio raises even in a task that is woken
+            self._cancel()
+        else:
+            self._is_pending = True
+            self._scope.cancel()
+
+    def _has_task(self, task: trio.lowlevel.Task) -> bool:
+        """Return whether this is the block's task, or one in a nursery that the block has opened."""
+        nurseries = self._task.child_nurseries[self._outer_nurseries :]
+        nursery = task.parent_nursery
+        while nursery is not None and nursery not in nurseries:
+            nursery = nursery.parent_task.parent_nursery
+        return task is self._task or nursery is not None
+
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: Any) -> bool | None:
         __tracebackhide__ = True
         if self._calls is None:
@@ -112,7 +135,10 @@ class Cancellable:
         self._calls.open.remove(self)
         self._host.after_a_step.remove(self._after_a_step)
         if self._scope is not None:
-            return self._scope.__exit__(kind, error, traceback)
+            try:
+                return self._scope.__exit__(kind, error, traceback)
+            finally:
+                self.cancelled |= self._scope.cancelled_caught  # a thread can raise it too, without Trio's scheduler
         # As in `asyncio.timeout`, the exception goes on if somebody else has cancelled the task, too.
         is_ours = self.cancelled and self._task.uncancel() <= self._earlier_requests
         return is_ours and isinstance(error, asyncio.CancelledError)

@@ -122,7 +122,7 @@ class PacketPoints:
         for call in self._marked.on(sender.far_host.name):
             if call._is_chosen(when, is_fine=True):
                 sender.stall_after(size)
-                self._net._clock.later(READ_S, call._cancel)
+                self._net._clock.later(READ_S, call._cancel_if_it_awaits)
                 self._net._clock.later(READ_S, sender.send_stalled)
                 return True
         return False
