@@ -12,6 +12,7 @@ import fcntl
 import os
 import sys
 from contextlib import ExitStack, suppress
+from enum import Enum, auto
 from pathlib import Path
 from zlib import crc32
 
@@ -107,13 +108,26 @@ class HeldFiles:
                 )
 
 
-def writer_has_other_files(path: Path) -> bool:
-    """Return whether a process writes to this data file with lock files that are no longer in the directory.
+class WriterFiles(Enum):
+    """Which lock files the process has that writes to a data file."""
 
-    Only Linux can tell."""
+    UNKNOWN = auto()
+    """There is no writer, or it has not opened the files yet, or this is not Linux."""
+    SAME = auto()
+    """Those in the directory."""
+    OTHER = auto()
+    """Ones that were deleted or replaced."""
+
+
+def writer_files(path: Path) -> WriterFiles:
+    """Tell by the claims on its data file which lock files the writer of a database has."""
     with suppress(OSError), (path / DATA_FILE).open("rb") as data:
-        return _has_other_claim(data.fileno(), _claim_byte(list(map(identity_at, places_of(path)))))
-    return False
+        byte = _claim_byte(list(map(identity_at, places_of(path))))
+        if _has_other_claim(data.fileno(), byte):
+            return WriterFiles.OTHER
+        if locked_by_others(data.fileno(), byte, 1):
+            return WriterFiles.SAME
+    return WriterFiles.UNKNOWN
 
 
 def _claim_byte(identities: list[Identity]) -> int:

@@ -11,11 +11,16 @@ writes owner.lock before it opens LMDB. Both are in a database's `mark`.
 
 from __future__ import annotations
 
-from contextlib import suppress
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, identity_at, mark
-from shardkv.store.held_files import Identity, writer_has_other_files
+from shardkv.store.held_files import Identity, WriterFiles, writer_files
+from shardkv.store.lmdb_engine import LmdbEngine
+
+_LAG_LOOKS, _LAG_PAUSE_S = 50, 0.01
 
 
 class ReadGuard:
@@ -25,19 +30,44 @@ class ReadGuard:
         self.path = path
         self._mark = mark(path)
         self._data, lock_file = _identity(path / DATA_FILE), _identity(path / LOCK_FILE)
-        self.lock = lock and not writer_has_other_files(path)
+        self._writer = writer_files(path) if lock else WriterFiles.UNKNOWN
+        self.lock = lock and self._writer is not WriterFiles.OTHER
         """Whether the reader must take them."""
-        self._lock_file = lock_file if self.lock else None
+        self._lock_file = lock_file
+
+    def open(self, open_it: Callable[[bool], LmdbEngine]) -> LmdbEngine:
+        """Open the database by calling `open_it(lock)`. If its lock file turns out to be stale, do without locks."""
+        with ExitStack() as undo:
+            engine = open_it(self.lock)
+            undo.callback(engine.close)
+            # A writer has checked its own lock file, and a slow commit of it would look like a stale one.
+            if not (self.lock and self._writer is WriterFiles.UNKNOWN and _lags(engine)):
+                self._lock_file = self._lock_file or _identity(self.path / LOCK_FILE)  # the opening may have made it
+                undo.pop_all()
+                return engine
+        self.lock = False
+        return open_it(False)
 
     def holds(self) -> bool:
         """Return whether all that was read until now is valid."""
         return self._is_spared() or mark(self.path) == self._mark
 
     def _is_spared(self) -> bool:
-        if self._lock_file is None:
+        if not self.lock or self._lock_file is None:
             return False
         # A data file that has left the directory gets no new writer. That is the usual case after a shrink.
         return _identity(self.path / LOCK_FILE) == self._lock_file or _identity(self.path / DATA_FILE) != self._data
+
+
+def _lags(engine: LmdbEngine) -> bool:
+    """Return whether the lock file names another commit than the data file, for longer than a commit takes."""
+    before = engine.last_txnid()
+    for _ in range(_LAG_LOOKS):
+        # A number that changes has a writer, whose lock file this is.
+        if engine.info().last_txnid == before or engine.last_txnid() != before:
+            return False
+        time.sleep(_LAG_PAUSE_S)
+    return True
 
 
 def _identity(file: Path) -> Identity:

@@ -22,7 +22,7 @@ from shardkv.peer.shard_views import rows_page
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import mark_level
-from shardkv.store.directory import has_writer, locked_directory, make_directory, names_in_use, sync_directory
+from shardkv.store.directory import locked_directory, make_directory, names_in_use, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.read_guard import ReadGuard
@@ -57,12 +57,9 @@ def _last_commit(state: Path) -> Iterator[ReadTxn]:
     """Read a store's database. Raise `Refused`, also instead of another error, if a writer may have overwritten what this
     block has read."""
     open_it = partial(LmdbEngine.open_readonly, state, kvsrv_tables(KvMachine()), growing=True)
-    with closing(open_it()) as probe:
-        # Another reader may keep a lock file that names an earlier commit. A writer would have checked its own.
-        is_stale = probe.last_txnid() != probe.info().last_txnid and not has_writer(state)
-    guard = ReadGuard(state, lock=not is_stale)
+    guard = ReadGuard(state, lock=True)
     try:
-        with closing(open_it(lock=guard.lock)) as engine, engine.read() as view:
+        with closing(guard.open(lambda lock: open_it(lock=lock))) as engine, engine.read() as view:
             yield view
     finally:
         if not guard.holds():

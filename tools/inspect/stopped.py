@@ -45,17 +45,17 @@ def check_all() -> None:
         _check(guards)
 
 
-def takes_locks(path: Path) -> bool:
-    """Return whether this environment of the innermost `watching` must be opened with LMDB's locks."""
-    return next(guard.lock for guard in _watched[-1] if guard.path == path)
+def guard_of(path: Path) -> ReadGuard:
+    """Return the guard of this environment of the innermost `watching`."""
+    return next(guard for guard in _watched[-1] if guard.path == path)
 
 
 @contextmanager
 def watching(paths: Iterable[Path]) -> Iterator[bool]:
     """Yield whether these environments of one peer are stopped.
 
-    They may be read in this block, as `takes_locks` says. It raises `Started` at its end if that was not safe, also instead
-    of another error.
+    They may be read in this block, with the locks that `guard_of` asks for. It raises `Started` at its end if that
+    was not safe, also instead of another error.
     """
     paths = list(paths)
     # The marks come first: a peer that starts after `has_owner` must change them.

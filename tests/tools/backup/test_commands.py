@@ -16,6 +16,7 @@ from shardkv.errors import Refused
 from shardkv.peer import replica
 from shardkv.shard_copy import first_count
 from shardkv.store import lmdb_engine
+from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
 from shardkv.tools.backup.spool import Spool
@@ -235,8 +236,8 @@ def test_no_backup_is_made_of_pages_that_a_writer_with_a_new_lock_file_may_have_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commits", [1, 2])
-def test_a_backup_has_the_last_commit_beside_a_reader_with_a_stale_lock_file(tmp_path, commits):
+@pytest.mark.parametrize(("commits", "is_being_opened"), [(1, False), (2, False), (1, True)])
+def test_a_backup_has_the_last_commit_beside_a_reader_with_a_stale_lock_file(tmp_path, commits, is_being_opened):
     state = tmp_path / "store/state"
     with shardkv.open_sync(state.parent) as kv:
         kv.put("first", b"paid")
@@ -247,6 +248,8 @@ def test_a_backup_has_the_last_commit_beside_a_reader_with_a_stale_lock_file(tmp
             for number in range(commits):
                 with engine.write() as txn:
                     txn.put("meta", b"commit", b"%d" % number)
+        if is_being_opened:
+            reader.callback(end_ownership, take_ownership(state))
         with backup_folder._last_commit(state) as view:
             assert view.get("meta", b"commit") == b"%d" % (commits - 1)
 

@@ -20,7 +20,7 @@ from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
 from shardkv.store.directory import owner_mark
-from shardkv.store.held_files import writer_has_other_files
+from shardkv.store.held_files import WriterFiles, writer_files
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, warn
@@ -29,6 +29,7 @@ from shardkv.tools.inspect.shortage import why_failed, why_killed
 from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.inspect.words import Row
 
+_DATABASES = ("log", "state")
 PIPE_BYTES = 1 << 20
 """How much a process may write before it is read. So several can work while their answers are read in turn."""
 READERS_MAX = 4
@@ -101,7 +102,9 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     if code < 0:  # killed by a signal
         for place, before in zip(places, starts, strict=True):
             # A peer that did not know of the reader may have overwritten the pages that were being read.
-            if _starts(place) != before or any(writer_has_other_files(Path(place, kind)) for kind in ("log", "state")):
+            if _starts(place) != before or WriterFiles.OTHER in (
+                writer_files(Path(place, kind)) for kind in _DATABASES
+            ):
                 raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
         raise Unreadable(places[0], *why_killed(-code))
     # A process that fails in good order writes an "error" line, which was raised above. So this is a crash, and the
@@ -122,7 +125,7 @@ def maybe(verb: str, place: Path, **options: Any) -> Row:
 
 def _starts(place: str | Path) -> list[object]:
     """Return a value that is different after each start of the peer in this directory."""
-    return [owner_mark(Path(place, kind)) for kind in ("log", "state")]
+    return [owner_mark(Path(place, kind)) for kind in _DATABASES]
 
 
 def _pipe() -> tuple[TextIO, int]:

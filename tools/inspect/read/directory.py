@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import shutil
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -45,7 +45,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.phrases import OWN_MACHINE
 from shardkv.tools.inspect.shortage import is_shortage
-from shardkv.tools.inspect.stopped import takes_locks, watching
+from shardkv.tools.inspect.stopped import guard_of, watching
 from shardkv.tools.inspect.words import has_no_log
 
 PROBLEMS_MAX = 10
@@ -168,7 +168,7 @@ def live_findings(path: Path) -> list[str]:
         if needed > room:
             raise NotThere(f"{path}: an online copy needs {needed} bytes, {folder} has {room}: set TMPDIR")
         with watching([path]):
-            online_copy(path, Path(folder), lock=takes_locks(path))
+            online_copy(path, Path(folder), lock=guard_of(path).lock)
         return _shortened(path, verify_pages(Path(folder)))
 
 
@@ -435,8 +435,12 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
 
 def _opened(stack: ExitStack, path: Path, source: Path, running: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
     """Return the stamp and the engine of the environment at `path`, read from `source`."""
+
     # `_source` has checked the file, and may have accepted damage. If the peer runs, its file may grow.
-    open_tables = partial(LmdbEngine.open_readonly, source, lock=takes_locks(path), check=False, growing=running)
+    def open_tables(tables: Sequence[str]) -> LmdbEngine:
+        open_it = partial(LmdbEngine.open_readonly, source, tables, check=False, growing=running)
+        return guard_of(path).open(lambda lock: open_it(lock=lock))
+
     try:
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:
             stamp = read_stamp(txn, str(path))
@@ -453,5 +457,5 @@ def probe(path: Path, tables: list[str]) -> dict[str, int]:
     {damaged}: how many records fail their check. Raises `StoreError` if its pages are damaged."""
     for finding in structure_findings(path):
         raise StoreError(finding)
-    with watching([path]), closing(LmdbEngine.open_readonly(path, tables, lock=takes_locks(path))) as engine:
+    with watching([path]), closing(LmdbEngine.open_readonly(path, tables, lock=guard_of(path).lock)) as engine:
         return {"damaged": sum(1 for table in tables for _ in engine.damaged(table))}
