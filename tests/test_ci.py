@@ -87,6 +87,7 @@ def test_all_steps_run_and_each_failure_is_named(tmp_path: Path) -> None:
     assert not still_running(tmp_path)
 
 
+@pytest.mark.medium
 def test_nothing_runs_without_the_set_up(tmp_path: Path) -> None:
     assert run(tmp_path, FAILS="setup") == (1, {"setup"}, ["setup"])
 

@@ -62,6 +62,7 @@ def test_the_repeats_of_a_cancel_leave_the_next_change_alone() -> None:
     play(body)
 
 
+@pytest.mark.medium
 def test_a_late_repeat_of_a_refused_change_is_refused() -> None:
     async def body(operator: Operator) -> None:
         join = partial(operator.client.join, {2: operator.cluster._servers(2)}, request=REQUEST)
@@ -74,6 +75,7 @@ def test_a_late_repeat_of_a_refused_change_is_refused() -> None:
     play(body)
 
 
+@pytest.mark.medium
 def test_a_token_is_withdrawn_without_an_error_if_the_reply_is_lost() -> None:
     async def body(operator: Operator) -> None:
         await operator.client.grant("web", Token(bytes(32)), Role.WRITE)

@@ -168,6 +168,7 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
     simulate(main, limit_s=200.0)
 
 
+@pytest.mark.medium
 def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_know_them():
     async def body(old, _):
         old.store.crash()

@@ -105,6 +105,7 @@ def test_the_frozen_part_does_not_grow_with_the_shard(keys):
     assert (scene.frozen_pages, scene.fallbacks, scene.refused) == (1, 0, "")
 
 
+@pytest.mark.medium
 def test_a_small_shard_and_an_older_level_are_frozen_first():
     assert moved(keys=3).steps == ["probe", "freeze", "copy", "install"]
     assert moved(level=6).steps[:3] == ["probe", "freeze", "copy"]

@@ -41,6 +41,7 @@ from tests.support.recovery import (
 pytestmark = pytest.mark.virtual
 
 
+@pytest.mark.medium
 def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():
     async def body(cluster, stack):
         group, kv = cluster.group(2), cluster.client()
@@ -107,6 +108,7 @@ def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
     with_keys(body)
 
 
+@pytest.mark.medium
 def test_without_a_copy_shards_begin_empty_only_if_the_operator_says_so():
     async def body(cluster, stack):
         control = cluster.controller_client()

@@ -167,6 +167,7 @@ def test_a_program_that_asks_too_much_does_not_hold_up_the_operator() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_the_repeats_of_a_waiting_change_do_not_count_against_their_token() -> None:
     """A port reads no more requests of a token that has too many unanswered ones, not even a cancel."""
 

@@ -418,6 +418,7 @@ async def test_one_answer_gives_the_sizes_of_all_shards_for_a_while(rig):
 # --- the cleanup -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @on_fakes
 async def test_a_group_that_has_left_and_is_silent_delays_one_cleanup_once_and_can_be_forgotten(rig):
     rig.shards = 2 * DELETES_AT_ONCE + 2

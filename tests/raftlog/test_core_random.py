@@ -125,6 +125,7 @@ def test_committing_an_older_term_by_counting_is_found(monkeypatch: pytest.Monke
     assert found_within(60) is not None
 
 
+@pytest.mark.medium
 def test_truncating_without_a_conflict_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def take(state: CoreState, entries: tuple[object, ...]) -> None:
         if entries:

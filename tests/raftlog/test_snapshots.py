@@ -286,6 +286,7 @@ def test_a_follower_that_needs_a_snapshot_catches_up_while_clients_write() -> No
     simulate(body, seed=3)
 
 
+@pytest.mark.medium
 def test_who_leads_next_has_kept_the_log_for_a_peer_that_is_behind() -> None:
     async def body(world: SimWorld) -> None:
         behind = Behind(world, STEADY, lag_s=30.0)

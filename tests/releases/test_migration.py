@@ -104,6 +104,7 @@ def edit(file, old, new):
 # --- what is migrated ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", [*MOVES, "kvsrv", "init"])
 def test_keys_and_configuration_are_migrated(cases, name):
@@ -562,6 +563,7 @@ def test_inspect_names_the_way_on(cases, monkeypatch):
     assert contents(cases) == before
 
 
+@pytest.mark.medium
 def test_an_old_export_is_no_start_for_a_replay(top, cases):
     call("upgrade", "--dir", cases / "kvsrv")
     export = ("--export", top / "exports/server-1-0.skv")

@@ -162,6 +162,7 @@ def test_once_returns_each_kind_of_outcome() -> None:
     Simulation(1, 60)(body)
 
 
+@pytest.mark.medium
 def test_trouble_has_the_old_kinds_and_counts_them() -> None:
     async def body(world):
         group = sim.make_group(world, Echo)

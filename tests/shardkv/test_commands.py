@@ -107,6 +107,7 @@ HEADS = st.sampled_from(
 LENGTHS = st.sampled_from([0, 1, 23, 24, 255, 256, MAX_KEY_BYTES, MAX_KEY_BYTES + 1, 65535, 65536])
 
 
+@pytest.mark.medium
 @given(
     st.one_of(
         st.binary(max_size=40),

@@ -205,6 +205,7 @@ def test_a_text_that_is_no_configuration_is_refused_with_its_reason(text: str | 
         ShardConfig.from_json(text)
 
 
+@pytest.mark.medium
 @given(st.text(CHARACTERS) | st.binary())
 def test_any_text_is_a_configuration_or_a_value_error(text: str | bytes) -> None:
     with pytest.raises(ValueError):

@@ -72,6 +72,7 @@ def test_the_sole_writer_replaces_it_and_loses_no_commit(path, open_it, commits)
         assert content(engine, "a") == {**rows, b"next": b"paid"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("open_it", [alone, join])
 def test_a_kill_in_a_commit_causes_no_replacement_and_no_refusal(path, open_it):
     alone(path).close()
@@ -83,6 +84,7 @@ def test_a_kill_in_a_commit_causes_no_replacement_and_no_refusal(path, open_it):
             assert lock_inode(path) == before and engine.last_txnid() == engine.info().last_txnid
 
 
+@pytest.mark.medium
 def test_beside_another_sharer_it_is_refused_and_not_replaced(path):
     trusting = "from shardkv.store import multi_process; multi_process.is_lock_file_stale = lambda env: False"
     with beside_a_stale_lock_file(path, 1), other_process(trusting + SHARER, path):  # as a sharer of 0.10.0
@@ -92,6 +94,7 @@ def test_beside_another_sharer_it_is_refused_and_not_replaced(path):
         assert lock_inode(path) == before
 
 
+@pytest.mark.medium
 def test_it_is_not_replaced_beside_a_writer_that_has_lost_all_its_lock_files(path):
     alone(path).close()
     with other_process(SHARER, path):

@@ -42,6 +42,7 @@ CLUSTER = b"one cluster"
 TOKENS = st.binary(min_size=32, max_size=32).map(Token)
 
 
+@pytest.mark.medium
 @given(TOKENS, TOKENS, st.binary(max_size=40), st.binary(max_size=16))
 def test_only_who_has_the_token_can_prove_it(token: Token, other: Token, hello: bytes, nonce: bytes) -> None:
     proof = caller_proof(token, hello, nonce)

@@ -574,6 +574,7 @@ async def test_who_says_nothing_keeps_nobody_out() -> None:
         assert world.servers[0].connections == 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("flooder", [None, GREEDY], ids=["stranger", "program"])
 async def test_a_flood_does_not_close_a_slow_handshake_of_another_token(flooder: Token | None) -> None:
     access = Access({GREEDY.verifier: Role.WRITE, OPERATOR.verifier: Role.PEER})
@@ -711,6 +712,7 @@ async def test_replies_that_cannot_wait_have_a_limit_for_all_clients_together() 
         assert [request.gone for request in last] == [False, False, True]
 
 
+@pytest.mark.medium
 async def test_a_client_that_reads_more_slowly_than_it_asks_gets_all_it_asked_for() -> None:
     """If it were cut off when 64 MiB wait for it, it would send everything again."""
     limits = ServerLimits(unread_pause_bytes=2 << 20, unread_bytes_max=10 << 20)

@@ -273,6 +273,7 @@ async def test_a_caller_with_an_authority_refuses_other_servers_that_know_its_to
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 def test_an_intermediate_authority_is_trusted_and_the_one_above_it_is_not(tmp_path: Path) -> None:
     names = ("company", "cluster", "site", "peer", "far-peer", "printer")
     keys, texts = {name: ec.generate_private_key(ec.SECP256R1()) for name in names}, {}
@@ -326,6 +327,7 @@ def test_what_openssl_skips_does_not_count(tmp_path: Path) -> None:
     Certificate(cert, key, ca)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["server", "rsa"])
 def test_the_file_that_is_wrong_is_blamed(tmp_path: Path, name: str) -> None:
     """OpenSSL says something else if the key has another algorithm than the first certificate."""

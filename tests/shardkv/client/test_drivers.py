@@ -62,6 +62,7 @@ def ready(kv):
 # --- the same everywhere ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @everywhere
 @pytest.mark.parametrize("encrypted", [False, True])
@@ -523,6 +524,7 @@ def test_the_background_writes_also_if_the_loop_takes_all_places_just_before_it(
     with_asyncio(cluster, body)
 
 
+@pytest.mark.medium
 def test_writes_that_find_the_window_full_waste_no_numbers(cluster, patient):
     """Otherwise a write that needs a new number gets one that the servers refuse."""
 

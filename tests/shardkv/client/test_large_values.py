@@ -38,6 +38,7 @@ def test_a_compare_and_set_of_the_largest_values_decides_as_a_small_one(tmp_path
             kv.txn(txn.put("key{a}", ONE), txn.put("other{a}", ONE), when=[txn.check("key{a}", value=TWO)])
 
 
+@pytest.mark.medium
 def test_of_two_large_swaps_one_wins_and_a_write_of_the_same_value_fails_neither():
     async def main(world):
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
@@ -72,6 +73,7 @@ def test_a_check_inside_of_a_transaction_is_compared_only_if_no_step_can_have_ch
     simulate(main)
 
 
+@pytest.mark.medium
 @pytest.mark.process
 def test_a_client_that_closes_leaves_no_value_behind(tmp_path):
     async def take(controllers):

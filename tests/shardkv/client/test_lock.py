@@ -220,6 +220,7 @@ def test_a_deadline_tells_a_holder_from_silence_and_0_tries_once() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_tasks_that_share_a_lock_object_exclude_each_other_also_when_it_is_lost() -> None:
     async def body(world: SimWorld) -> None:
         kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1)).client()

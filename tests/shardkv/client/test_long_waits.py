@@ -92,6 +92,7 @@ async def test_a_wait_with_a_deadline_only_raises(cause, nursery, autojump_clock
     assert not caplog.messages
 
 
+@pytest.mark.medium
 async def test_a_watch_warns_if_a_full_disk_refuses_the_expiry_that_it_needs(nursery, autojump_clock, caplog):
     class Full(Network):
         async def call(self, address, method, args, **options):

@@ -268,6 +268,7 @@ def test_both_calls_follow_shards_that_move() -> None:
     play(body)
 
 
+@pytest.mark.medium
 def test_delete_many_uses_few_requests_and_takes_effect_once() -> None:
     async def body(server: Server, kv: Client) -> None:
         versions = await kv.put_many(values_of(1000) | {b"big%d" % n: bytes(MAX_VALUE_BYTES) for n in range(5)})

@@ -26,6 +26,7 @@ async def wait_gone(group: SimGroup, peers: list[int], within_s: float) -> None:
             await trio.sleep(0.01)
 
 
+@pytest.mark.medium
 def test_an_expired_key_is_gone_at_every_peer_within_a_tenth_of_a_second() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)

@@ -97,6 +97,7 @@ def tables(box):
         }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(25))
 def test_a_copy_ends_equal_with_late_and_repeated_pages_new_leaders_and_lost_notes(monkeypatch, seed):
     rng = Random(seed)
@@ -175,6 +176,7 @@ def test_a_key_that_was_large_counts_as_small_once_it_is_patched():
     assert counts == [1, 1, 1, 1, 4]
 
 
+@pytest.mark.medium
 def test_the_largest_rows_and_patches_take_turns_and_fit_into_a_command():
     keys = [bytes([n]) * MAX_KEY_BYTES for n in range(4)]
     copy = Copy(dict.fromkeys(keys, bytes(MAX_VALUE_BYTES)))

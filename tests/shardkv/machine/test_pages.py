@@ -22,6 +22,7 @@ def encoded(rows: dict[bytes, bytes]) -> bytes:
     return encode_entries([(ROW + key, rows[key]) for key in sorted(rows)])
 
 
+@pytest.mark.medium
 @given(st.lists(KEYS, max_size=3), st.integers(0, 2))
 def test_keys_are_in_a_shard_if_each_is(keys: list[bytes], shard: int) -> None:
     assert all_in_shard(keys, shard, 3) == all(shard_of(key, 3) == shard for key in keys)

@@ -155,6 +155,7 @@ def test_a_correction_does_not_ring_the_alarm_of_another_machine_early(monkeypat
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("another_controller", [False, True])
 def test_the_time_of_a_move_counts_whatever_the_time_of_the_target_is(another_controller: bool) -> None:
     async def body(world: SimWorld) -> None:
@@ -193,6 +194,7 @@ def test_an_idle_group_without_keys_that_expire_commits_nothing() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("step_s", [4, -4])
 def test_without_keys_that_expire_a_correction_is_stored_at_once_and_when_it_is_made_up(step_s: float) -> None:
     async def body(world: SimWorld) -> None:

@@ -42,6 +42,7 @@ def peak_bytes(work: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
+@pytest.mark.medium
 def test_a_transaction_stops_loading_at_its_limit() -> None:
     machine, engine = serving_machine(1)
     keys = [bytes([number]) for number in range(30)]

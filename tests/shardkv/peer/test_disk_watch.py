@@ -83,6 +83,7 @@ def test_a_pause_between_two_looks_counts_as_one() -> None:
     simulate(body)
 
 
+@pytest.mark.medium
 def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Path) -> None:
     path, stamp, tables = tmp_path / "state", Stamp("state", b"c" * 16, 1, 2, 3), ("meta", "rows")
     LmdbEngine.create(path, tables, stamp, lambda txn: None)

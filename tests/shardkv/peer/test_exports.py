@@ -7,6 +7,7 @@ import json
 import sys
 from pathlib import Path
 
+import pytest
 import trio
 
 from shardkv.peer.exports import ExportKeeper, kept_exports
@@ -22,6 +23,7 @@ async def compact(exports: ExportKeeper, applied: int) -> None:
         await done.wait()
 
 
+@pytest.mark.medium
 async def test_the_newest_bases_stay_each_named_by_the_index_that_it_is_as_of(tmp_path: Path) -> None:
     script = (
         "import json, pathlib, sys; p = pathlib.Path(sys.argv[1], 'index'); p.write_text(str(int(p.read_text()) + 10));"
@@ -40,6 +42,7 @@ async def test_the_newest_bases_stay_each_named_by_the_index_that_it_is_as_of(tm
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.medium
 async def test_a_base_that_cannot_be_made_is_told_and_the_log_is_compacted(tmp_path: Path) -> None:
     troubles: list[str] = []
     for script in ("import sys; print('no room'); sys.exit(3)", "print('{}')", "print('x')"):

@@ -83,6 +83,7 @@ async def test_a_bug_fails_only_its_request_and_is_logged_once(
     log.unlink()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("lease_reads", [False, True])
 async def test_a_bug_after_a_wait_fails_only_its_request(tmp_path: Path, lease_reads: bool) -> None:
     """A watch is woken by a write, and a get by the expiry of its key."""
@@ -110,6 +111,7 @@ async def test_a_bug_after_a_wait_fails_only_its_request(tmp_path: Path, lease_r
     assert [replies[0][0], reply[0], len(failed)] == [Code.REFUSED, Code.REFUSED, 2]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("broken", "work"),
     [("controller.Controller.init_controller", "finish a change"), ("cleanup.Cleaner.clean", "clean up")],
@@ -155,6 +157,7 @@ async def test_an_error_of_raft_apply_or_the_store_still_ends_the_peer(
             await trio.sleep(LIMIT_S)
 
 
+@pytest.mark.medium
 def test_in_a_simulation_a_bug_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(world: SimWorld) -> None:
         client = (await start_cluster(world)).client()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from shardkv.codes import Code
@@ -30,6 +31,7 @@ def put(number: int, size: int) -> Operation:
     return Operation(0, 0, 0, 0, encode_command(Put(b"%d" % number, bytes(size), None)))
 
 
+@pytest.mark.medium
 def test_large_values_that_wait_are_refused_above_a_bound_and_all_others_are_committed() -> None:
     async def body(world: SimWorld) -> None:
         server, writer = served(world)

@@ -50,6 +50,7 @@ class Turns(list[int]):
         await trio.sleep(0.02)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("waiters", [10, pytest.param(200, marks=pytest.mark.slow)])
 def test_waiters_come_in_order_for_four_requests_each(waiters: int) -> None:
     async def body(world: SimWorld) -> None:

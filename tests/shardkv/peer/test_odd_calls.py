@@ -125,6 +125,7 @@ async def test_a_peer_outlives_odd_commands(kind: str, seed: int, tmp_path: Path
             await send(peer, Method.MOVE, Odd([0, 0, 0, 0, command], wrong), Role.PEER)
 
 
+@pytest.mark.medium
 def test_raft_can_ask_about_odd_commands_before_they_are_applied() -> None:
     """It asks only on a full disk, and for a batch. An error would be Raft's, and end the peer."""
     machine = GroupMachine(1)

@@ -124,6 +124,7 @@ READER = (
 )
 
 
+@pytest.mark.medium
 async def test_a_reader_that_has_made_a_new_lock_file_sets_no_commit_back(tmp_path):
     with ExitStack() as stack:
         async with running(tmp_path) as peer:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from shardkv.machine.group_machine import GroupMachine
@@ -11,6 +12,7 @@ from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.settings import PeerSettings
 
 
+@pytest.mark.medium
 def test_a_replica_that_has_stopped_can_be_read_until_it_is_closed(tmp_path: Path) -> None:
     settings = PeerSettings(bytes(16), 1, 0, tmp_path / "peer", ("127.0.0.1", 1), {0: ("127.0.0.1", 1)}, {0: 1})
     create_peer(settings)

@@ -471,6 +471,7 @@ def test_a_command_goes_to_another_peer_with_the_token_of_its_user(shared: Clust
     shared.access.grant({})
 
 
+@pytest.mark.medium
 def test_a_new_user_needs_no_controller_and_flushdb_fits_into_short_frames() -> None:
     cluster, user = Cluster(limits=ServerLimits(frame_bytes_max=16 << 10)), new_token()
     try:
@@ -588,6 +589,7 @@ def test_one_token_may_not_take_all_connections(shared: Cluster, monkeypatch: py
         assert first.get("none") is None
 
 
+@pytest.mark.medium
 def test_a_client_that_keeps_too_many_bytes_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """By requests that never end, or replies that it does not read."""
     cluster, reasons, close = Cluster(), queue.SimpleQueue[str](), Connection.close

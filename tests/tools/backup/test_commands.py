@@ -44,6 +44,7 @@ def file(tmp_path):
     return tmp_path / "b"
 
 
+@pytest.mark.medium
 def test_a_folder_comes_back_twice_and_gives_out_no_version_again(file, tmp_path):
     assert "fine" in do("inspect", "verify", file)
     highest = 1000
@@ -98,6 +99,7 @@ def test_a_clock_that_is_behind_the_backup_is_named(file, tmp_path, monkeypatch)
     assert "clock is 60 min behind" in do("restore", file, "--folder", tmp_path / "wrong")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("where", ["--folder", "--dir"])
 def test_a_damaged_backup_is_refused_before_anything_is_made(file, tmp_path, where):
     data = file.read_bytes()
@@ -288,6 +290,7 @@ def test_expired_keys_do_not_count_as_restored(file, tmp_path, monkeypatch):
     assert len(do("scan", "--dir", tmp_path / "new").splitlines()) == 3
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("where", "told"), [("--folder", "nothing is overwritten"), ("--dir", "has changed while")])
 def test_a_restore_leaves_alone_what_appears_while_it_reads(file, tmp_path, monkeypatch, where, told):
     do("init", "--out", tmp_path / "other", *INIT)

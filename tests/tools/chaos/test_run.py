@@ -245,6 +245,7 @@ def test_a_peer_that_cannot_come_back_is_told_as_no_convergence(tmp_path: Path) 
     assert any("server-1-0" in line for line in outcome.findings)
 
 
+@pytest.mark.medium
 def test_the_faults_are_listed_with_what_they_need() -> None:
     done = CliRunner().invoke(cli, ["chaos", "--list", "--json", "--faults", "disk"])
     rows = [json.loads(line) for line in done.output.splitlines()]

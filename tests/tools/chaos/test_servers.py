@@ -144,6 +144,7 @@ class Pair(Small):
         return [sys.executable, "-c", program, member.port, member.folder / "log", first.proxy_port]
 
 
+@pytest.mark.medium
 @pytest.mark.process
 async def test_the_network_knows_who_has_connected_and_cuts_only_that_link(tmp_path: Path) -> None:
     system = Pair()

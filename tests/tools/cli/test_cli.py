@@ -272,6 +272,7 @@ def test_serve_refuses_to_run_without_assertions(tmp_path: Path) -> None:
     assert done.returncode == 2 and "-O" in done.stderr
 
 
+@pytest.mark.medium
 def test_serve_called_wrongly_says_how(tmp_path: Path) -> None:
     assert serve().returncode == 2
     done = serve(tmp_path / "x.toml", "--jsno")

@@ -121,6 +121,7 @@ def test_a_follower_that_is_always_a_second_late_is_not_behind(status):
     assert status(peers).code == 0 and 1 <= peers.took_s < PATIENCE_S
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("told", "code"), [({}, 1), ({"election_timeout_ms": 2000}, 0)])
 def test_an_election_may_take_longer_with_longer_time_outs(status, told, code):
     peers = Peers(THREE)
@@ -129,6 +130,7 @@ def test_an_election_may_take_longer_with_longer_time_outs(status, told, code):
     assert status(peers).code == code
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("lasts_s", "code"), [(2, 0), (60, 1)])
 def test_a_brief_election_is_no_reason(status, lasts_s, code):
     peers = Peers(THREE)
@@ -328,6 +330,7 @@ def test_controllers_that_wait_for_the_operator_are_not_fine(status, due, hint):
     assert (told.code, told.problems, told.rows[0, 0]["unfinished"]) == (1, {}, [due]) and "join" not in told.text
 
 
+@pytest.mark.medium
 def test_a_recovery_is_due_until_the_group_has_left_and_its_peers_must_stay_off(status):
     peers = Peers({0: [0], 1: [0], 2: [0]})
     peers.routing, peers.retired = Routing(config(2, 1, 2), None, {1: (address(1, 0),), 2: ()}), [2]
@@ -360,6 +363,7 @@ def test_recovering_voters_that_block_every_election_are_named_with_a_way_out(st
     assert (f"can elect no leader: {names} lost log entries" in told.text) == bool(advice)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("recovering", "told_members"), [([0], 1), ([0, 1], 2), ([0, 1], 3)])
 def test_no_group_is_called_stuck_while_a_voter_is_absent_whatever_a_cut_log_says(status, recovering, told_members):
     peers = Peers({0: [0], 1: [0, 1, 2]})
@@ -385,6 +389,7 @@ def test_recovering_peers_alone_still_tell_the_numbers_of_the_members(status):
     assert "3 of 3 peers answer" in told.text and "can elect no leader" in told.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("short_logs", [[0], [0, 1]])
 def test_an_absent_voter_that_only_a_recovering_peer_or_the_controllers_know_may_still_help(status, short_logs):
     peers = leaderless([0, 1, 2], [1])
@@ -395,6 +400,7 @@ def test_an_absent_voter_that_only_a_recovering_peer_or_the_controllers_know_may
     assert told.code == 1 and "can elect no leader" not in told.text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("runs", [False, True])
 def test_an_absent_learner_may_know_of_its_promotion_and_lead(status, runs):
     peers = leaderless([0, 1, 2], [1])

@@ -210,6 +210,7 @@ async def test_wrong_directories_are_refused_in_one_line(tmp_path: Path) -> None
         await check(kv, {f"k{i}": f"value-{i:014}".encode() for i in range(12)})
 
 
+@pytest.mark.medium
 async def test_a_flipped_bit_is_found_named_and_repaired_from_the_state(tmp_path: Path) -> None:
     cluster = await made(tmp_path / "c")
     directory = cluster.folder / "server-1-0"
@@ -302,6 +303,7 @@ async def test_a_port_in_use_and_a_typo_are_one_line(tmp_path: Path) -> None:
     assert "controlers" in one_line(serve(typo), 2)
 
 
+@pytest.mark.medium
 async def test_hostile_connections_are_closed_and_nothing_is_lost(tmp_path: Path) -> None:
     async with running(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, _):
         values = await spread(kv, 12)
@@ -329,6 +331,7 @@ def memory_mb(pid: int | None) -> int:
     return int(status.partition("VmRSS:")[2].split()[0]) >> 10
 
 
+@pytest.mark.medium
 async def test_a_client_that_stops_reading_costs_a_few_megabytes_and_nobody_else(tmp_path: Path) -> None:
     async with running(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, _):
         big = b"x" * (1 << 20)

@@ -30,6 +30,7 @@ def connected(cluster: LocalCluster) -> AbstractAsyncContextManager[shardkv.Clie
     return shardkv.connect(cluster.manifest.controllers, deadline_s=60)
 
 
+@pytest.mark.medium
 async def test_a_restored_cluster_never_talks_to_the_old_one(tmp_path: Path) -> None:
     old, new = LocalCluster(tmp_path / "old"), LocalCluster(tmp_path / "new")
     try:

@@ -177,6 +177,7 @@ def cut_off_a_lease(leaders: RaftConfig, followers: RaftConfig, *, restart: bool
     simulate(body, limit_s=60)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("restart", [False, True])
 def test_a_lease_holds_if_and_only_if_no_follower_has_a_shorter_time_out(restart: bool) -> None:
     cut_off_a_lease(USUAL, SLOWEST, restart=restart)

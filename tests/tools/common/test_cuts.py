@@ -122,6 +122,7 @@ def test_cut_links_say_what_has_changed() -> None:
     assert links == between("a", "b")
 
 
+@pytest.mark.medium
 def test_a_host_on_no_side_reaches_all_in_one_simulated_network_and_nobody_in_the_other() -> None:
     async def messages(world) -> None:
         for name in "abcd":

@@ -27,6 +27,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_a_killed_pool_leaves_no_workers(tmp_path: Path, number: signal.Signals) -> None:
     script = tmp_path / "parent.py"

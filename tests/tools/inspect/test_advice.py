@@ -360,6 +360,7 @@ def test_directories_are_moved_as_advised(tmp_path: Path) -> None:
     assert not faults(folder)
 
 
+@pytest.mark.medium
 @tries("no-state", "went-back", "not-seen", "not-read", "not-compared", real=False)
 def test_what_is_asked_for_is_brought(tmp_path: Path) -> None:
     folder = tmp_path / "cluster"

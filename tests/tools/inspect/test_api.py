@@ -101,6 +101,7 @@ def test_damage_is_an_error_and_hides_nothing_else(tmp_path: Path, monkeypatch: 
         opened.peers["server-1-0"].state()
 
 
+@pytest.mark.medium
 @pytest.mark.process
 async def test_the_example_of_the_page(shardkv_cluster) -> None:
     assert f"/{EXAMPLE.name})" in (ROOT / "docs/inspecting/inspect.md").read_text()

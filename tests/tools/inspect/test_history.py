@@ -314,6 +314,7 @@ def with_exports(past: Past, folder: Path) -> Path:
     return directory
 
 
+@pytest.mark.medium
 def test_kept_exports_give_the_whole_history_once(tmp_path: Path) -> None:
     past = make_past(1)
     whole, _ = told(past.write(tmp_path / "whole", 26, past.last), "a")
@@ -342,6 +343,7 @@ def test_replay_checks_the_stored_state_against_a_kept_export_or_says_that_it_ha
     assert "the log was not checked" in run("replay", directory, "--to-index", "applied")[1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("better", [0, 1])
 def test_of_peers_whose_logs_begin_alike_the_one_that_knows_most_names_the_gap(better: int, tmp_path: Path) -> None:
     past = make_past(1)

@@ -65,6 +65,7 @@ def test_an_old_damaged_entry_of_the_last_replica_is_reported(tmp_path: Path, da
     assert code == 1 and rows[-1]["limits"][0].startswith("server-1-2: entry 6 cannot be read")
 
 
+@pytest.mark.medium
 def test_a_fork_within_a_term_is_found_although_the_logs_end_alike(tmp_path: Path) -> None:
     for peer, value in enumerate((b"one", b"two")):
         Made(peer, [command(2, 2, Put(b"key", value)), *commands(3, 300, 2)], 300).write(tmp_path)

@@ -214,6 +214,7 @@ for line in sys.stdin:
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("has_lock_file", [True, False])
 def test_what_is_read_beside_a_peer_with_another_lock_file_is_not_taken_for_damage(peer, has_lock_file):
     words = [sys.executable, "-c", WRITE_ON, peer]

@@ -85,6 +85,7 @@ def test_a_peer_that_went_back_in_time_goes_on_waiting_for_its_release(peer: Pat
     assert state.went_back and state.highest == LogId(2, 10)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("damage", "way", "kept"),
     [(("state", "meta", b"applied"), "drop-state", (5, 7)), (("log", "meta", b"clock"), "whole", None)],

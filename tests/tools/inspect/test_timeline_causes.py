@@ -154,6 +154,7 @@ def test_each_call_that_changes_the_configuration_has_words():
     assert {method for method in CHANGES if method in set(Control)} == changes
 
 
+@pytest.mark.medium
 @pytest.mark.process
 async def test_the_timeline_names_who_asked_for_each_change_once(tmp_path):
     async with ProcessCluster(tmp_path, ctrl_peers=1, groups=2, replicas=1, shards=2) as cluster:

@@ -55,6 +55,7 @@ def test_peers_that_have_forked_are_not_to_be_started_in_turn(tmp_path: Path) ->
     assert f"`shardkv inspect diff --group 1 {tmp_path}`" in forked.advice
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("forked", [True, False])
 def test_a_second_copy_of_each_peer_is_compared_too(tmp_path: Path, forked: bool) -> None:
@@ -124,6 +125,7 @@ def test_running_peers_that_were_read_early_are_read_again(tmp_path: Path, catch
         assert (judge(peers, progress).result == "faulty") != catches_up
 
 
+@pytest.mark.medium
 def test_entries_are_compared_across_the_parts_of_their_digests(tmp_path: Path) -> None:
     log = [noop(2, 2, 0), *commands(3, 9000, 2)]
     other = [*log[:8500], command(8502, 2, time_ms=1), *log[8501:]]

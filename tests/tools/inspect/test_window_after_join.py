@@ -86,6 +86,7 @@ def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped, then):
             assert {key: value for key, (value, _) in found.items()} == expected
 
 
+@pytest.mark.medium
 def test_old_rows_are_those_that_single_reads_find():
     rng, names = Random(1), sorted(b"%d" % n + end for n in range(30) for end in (b"", b"\0"))
     for _ in range(100):

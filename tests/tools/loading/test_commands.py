@@ -76,6 +76,7 @@ def test_keys_values_and_expiry_survive_the_round_trip(cluster, monkeypatch, old
     assert began - 1000 <= expires_ms - DAY_MS <= data.wall_ms() + 1000
 
 
+@pytest.mark.medium
 def test_skipped_rows_are_counted_and_a_dry_run_lists_what_would_change():
     run("load - --dir store --create", "key,value\nsame,1\nother,mine\nold,mine\n")
     with shardkv.open_sync("locks") as kv, kv.lock("job", ttl=600):

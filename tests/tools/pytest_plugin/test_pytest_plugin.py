@@ -381,6 +381,7 @@ def test_a_snapshot_of_ones_own_state_is_installed() -> None:
     Simulation(1, 60.0)(body)
 
 
+@pytest.mark.medium
 def test_a_group_that_cannot_settle_says_why() -> None:
     async def body(world: SimWorld) -> None:
         group = start_group(world, Counter)

@@ -64,6 +64,7 @@ def test_the_drill_notices_a_stale_rescued_copy(monkeypatch):
     assert "that its rescued copy lacks" in repr(caught.value)
 
 
+@pytest.mark.medium
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("what", "plant"), [(HEALING, no_commit_when_a_peer_counts_again), (REPLACEMENT, no_requests_from_the_old_disk)]

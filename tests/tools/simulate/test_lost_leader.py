@@ -45,6 +45,7 @@ def test_so_it_is_if_the_time_outs_of_the_peers_differ() -> None:
     assert sum(play(seed, mixed=True).get("pre-vote without the wait", 0) for seed in range(4))
 
 
+@pytest.mark.medium
 def test_a_leader_that_nobody_can_dial_may_hold_its_followers_with_heartbeats_for_a_while() -> None:
     assert play(317)["leader lost"]
 

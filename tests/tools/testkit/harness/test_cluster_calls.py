@@ -248,6 +248,7 @@ def test_simple_simulated_peers_take_the_same_calls(shardkv_sim):
     shardkv_sim(body)
 
 
+@pytest.mark.medium
 @pytest.mark.process
 def test_the_real_controller_client_keeps_its_leader_from_one_event_loop_to_the_next(shardkv_cluster):
     with shardkv_cluster(**ONE | {"ctrl_peers": 3}) as cluster:

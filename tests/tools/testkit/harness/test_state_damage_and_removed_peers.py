@@ -48,6 +48,7 @@ async def test_a_new_peer_crashes_and_a_removed_one_comes_back(shardkv_both):
     assert not cluster._faults.remarks
 
 
+@pytest.mark.medium
 def test_a_removed_node_does_not_disturb_its_group_and_needs_its_disk(shardkv_sim):
     async def body(world):
         cluster = await start_cluster(world, ctrl_peers=5, **SMALL)

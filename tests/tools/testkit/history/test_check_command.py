@@ -94,6 +94,7 @@ texts = st.binary(max_size=6)
 times = st.floats(0, 1e6, allow_nan=False)
 
 
+@pytest.mark.medium
 @given(
     st.sampled_from(OPS),
     texts,

@@ -169,6 +169,7 @@ def test_a_history_is_limited_also_after_it_is_unpacked(monkeypatch):
     assert code == 3 and "cut off" in output
 
 
+@pytest.mark.medium
 def test_the_page_lists_what_is_wrong_and_never_replaces_the_history(tmp_path):
     file, page = tmp_path / "history", tmp_path / "why.html"
     file.write_text(WRONG)

@@ -85,6 +85,7 @@ def test_without_conditions_nothing_is_lost_and_messages_overtake_each_other() -
     play_sim(body)
 
 
+@pytest.mark.medium
 def test_the_unreliable_network_loses_a_tenth_each_way_and_says_so_at_once() -> None:
     async def body(world: SimWorld) -> None:
         requests = Requests()

@@ -82,6 +82,7 @@ async def test_a_server_is_unreachable_during_each_fault_and_answers_afterwards(
         assert await client.run(is_echoed)
 
 
+@pytest.mark.medium
 async def test_an_asyncio_client_reaches_a_trio_server(world):
     async def echo(stream):
         async for data in stream:

@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+import pytest
+
 from shardkv.testing import check_crashes
 
 
@@ -15,6 +17,7 @@ class Proxy:
         raise RuntimeError("there is no request")
 
 
+@pytest.mark.medium
 def test_a_proxy_that_the_check_can_reach_is_not_asked_for_attributes() -> None:
     request = Proxy()
     summary = check_crashes(

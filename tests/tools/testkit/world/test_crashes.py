@@ -43,6 +43,7 @@ def test_a_random_fault_strikes_in_every_call_and_names_the_line(kind, verb) -> 
     assert {match.groups() for match in found if match} == in_helper | in_program
 
 
+@pytest.mark.medium
 def test_a_crash_strikes_while_a_program_starts() -> None:
     async def program():
         write_synced("only at the start", b"1")
@@ -75,6 +76,7 @@ def test_a_crash_by_the_test_finds_an_answer_before_its_sync(early, in_thread) -
     assert any(play(main, seed) for seed in range(12)) == early
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("in_thread", [False, True])
 def test_a_sync_takes_time_and_stops_only_its_thread(in_thread) -> None:
     async def ticks(times):
@@ -105,6 +107,7 @@ def test_a_sync_takes_time_and_stops_only_its_thread(in_thread) -> None:
 # --- what is lost ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 def test_a_big_file_needs_a_sync_too() -> None:
     def program():
         Path("big").write_bytes(b"x" * (17 << 20))

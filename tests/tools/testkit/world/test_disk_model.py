@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from shardkv.tools.testkit.world.disk.model import ALL, Change, File, Names
 from shardkv.tools.testkit.world.disk.states import DiskStates, Unsynced
 
@@ -33,6 +35,7 @@ def after_each_power_cut(*, synced: bool) -> set[bytes]:
     return found
 
 
+@pytest.mark.medium
 def test_calls_that_are_played_into_the_model_give_the_states_of_a_power_cut() -> None:
     assert after_each_power_cut(synced=True) == {b"old", b"new"}
     assert after_each_power_cut(synced=False) == {b"old", b"new", b"", bytes(3)}

@@ -32,6 +32,7 @@ async def ask(stream: trio.SocketStream, question: bytes = b"?") -> None:
     assert await stream.receive_some() == question
 
 
+@pytest.mark.medium
 def test_a_killed_host_closes_its_connections_and_a_restarted_one_answers() -> None:
     async def main(world: World) -> None:
         server = world.host("server", echo_server)
@@ -351,6 +352,7 @@ def test_a_partition_cuts_between_its_sides_only() -> None:
     play(main)
 
 
+@pytest.mark.medium
 def test_random_faults_are_a_matter_of_the_seed() -> None:
     async def main(world: World) -> None:
         for name in "abc":

@@ -68,6 +68,7 @@ def synced(path: str, data: bytes) -> None:
     sync_folder(".")
 
 
+@pytest.mark.medium
 def test_each_host_has_its_own_folder() -> None:
     async def program(word: str) -> None:
         await trio.Path("word").write_text(word)

@@ -93,6 +93,7 @@ def test_the_points_inside_encrypted_data_are_the_same_in_each_run() -> None:
     assert sweep.is_whole and not sweep.failures
 
 
+@pytest.mark.medium
 def test_a_test_that_ends_during_each_pause_is_told_so() -> None:
     assert "not tried: late replies" in swept(ask, {}, 0, 1, kinds=["pause"]).summary()
 
@@ -230,6 +231,7 @@ def test_a_host_that_meets_what_the_test_has_closed_is_only_a_remark(error) -> N
         swept(test, True, kinds=["reset"])
 
 
+@pytest.mark.medium
 def test_an_asyncio_host_fails_after_the_test_only_of_a_network_error() -> None:
     async def test(world, names_the_cause):
         async def serve():

@@ -23,6 +23,7 @@ from tests.support.hosts import answer
 # --- httpx and h11 -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.medium
 async def test_httpx_and_h11(world: World) -> None:
     server = world.host("server", trio.serve_tcp, answer, 80)
     async with httpx.AsyncClient(timeout=3, base_url="http://server") as client:
@@ -67,6 +68,7 @@ async def web() -> None:
     await serve(app, config)  # type: ignore[arg-type]
 
 
+@pytest.mark.medium
 async def test_hypercorn_with_an_application(world: World) -> None:
     server = world.host("server", web)
     async with httpx.AsyncClient(timeout=3, base_url="http://server:8000") as client:

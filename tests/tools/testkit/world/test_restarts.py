@@ -86,6 +86,7 @@ def test_a_database_is_not_closed_while_it_calls_back(use, tmp_path, monkeypatch
     assert any("crashes" in text for text in stories(program, seeds=1)) and not list(tmp_path.iterdir())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["kill", "crash"])
 def test_the_test_cannot_end_a_host_in_a_callback_of_sqlite(how) -> None:
     async def main(world):

@@ -84,6 +84,7 @@ def test_a_cache_that_only_asks_whether_the_file_exists_is_refused(cache, loader
         through(cache(), NOTE.write_text)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "value"), [("st_size", 3), ("st_mtime", 7)])
 def test_a_check_that_could_read_but_need_not_passes_with_a_gap(name, value) -> None:
     def check():

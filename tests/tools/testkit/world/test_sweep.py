@@ -189,6 +189,7 @@ def test_later_power_cuts_lose_all_keep_all_or_keep_a_part_as_the_first_did() ->
     assert left["1:lost"] == 0 < left["1:torn1"] < left["1:kept"] == 2000
 
 
+@pytest.mark.medium
 def test_hosts_that_lose_power_together_can_all_lose_their_copies() -> None:
     async def test(world):
         hosts = [world.host(name) for name in "abcdef"]

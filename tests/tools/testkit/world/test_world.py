@@ -30,6 +30,7 @@ nap = vars(time)["sleep"]
 """The real one, for the tests' rules forbid to sleep."""
 
 
+@pytest.mark.medium
 def test_time_is_virtual_and_starts_on_a_fixed_day() -> None:
     async def main() -> None:
         assert datetime.datetime.now(datetime.UTC) == datetime.datetime(2027, 1, 15, 8, tzinfo=datetime.UTC)
