@@ -56,41 +56,36 @@ Anywhere:
 
 from __future__ import annotations
 
-import sys
-from contextlib import nullcontext
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from shardkv.store.engine import ReadTxn, WriteTxn
-    from shardkv.tools.chaos.load import LoadClient, Workload
-    from shardkv.tools.chaos.outcome import ChaosOutcome, ChaosPlan
-    from shardkv.tools.chaos.run import run_chaos
-    from shardkv.tools.chaos.system import Member, System
-    from shardkv.tools.cluster.errors import ClusterError
-    from shardkv.tools.cluster.processes import ProcessError
-    from shardkv.tools.testkit.check_crashes.entry import check_crashes
-    from shardkv.tools.testkit.harness.cluster import Cluster
-    from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
-    from shardkv.tools.testkit.harness.workload import CheckingClients
-    from shardkv.tools.testkit.history.history import History, Op
-    from shardkv.tools.testkit.history.linearizability import HistoryBroken, VersionedModel, check_history
-    from shardkv.tools.testkit.history.models import CounterModel, LockModel, QueueModel, RegisterModel, SetModel
-    from shardkv.tools.testkit.history.search import Model
-    from shardkv.tools.testkit.history.transactions import AppendModel
-    from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
-    from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
-    from shardkv.tools.testkit.sim_cluster.client import GroupClient
-    from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
-    from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
-    from shardkv.tools.testkit.sim_cluster.faults import inject_faults
-    from shardkv.tools.testkit.sim_cluster.group import SimGroup, start_group
-    from shardkv.tools.testkit.sim_cluster.network import NetConditions
-    from shardkv.tools.testkit.sim_cluster.world import Simulation, SimWorld
-    from shardkv.tools.testkit.state_machines.determinism import check_machine
-    from shardkv.tools.testkit.state_machines.machine_cluster import ProcessGroup
-    from shardkv.tools.testkit.state_machines.simple_machine import SimpleMachine
-    from shardkv.tools.testkit.world import Host, HostCrashed, LinkConditions, Network, NotSimulated, World
+# Not on first use: a world takes the functions that it finds at its import for the real ones, also a test's patches.
+from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.tools.chaos.load import LoadClient, Workload
+from shardkv.tools.chaos.outcome import ChaosOutcome, ChaosPlan
+from shardkv.tools.chaos.run import run_chaos
+from shardkv.tools.chaos.system import Member, System
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.processes import ProcessError
+from shardkv.tools.testkit.check_crashes.entry import check_crashes
+from shardkv.tools.testkit.harness.cluster import Cluster
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+from shardkv.tools.testkit.harness.workload import CheckingClients
+from shardkv.tools.testkit.history.history import History, Op
+from shardkv.tools.testkit.history.linearizability import HistoryBroken, VersionedModel, check_history
+from shardkv.tools.testkit.history.models import CounterModel, LockModel, QueueModel, RegisterModel, SetModel
+from shardkv.tools.testkit.history.search import Model
+from shardkv.tools.testkit.history.transactions import AppendModel
+from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
+from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
+from shardkv.tools.testkit.sim_cluster.client import GroupClient
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.faults import inject_faults
+from shardkv.tools.testkit.sim_cluster.group import SimGroup, start_group
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import Simulation, SimWorld
+from shardkv.tools.testkit.state_machines.determinism import check_machine
+from shardkv.tools.testkit.state_machines.machine_cluster import ProcessGroup
+from shardkv.tools.testkit.state_machines.simple_machine import SimpleMachine
+from shardkv.tools.testkit.world import Host, HostCrashed, LinkConditions, Network, NotSimulated, World
 
 __all__ = [
     "AppendModel",
@@ -143,73 +138,3 @@ __all__ = [
     "start_cluster",
     "start_group",
 ]
-_HOMES = {
-    "AppendModel": "shardkv.tools.testkit.history.transactions",
-    "ChaosOutcome": "shardkv.tools.chaos.outcome",
-    "ChaosPlan": "shardkv.tools.chaos.outcome",
-    "CheckingClients": "shardkv.tools.testkit.harness.workload",
-    "Cluster": "shardkv.tools.testkit.harness.cluster",
-    "ClusterError": "shardkv.tools.cluster.errors",
-    "ClusterFactory": "shardkv.tools.testkit.sim_cluster.both",
-    "CounterModel": "shardkv.tools.testkit.history.models",
-    "DiskConditions": "shardkv.tools.testkit.sim_cluster.disk",
-    "GroupClient": "shardkv.tools.testkit.sim_cluster.client",
-    "History": "shardkv.tools.testkit.history.history",
-    "HistoryBroken": "shardkv.tools.testkit.history.linearizability",
-    "Host": "shardkv.tools.testkit.world",
-    "HostCrashed": "shardkv.tools.testkit.world",
-    "LinkConditions": "shardkv.tools.testkit.world",
-    "LoadClient": "shardkv.tools.chaos.load",
-    "LockModel": "shardkv.tools.testkit.history.models",
-    "Member": "shardkv.tools.chaos.system",
-    "Model": "shardkv.tools.testkit.history.search",
-    "NetConditions": "shardkv.tools.testkit.sim_cluster.network",
-    "Network": "shardkv.tools.testkit.world",
-    "NotSimulated": "shardkv.tools.testkit.world",
-    "Op": "shardkv.tools.testkit.history.history",
-    "ProcessCluster": "shardkv.tools.testkit.harness.process_cluster",
-    "ProcessError": "shardkv.tools.cluster.processes",
-    "ProcessGroup": "shardkv.tools.testkit.state_machines.machine_cluster",
-    "QueueModel": "shardkv.tools.testkit.history.models",
-    "ReadTxn": "shardkv.store.engine",
-    "RegisterModel": "shardkv.tools.testkit.history.models",
-    "SetModel": "shardkv.tools.testkit.history.models",
-    "SimCluster": "shardkv.tools.testkit.sim_cluster.cluster",
-    "SimGroup": "shardkv.tools.testkit.sim_cluster.group",
-    "SimWorld": "shardkv.tools.testkit.sim_cluster.world",
-    "SimpleMachine": "shardkv.tools.testkit.state_machines.simple_machine",
-    "Simulation": "shardkv.tools.testkit.sim_cluster.world",
-    "System": "shardkv.tools.chaos.system",
-    "VersionedModel": "shardkv.tools.testkit.history.linearizability",
-    "Workload": "shardkv.tools.chaos.load",
-    "World": "shardkv.tools.testkit.world",
-    "WriteTxn": "shardkv.store.engine",
-    "check_crashes": "shardkv.tools.testkit.check_crashes.entry",
-    "check_history": "shardkv.tools.testkit.history.linearizability",
-    "check_machine": "shardkv.tools.testkit.state_machines.determinism",
-    "check_peers": "shardkv.tools.testkit.sim_cluster.checks",
-    "inject_faults": "shardkv.tools.testkit.sim_cluster.faults",
-    "run_chaos": "shardkv.tools.chaos.run",
-    "settle": "shardkv.tools.testkit.sim_cluster.checks",
-    "start_cluster": "shardkv.tools.testkit.sim_cluster.cluster",
-    "start_group": "shardkv.tools.testkit.sim_cluster.group",
-}
-
-if sys.platform != "linux":  # programs may catch this at their import, to skip their tests
-    raise ImportError(f"shardkv's simulated worlds need Linux, and this system is {sys.platform}")
-
-if not TYPE_CHECKING:  # or a type checker would accept any name
-
-    def __getattr__(name: str) -> Any:
-        """Load a name when it is first used. Most tests need only one of the tools, and all of them take long to import."""
-        if name not in _HOMES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        # Inside a simulated world, an import must not use a host's files and random numbers.
-        current = sys.modules.get("shardkv.tools.testkit.world.base.current")
-        with nullcontext() if current is None else current.for_real():
-            globals()[name] = getattr(import_module(_HOMES[name]), name)
-        return globals()[name]
-
-    def __dir__() -> list[str]:
-        """List the public names, loaded or not, for tab completion and `help`."""
-        return [*__all__, *(name for name in globals() if name.startswith("__"))]

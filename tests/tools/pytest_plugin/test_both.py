@@ -48,7 +48,6 @@ def test_the_example_passes(tmp_path, half, file, count):
 def test_real_peers_need_no_simulator_and_a_restarted_one_imports_nothing_of_ours(tmp_path):
     (tmp_path / "test_it.py").write_text("""
 import sys
-from shardkv.testing import Cluster, ClusterError, ClusterFactory, ProcessCluster
 ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
 
 async def test_both(shardkv_both, monkeypatch):
@@ -71,22 +70,26 @@ def test_real_imports():
     assert "3 passed" in said and "1 of 1 restarts fully audited" in said, said
 
 
-def test_a_name_that_is_first_used_inside_a_world_does_not_change_its_trace():
-    program = """
-import sys, shardkv.testing as testing
-assert "trio" not in sys.modules and "World" in dir(testing)
+@pytest.mark.slow
+def test_a_patched_clock_in_the_first_world_leaves_later_worlds_their_own(tmp_path):
+    (tmp_path / "test_it.py").write_text("""
+import time, pytest, trio
+from shardkv.testing import Cluster
 
-async def main(world):
-    await (await testing.start_cluster(world, groups=1, replicas=1, shards=1)).client().put("key", b"")
+@pytest.fixture
+def frozen(monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 1000.0)
 
-for _ in range(2):
-    world = testing.World(1)
-    world.run(main, world)
-    print(world.report()[0])
-assert all(getattr(testing, name).__name__ == name for name in testing.__all__) and not hasattr(testing, "Wrold")
-"""
-    first, second = subprocess.check_output([sys.executable, "-c", program], text=True).splitlines()
-    assert first == second
+async def test_first(frozen, world):
+    await trio.sleep(1)
+
+async def test_second(world):
+    began = time.time()
+    await trio.sleep(120)
+    assert time.time() > began + 119
+""")
+    said = run_pytest(tmp_path).stdout
+    assert "2 passed" in said, said
 
 
 @pytest.mark.long  # mypy checks it in `make types`
