@@ -163,6 +163,25 @@ async def test_late_answers_count_if_the_block_has_ended_no_fault(shardkv_both):
         assert load.succeeded > 0
 
 
+@pytest.mark.parametrize("way", ["another link delay", "another disk delay", "a task"])
+async def test_late_answers_do_not_count_after_other_ends_of_a_fault(world, way):
+    cluster = await start_cluster(world, **ONE | {"replicas": 3})
+    cluster.slow_link("server-1-0", "server-1-1")
+    await cluster.slow_disk("server-1-0")
+
+    async def heal():
+        cluster.heal()
+
+    async with trio.open_nursery() as nursery, cluster.workload() as load:
+        if way == "a task":
+            nursery.start_soon(heal)
+        elif way == "another link delay":
+            cluster.slow_link("server-1-0", "server-1-1", 0.001)
+        else:
+            await cluster.slow_disk("server-1-0", 0.001)
+    assert load.succeeded == 0
+
+
 @pytest.mark.parametrize(
     ("fault", "end"),
     [("kill", "start"), ("pause", "resume"), ("isolate", "heal"), ("slow_disk", "heal_disk")],

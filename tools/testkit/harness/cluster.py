@@ -374,6 +374,8 @@ class Cluster(ABC):
             self._delay([(*link, delay_s) for link in sorted(between(first_side, second_side))])
 
     def _delay(self, delays: Sequence[tuple[str, str, float]]) -> None:
+        slowed = {(source, target) for source, target, _ in self._cuts.delays}
+        self._faults.ended += any((source, target) in slowed for source, target, _ in delays)  # it replaces that delay
         self._cut(self._cuts._replace(delays=(*self._cuts.delays, *delays)))
 
     def _sides(self, need: str, sides: Sequence[Side]) -> list[list[str]]:
@@ -404,6 +406,7 @@ class Cluster(ABC):
         __tracebackhide__ = True
         _need_delay(delay_s)
         with self._fault(f"slow_disk {name} by {delay_s:g} s", name, named=False):
+            self._faults.ended += bool(self._disk_faults.get(name, DiskFaults()).delay_s)  # it replaces that delay
             await self._break_disk(name, delay_s=delay_s)
 
     async def disk_full(self, name: str) -> None:

@@ -76,7 +76,7 @@ class CheckingClients:
         self._answered = 0
         """How many operations that began in the block have succeeded, even if only after the block's end."""
         self._ended_a_fault = False
-        """Whether the test has ended a fault in the block. It is set at the block's end."""
+        """Whether the test has ended a fault since the block began. It is set after the last answer."""
         self.history = History()
         """All gets and puts with their results. Their times are in seconds since the workload began."""
         self._cluster, self._clients = cluster, clients
@@ -393,9 +393,10 @@ async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -
                 await load._begin(nursery, prefix, limit_s, reconfigure)
                 ended_before = cluster._faults.ended
                 yield load
-                load._ended_a_fault = cluster._faults.ended > ended_before
                 lines.append("the workload ends, and checks all keys")
                 unfinished = await load._finish(limit_s)
+                # Only now, because another task of the test may end a fault while the late answers are awaited.
+                load._ended_a_fault = cluster._faults.ended > ended_before
                 nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:
             error = group.exceptions[0] if len(group.exceptions) == 1 else group  # as the test has raised it
