@@ -130,7 +130,18 @@ def lost_majority_advice(gid: int, folder: Path | None) -> str:
             "--to and a new group's number)"
         )
     renew, rebuild = command("shardkv ctrl renew", dir=folder), command("shardkv ctrl rebuild", dir=folder)
-    return f"`{renew}` makes new controllers, and `{rebuild}` fills them from the running shard groups. No key is lost"
+    return (
+        f"`{renew}` makes new controllers, and `{rebuild}` fills them from the running shard groups. That loses the "
+        "access tokens of your programs, but no key"
+    )
+
+
+def scan_advice(directory: Path) -> str:
+    """Say what is left in the directory of a shard group's peer that has lost only its log."""
+    from shardkv.shell import command  # `get` and `put` load this module
+
+    scan = command("shardkv inspect scan", directory)
+    return f"Keep a copy of {directory}: its state/ may have newer keys than any backup, and `{scan}` reads them"
 
 
 class Contacts(tuple[str, ...]):

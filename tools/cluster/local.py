@@ -281,6 +281,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             down=frozenset(down if manifest.local and manifest.published else ()),
             on_disk=on_disk,
             lost=lost,
+            with_state=frozenset(
+                name for name in lost & on_disk.keys() if not lacks_database(self.folder / name, "state")
+            ),
+            has_kvsrv=manifest.store == "kvsrv",
             errors={name: error for name, (error, _) in failures.items() if error},
             refused=frozenset(name for name, (_, is_early) in failures.items() if is_early),
             rescued=rescued,
@@ -538,10 +542,24 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     self.tell(f"group {gid}: {leader} leads")
                 elif gid not in leaders and 2 * len(self.running(gid)) <= len(manifest.groups[gid].addresses):
                     self._note_started(report, starting)
+                    # A peer without its log is about to end, and only then counts as lost.
+                    while any(lacks_database(self.folder / name, _last_made(manifest, name)) for name in starting):
+                        await trio.sleep(ASK_AGAIN_S)
+                        self._note_started(report, starting)
+                    self._shorten_troubles(report)
                     raise TooFewPeers(_not_usable(f"group {gid} has too few peers", report))
             if not starting and len(leaders) == len(gids):
                 return leaders
             await trio.sleep(ASK_AGAIN_S)
+
+    def _shorten_troubles(self, report: UpReport) -> None:
+        """Drop the advice of each peer that has lost its log with its group's majority: `unfinished` has one for all."""
+        now, manifest = self._situation(), self.manifest
+        for name in now.lost & now.on_disk.keys() & report.troubles.keys():
+            if self._numbers(name)[0] in now.down:
+                report.troubles[name] = (
+                    f"{name}: {self.folder / name / _last_made(manifest, name)}/ is missing or empty"
+                )
 
     def _note_started(self, report: UpReport, starting: set[str]) -> None:
         """Remove from `starting` the peers that listen or have ended. Why they ended goes into the report."""

@@ -23,6 +23,7 @@ import socket
 import struct
 import subprocess
 import sys
+import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -284,14 +285,14 @@ class PeerProcess:
 
     def failure(self) -> tuple[str, bool]:
         """Return the error with which the last process in the log has ended, whoever started it, or "" if it had none. The
-        flag says that this came before it had recovered its disk."""
+        flag says that this came before it had recovered its disk. An error from before its files changed does not count."""
         try:
             events = self.events(max(0, self.log_file.stat().st_size - FAILURE_BYTES))
         except OSError:
             return "", False
         steps = [event for event in events if event.get("event") in ("imported", "recovered", "error")]
         kinds = [step["event"] for step in steps]
-        if kinds[-1:] != ["error"]:
+        if kinds[-1:] != ["error"] or _is_stale(steps[-1], self.folder / self.name):
             return "", False
         # Each start reports "imported" first.
         return str(steps[-1].get("text")).removeprefix(f"{self.name}: "), kinds[-2:-1] == ["imported"]
@@ -308,6 +309,18 @@ class PeerProcess:
                     raise ProcessError(f"{self.name}: {self.last_words().removeprefix(f'{self.name}: ')}")
                 await trio.sleep(POLL_S)
         raise ProcessError(f"{self.name}: no {kind!r} event after {limit_s:.0f} s; its log is {self.log_file}")
+
+
+def _is_stale(error: dict[str, Any], directory: Path) -> bool:
+    """Whether a peer's files have changed since this event, so that only a new start can tell if it still fails."""
+    time_ms = error.get("time")
+    # Not the databases' folders: a mere reader may make a lock file there.
+    for path in (directory, *(directory / name / DATA_FILE for name in ("log", "state"))):
+        with suppress(OSError):
+            # A time in the future, after the clock was set back, would hide every new error.
+            if isinstance(time_ms, int) and time_ms < path.stat().st_ctime_ns // 10**6 <= time.time() * 1000:
+                return True
+    return False
 
 
 def last_line(text: str) -> str:

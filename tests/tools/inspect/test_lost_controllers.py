@@ -13,15 +13,20 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 import shardkv
 from shardkv.config import shard_of
+from shardkv.places import lost_majority_advice
 from shardkv.raftlog.net.address import parse_address
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.inspect.ask.last_words import TEXT_MAX, last_words
+from shardkv.tools.inspect.judge.peer_text import no_state
 from tests.support.cli import call, serve
 from tests.support.clusters import clients
 from tests.support.waiting import LIMIT_S, until
@@ -265,3 +270,82 @@ def test_one_controller_that_is_inspected_alone_does_not_prove_a_lost_majority(o
     told = call("inspect", folder / "server-0-1").stdout
     advice = told.partition("what to do:")[2].splitlines()[0]
     assert "have no majority" not in advice and repairs_in(commands_in(advice, has_majority=True)) == REPLACE + RENEW
+
+
+def status_text(folder: Path) -> str:
+    return " ".join(call("status", "--dir", folder).stdout.replace("\\\n", "").split())
+
+
+@pytest.mark.parametrize("names", [["server-1-0"], ["server-0-1", "server-0-2"]])
+def test_logs_that_are_put_back_after_a_refused_start_need_only_a_start(originals, operator, tmp_path, names):
+    shutil.copytree(originals("three"), operator.folder)
+    for name in names:
+        (operator.folder / name / "log").rename(tmp_path / name)
+    assert "cannot be used" in operator.run(operator.up)
+    for name in names:
+        (tmp_path / name).rename(operator.folder / name / "log")
+    assert operator.by_status() == [operator.up] and "ended with an error" not in status_text(operator.folder)
+    operator.follow_status([operator.up])
+    assert operator.values() == VALUES
+
+
+@pytest.mark.parametrize(("after_ms", "error"), [(0, "bad"), (-1, "")])
+def test_an_error_counts_only_until_the_files_change(tmp_path, after_ms, error):
+    process, file = PeerProcess("server-1-0", tmp_path), tmp_path / "server-1-0/log/data.mdb"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    event = {"event": "error", "text": "bad", "time": file.stat().st_ctime_ns // 10**6 + after_ms}
+    process.log_file.parent.mkdir()
+    process.log_file.write_text(json.dumps(event))
+    assert process.failure()[0] == error
+
+
+def test_a_refused_directory_with_a_log_stays_a_source_of_a_recovery():
+    one, name = frozenset({1}), "server-1-0"
+    now = Situation(local=True, members=one, down=one, on_disk={name: Path(name)}, refused=frozenset({name}))
+    (step,) = unfinished(now)
+    assert f"--from {name}" in step.advice and "--empty" not in step.text and "a backup instead" in step.text
+
+
+def test_the_keys_in_a_state_without_a_log_are_named_before_they_are_given_up(originals, operator):
+    shutil.copytree(originals("three"), operator.folder)
+    lose(operator.folder, "server-1-0/log")
+    scan = f"shardkv inspect scan {operator.folder / 'server-1-0'}"
+    by_up = operator.run(operator.up)
+    by_start = call("peer", "start", "server-1-0", "--dir", operator.folder).stderr
+    for told in (by_up, by_start, status_text(operator.folder), call("inspect", operator.folder).stdout):
+        assert scan in told.partition("shardkv recover 1")[0]
+    assert by_up.count("shardkv recover") == 1
+    assert all(key.decode() in call(*scan.split()[1:]).stdout for key in VALUES)
+
+
+def test_the_advice_for_lost_controllers_names_the_tokens():
+    assert "loses the access tokens" in lost_majority_advice(0, None)
+
+
+def test_with_three_logs_gone_each_tool_says_it_once_and_inspect_names_a_rebuild_that_works(originals, operator):
+    shutil.copytree(originals("three"), operator.folder)
+    lose(operator.folder, "server-0-[12]/log")
+    lose(operator.folder, "server-1-0/log")
+    renew, up, rebuild = re.findall(r"`(shardkv [^`]*)`", call("inspect", operator.folder).stdout)[:3]
+    assert "--lost 1" in rebuild
+    by_up = operator.run(up)
+    assert by_up.count("ctrl renew") == 1 and "peer replace" not in by_up
+    assert re.search("server-0-2.* lost their log.* mount its disk.*ctrl renew", status_text(operator.folder))
+    assert call("down", "--dir", operator.folder).exit_code == 0
+    operator.run(renew)
+    operator.run(up)
+    operator.run(rebuild)
+
+
+def test_a_long_error_is_cut_before_a_command_and_says_so(tmp_path):
+    file = PeerProcess("server-1-0", tmp_path).log_file
+    file.parent.mkdir()
+    start = "x" * (TEXT_MAX - 20)
+    file.write_text(json.dumps({"event": "error", "text": f"{start} `shardkv recover 1 --from backup`"}))
+    assert last_words(tmp_path / "server-1-0").deaths[0].why == f"{start} ..."
+
+
+def test_a_group_without_a_state_gets_a_whole_command():
+    advice = no_state(SimpleNamespace(gid=2, place="group 2"), ["server-2-0"]).advice
+    assert "`shardkv recover 2 --from SURVIVOR_OR_BACKUP --dir DIR`" in advice

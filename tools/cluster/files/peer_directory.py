@@ -11,9 +11,10 @@ from pathlib import Path
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name
+from shardkv.places import RESCUE_MARKER_FILE, RESCUED_PREFIX, peer_name, scan_advice
 from shardkv.raftlog.types import NEAR
 from shardkv.store.directory import (
+    DATA_FILE,
     InUse,
     end_ownership,
     has_owner,
@@ -89,10 +90,12 @@ def require_database(settings: PeerSettings) -> None:
     if not (directory / database).is_dir():
         names = ["files in lost+found" if name == "lost+found" else repr(name) for name in names_in_use(directory)]
         listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
+        has_keys = settings.gid and (directory / "state" / DATA_FILE).exists()
+        keep = f"{scan_advice(directory)}. " if has_keys else ""
         raise CannotOpen(
             f"{directory / database}/ does not exist, but {directory} is not empty: it has {listed}. Put the peer's data "
             "back as it was. If the peer has never run, move these away and start it again. Otherwise its disk is lost. "
-            f"{settings.lost_disk_advice()}"
+            f"{keep}{settings.lost_disk_advice()}"
         )
 
 

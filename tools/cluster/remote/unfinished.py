@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.peer.rescue_marker import put_back_text
-from shardkv.places import settings_file, split_name
+from shardkv.places import scan_advice, settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.common.recovery_text import BegunRecovery
@@ -62,6 +62,10 @@ class Situation:
     """The groups in which each peer waits for a snapshot that none can send. These are `down` for good."""
     lost: frozenset[str] = frozenset()
     """The peers of `shardkv up` that cannot start, because their log is gone, or the state of a kvsrv."""
+    with_state: frozenset[str] = frozenset()
+    """Those of them that still have their state."""
+    has_kvsrv: bool = False
+    """Whether its controller is a kvsrv."""
     errors: Mapping[str, str] = field(default_factory=dict)
     """The errors with which others of its peers have ended, by name. Their causes may be gone by now."""
     refused: frozenset[str] = frozenset()
@@ -137,6 +141,7 @@ def unfinished(now: Situation) -> list[Step]:
         if now.is_unseen:  # nothing suggests that a peer is lost
             return steps
     steps += _starts(now)
+    steps += _without_logs(now)
     steps += _without_disks(now)
     if (procedure := _next_repair(now) or _upgrade(now)) is not None:
         steps.append(procedure)
@@ -163,6 +168,20 @@ def _starts(now: Situation) -> Iterator[Step]:
             text = f"if {name} cannot start from its disk,"
         replace = command("shardkv peer replace", name, dir=now.folder)
         yield Step("replace", f"{text} give it a new disk, which its group fills", [replace], is_due=False)
+
+
+def _without_logs(now: Situation) -> Iterator[Step]:
+    """Name the `lost` peers of groups without a majority, and what to try before a repair gives something up."""
+    names = _peers_of(now.down - now.retired, set(now.lost))
+    if not names:
+        return
+    has_kvsrv = now.has_kvsrv and gid_in(names[0]) == 0
+    what = "log" if not has_kvsrv else "state" if len(names) == 1 else "state or log"
+    who = f"{names[0]} has lost its {what}" if len(names) == 1 else f"{', '.join(names)} have each lost their {what}"
+    texts = [f"{who}. If you can, put it back as it was, or mount its disk"]
+    # A rebuild needs nothing of a controller's state.
+    texts += [scan_advice(now.on_disk[name]) for name in names if name in now.with_state and gid_in(name)]
+    yield Step("lost", ". ".join(texts), is_due=False)
 
 
 def _next_repair(now: Situation) -> Step | None:
@@ -271,11 +290,16 @@ def _renewal(now: Situation) -> Step:
     return Step("renew", text, [*_stops(now, {0}), renew], is_due=False)
 
 
+def lost_to_rebuild(now: Situation) -> list[int]:
+    """Return the values of `ctrl rebuild --lost`: the shard groups for which it would wait in vain."""
+    return sorted(now.down - now.retired - {0})
+
+
 def _rebuild(now: Situation) -> Step:
     text = "the controllers have no configuration, and wait for a rebuild"
     if now.num:
         text = f"{_named(now.leading & now.left_out)} came back, but the last rebuild went on without that"
-    lost = sorted(now.down & now.groups - now.retired)
+    lost = lost_to_rebuild(now)
     text += f". Start {_named(lost)} first, if the peers still have their disks, and leave out --lost" * bool(lost)
     return Step("rebuild", text, [command("shardkv ctrl rebuild", lost=lost, dir=now.folder)])
 
@@ -325,7 +349,7 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
 
 def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word], list[str]]:
     """Return the values of `recover --from`, and sentences about those that are not at hand."""
-    survivors = _peers_of(lost - now.stateless, {*now.running, *now.on_disk} - now.lost - now.refused)
+    survivors = _peers_of(lost - now.stateless, {*now.running, *now.on_disk} - now.lost)
     sources: list[Word] = [now.on_disk.get(name) or (now.folder or Path()) / name for name in survivors]
     without_survivor = lost - {gid_in(name) for name in survivors}
     texts = []
@@ -334,6 +358,8 @@ def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word],
         texts.append(
             f"If there is no intact copy and no backup of {_named(without_survivor)}, --empty gives up those keys"
         )
+    if refused := [name for name in survivors if name in now.refused]:  # the error need not come from its disk
+        texts.append(f"If `recover` cannot read {' or '.join(refused)}, give it another copy or a backup instead")
     elsewhere = [name for name in survivors if name not in now.on_disk]
     if not elsewhere:
         return sources, texts

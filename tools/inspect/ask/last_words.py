@@ -187,4 +187,9 @@ def _exception(lines: list[str]) -> str:
 
 
 def _one_line(text: str) -> str:
-    return "".join(one if one.isprintable() else " " for one in text[:TEXT_MAX])
+    if len(text) > TEXT_MAX:
+        text = text[:TEXT_MAX]
+        if text.count("`") % 2:  # half a command must not be run
+            text = text.rpartition("`")[0]
+        text = f"{text.rstrip()} ..."
+    return "".join(one if one.isprintable() else " " for one in text)

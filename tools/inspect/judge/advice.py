@@ -16,6 +16,7 @@ OLD_COPY = (
 )
 BY_HAND = "directories were moved or copied by hand, or the wrong disk is mounted"
 UP = "`shardkv up --detach --dir DIR`"
+REBUILD = "`shardkv ctrl rebuild --dir DIR`"
 
 
 def replacing(disk: Disk) -> str:
@@ -36,8 +37,26 @@ def new_controllers(place: Path) -> str:
     # A rebuild asks the shard groups, so they must run.
     start = "start the new controllers as it says, and all other peers" if is_served(place) else UP
     return (
-        f"run `shardkv ctrl renew --dir DIR`, then {start}, then `shardkv ctrl rebuild --dir DIR`. That loses the tokens "
+        f"run `shardkv ctrl renew --dir DIR`, then {start}, then {REBUILD}. That loses the tokens "
         "of your programs, but no key."
+    )
+
+
+def without_groups(advice: str, lost: Sequence[int]) -> str:
+    """Revise the rebuild that `new_controllers` has put into `advice`, so that it does not wait for the `lost` groups."""
+    if not lost:
+        return advice
+    rebuild = command("shardkv ctrl rebuild", lost=list(lost), dir="DIR")
+    revised = advice.replace(REBUILD, f"`{rebuild}` (leave out --lost for a group that runs again)")
+    return revised.replace("but no key.", "but no key of a running group.")
+
+
+def from_a_copy(gid: int) -> str:
+    """Say how to go on without a shard group. `gid` is below 1 if its number is unknown."""
+    recover = command("shardkv recover", gid if gid > 0 else "GID", from_="SURVIVOR_OR_BACKUP", dir="DIR")
+    return (
+        f"`{recover}` takes this group's shards from an intact copy or a backup (if it is the only group, add --to and a "
+        "new group's number). Other groups keep their writes."
     )
 
 

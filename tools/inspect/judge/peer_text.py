@@ -10,11 +10,12 @@ from shardkv.peer.rescue_marker import put_back_text
 from shardkv.places import log_file
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.shell import command
+from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.ask.last_words import LastWords, Relapse
 from shardkv.tools.inspect.ask.scope import by_its_name, start_command
 from shardkv.tools.inspect.facts import Disk, Line, Problem
 from shardkv.tools.inspect.judge import cross_text
-from shardkv.tools.inspect.judge.advice import BY_HAND, OLD_COPY, new_controllers
+from shardkv.tools.inspect.judge.advice import BY_HAND, OLD_COPY, from_a_copy, new_controllers
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, Kind, listed
 from shardkv.tools.inspect.judge.group import Group, Log
 from shardkv.tools.inspect.phrases import OWN_MACHINE
@@ -28,9 +29,6 @@ STRAY_COPY = "No peer has a directory of this name. If it is a copy, move it els
 ONLY_DISK = "No other disk has this data. Keep a copy. Restore a backup, or see what is left:"
 ONLY_PEER = "No other peer has this data. Keep a copy."
 GROUP_UNREADABLE = "No peer of its group can be read. Keep copies."
-FROM_A_COPY = (
-    "`shardkv recover` takes this group's shards from a backup or an intact copy. Other groups keep their writes."
-)
 INSPECT_THE_GROUP = "Keep a copy. If the peer has a group, inspect the whole cluster: the others may have everything."
 PUT_STATE_BACK = (
     "Its log is compacted, and no peer at hand can send it a state. Keep a copy. Put its newest state/ back."
@@ -76,7 +74,8 @@ def without_its_group(disk: Disk, *, is_controller: bool, state_only: bool) -> s
     """Name the way that loses least if no other peer has the data of a damaged disk."""
     if is_controller:  # the shard groups can tell what matters of it
         return f"If you have its newest files, put them back. Otherwise {new_controllers(disk.place)}"
-    return f"{FROM_A_COPY} See what is left here: {salvage(disk, state_only=state_only)}"
+    gid = disk.owner.gid if disk.owner else gid_in(by_its_name(disk.place).name)
+    return f"First see what is left here: {salvage(disk, state_only=state_only)} {from_a_copy(gid)}"
 
 
 def put_back(copy: Path) -> str:
@@ -134,7 +133,7 @@ def no_state(group: Group, stateless: Sequence[str]) -> Finding:
     """Report a group that has lost all its states."""
     text = "no peer has a state that its log continues: what was compacted is lost"
     cause = "state/ was lost on all peers"
-    otherwise = FROM_A_COPY if group.gid else new_controllers(group.disks[0].place)
+    otherwise = from_a_copy(group.gid) if group.gid else new_controllers(group.disks[0].place)
     advice = f"Keep copies. Put the newest state/ of one peer back. Otherwise {otherwise}"
     return Finding("fault", "no-state", group.place, text, tuple(stateless), (), cause, advice)
 

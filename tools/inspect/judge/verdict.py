@@ -95,14 +95,14 @@ def _run_checks(reading: _Reading) -> list[Finding]:
     for group in reading.groups:
         findings = revise_rollback_advice(group, findings)
 
-    # 4. Say where the cluster stands. `_unchecked` must know whether anything is wrong so far, and `_next_steps` reads
+    # 4. Say where the cluster stands. `_unchecked` must know whether anything is wrong so far. `_with_next_steps` reads
     # from the faults which groups are down.
     # The notes that merely name an old disk ("set-aside") wait for step 5.
     findings += (finding for finding in about_old_disks if finding.kind != "set-aside")
     findings += _unchecked(scope, members, findings)
     findings += shard_check.change_notes(members.groups, known)
     findings += shard_check.repair_notes(known, "group 0")
-    findings += _next_steps(reading, findings)
+    findings = _with_next_steps(reading, findings)
 
     # 5. Add the notes on which no check depends.
     findings += peer_check.crashes(reading.groups, len(reading.disks), reading.words)
@@ -206,7 +206,7 @@ def _unchecked(scope: Scope, members: Members, earlier: Sequence[Finding]) -> li
     return unchecked
 
 
-def _next_steps(reading: _Reading, earlier: Sequence[Finding]) -> list[Finding]:
+def _with_next_steps(reading: _Reading, earlier: Sequence[Finding]) -> list[Finding]:
     # Retired groups matter here: a recovery reads their disks, and their peers must not run. A disk that was set aside
     # no longer stands for its peer.
     retired = [disk for disk in reading.retired if disk.place not in reading.scope.aside]

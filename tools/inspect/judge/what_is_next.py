@@ -11,10 +11,11 @@ from dataclasses import replace
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, lost_to_rebuild, unfinished
 from shardkv.tools.inspect.ask.scope import Scope
 from shardkv.tools.inspect.facts import Disk, Stage
 from shardkv.tools.inspect.judge import cluster_text
+from shardkv.tools.inspect.judge.advice import without_groups
 from shardkv.tools.inspect.judge.cluster_text import Outage
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding
 from shardkv.tools.inspect.judge.group import Group
@@ -26,13 +27,16 @@ from shardkv.tools.inspect.judge.shard_check import InForce, frozen, left_frozen
 def what_is_next(
     disks: Sequence[Disk], scope: Scope, members: Members, known: InForce | None, earlier: Sequence[Finding]
 ) -> list[Finding]:
-    """Return a fault for each step that is due, and notes for the rest. `disks` include those of retired groups."""
+    """Return the `earlier` findings, then a fault for each step that is due, and notes for the rest. `disks` include those
+    of retired groups."""
     now = _situation(disks, scope, members, known, earlier)
     steps = [
         Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=step.advice)
         for step in unfinished(now)
     ]
-    return [*steps, *_not_served(now, members, known), *_old_level(now)]
+    # Each of them was made from one group, and could not know that others are lost too.
+    revised = [replace(one, advice=without_groups(one.advice, lost_to_rebuild(now))) for one in earlier]
+    return [*revised, *steps, *_not_served(now, members, known), *_old_level(now)]
 
 
 def _situation(
