@@ -185,7 +185,12 @@ def test_the_commands_can_be_killed_and_run_again(cluster: LocalCluster, shell: 
                 with suppress(subprocess.TimeoutExpired):
                     command.wait(0.001)
             command.send_signal(signal.SIGKILL)
+        disk = folder / line.split()[-1]
+        made = {path.name for path in disk.glob("*")}
         shell.run(f"shardkv {line}")
+        if "add" in line and made and "log" not in made:  # the kill has come while the new disk was being made
+            half_made = disk.with_suffix(".replaced").rename(shell.folder / f"half of {disk.name}")
+            assert {path.name for path in half_made.iterdir()} == made
 
     killed("peer add server-1-1", (folder / "server-1-1").exists)
     killed("peer add server-1-2", lambda: "server-1-2" in cluster.manifest.names())
