@@ -16,7 +16,7 @@ from operator import attrgetter
 from os.path import commonprefix
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, Protocol
 
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.group_history import GroupHistory
@@ -44,7 +44,7 @@ class Write(NamedTuple):
 
     `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is no write, but marks the
     beginning of a term. `to_key` is what it did to the key that was asked about: "created", "destroyed" (overwritten or
-    removed) or "" (nothing).
+    removed) or "" (nothing). Only a `Watcher` gets `changes`, which `read.write_counts.write_counts` describes.
     """
 
     time_ms: int
@@ -60,6 +60,7 @@ class Write(NamedTuple):
     highest: str
     to_key: str
     gid: int
+    changes: Sequence[Any] = ()
 
 
 @dataclass(slots=True, eq=False)
@@ -127,6 +128,18 @@ class RunList:
     damaged: bool = False
 
 
+class Watcher(Protocol):
+    """A caller of `list_runs` that needs each write with its keys, and the values that some `clients` have replaced."""
+
+    clients: list[int]
+
+    def group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+        """Learn that no write of a group is missing between this time and its last entry that could be read."""
+
+    def written(self, run: WriteRun, write: Write) -> None:
+        """Learn of a write. The writes come in no useful order, and the run may still grow."""
+
+
 def list_runs(
     groups: Groups,
     shards: int | None,
@@ -136,6 +149,7 @@ def list_runs(
     names: Mapping[str, str] | None = None,
     around: tuple[int, int] | None = None,
     progress: Progress = unwatched,
+    watcher: Watcher | None = None,
 ) -> RunList:
     """Read the recent writes of `groups` to keys that begin with `prefix`, and return them as runs.
 
@@ -146,16 +160,22 @@ def list_runs(
     listing = RunList()
     watched = None if key is None else key.hex()
     options = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
+    if watcher:  # only then, because running peers of older releases refuse the option
+        options["values_of"] = watcher.clients
     with ExitStack() as stack:
         # Each group has one file for its batches, and one for its single writes.
         files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
         for number, (gid, group) in enumerate(sorted(groups.items())):
             of_group = part_of(progress, number, len(groups))
-            listing.complete_after[gid] = _read_group(group, options, files[gid], listing, of_group) if group else None
+            listing.complete_after[gid] = None
+            if group and group.shapes:
+                after_ms = _read_group(group, options, files[gid], listing, of_group)
+                if watcher:
+                    watcher.group_read(group, after_ms)
         batches = merge(*(_writes(file, gid) for gid, (file, _) in files.items()))
         singles = merge(*(_writes(file, gid) for gid, (_, file) in files.items()))
-        runs = _grouped(batches)  # first, because a single put may belong to a load that begins after it
-        runs += _grouped(_outside_of_loads(singles, runs))
+        runs = _grouped(batches, watcher)  # first, because a single put may belong to a load that begins after it
+        runs += _grouped(_outside_of_loads(singles, runs, watcher), watcher)
     listing.runs = sorted(runs, key=attrgetter("first_ms", "last_ms"))
     for run in runs:
         # Only a whole pause before it, in every group, shows that a run did not begin earlier.
@@ -167,18 +187,17 @@ def list_runs(
 def _read_group(
     group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], listing: RunList, progress: Progress
 ) -> int | None:
-    """Spool the recent writes of a group into `files`, and return its time for `RunList.complete_after`.
+    """Spool the recent writes of a group into `files`, and return the time after which they have no gap, or None.
 
+    That time goes into `listing.complete_after` only if they were read to their end.
     `options` are arguments for `read.write_counts.write_counts`. What cannot be read is noted in `listing`. The peer
     that reaches back furthest is read first, and the others add only later entries, so each entry counts once.
     """
-    if not (shapes := group.shapes):
-        return None
-    newest = max(shapes.values(), key=attrgetter("last"))
+    newest = max(group.shapes.values(), key=attrgetter("last"))
     committed = group.commitment().last.index
     done = 0
     done_offsets = [0] * len(files)
-    complete_after: int | None = None
+    complete_after = None if newest.last.index else 0  # empty logs lack nothing
     # A quick look saves the time to ask each peer how far back it reaches.
     for place, last in _sources(group, whole_past=not options["around"]):
         if last <= done:  # earlier peers had all of its entries
@@ -208,9 +227,9 @@ def _read_group(
     # The newest log is read to its end, which may have acknowledged writes that no disk proves committed.
     if done > committed:
         listing.limits.append(f"whether group {group.gid} committed its entries after {committed}: they are counted")
-    if done < newest.last.index:  # the newest writes are missing
-        return None
-    return complete_after if done else 0  # empty logs lack nothing
+    if done >= newest.last.index:  # otherwise the newest writes are missing
+        listing.complete_after[group.gid] = complete_after
+    return complete_after
 
 
 def _spool(rows: Sequence[Sequence[object]], files: Sequence[IO[str]]) -> None:
@@ -266,10 +285,11 @@ def _batches(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator[Row]
 
 def _writes(file: IO[str], gid: int) -> Iterator[Write]:
     file.seek(0)
-    return (Write._make((*row, gid)) for line in file for row in json.loads(line))
+    at = Write._fields.index("gid")
+    return (Write._make((*row[:at], gid, row[at:])) for line in file for row in json.loads(line))
 
 
-def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
+def _grouped(writes: Iterable[Write], watcher: Watcher | None) -> list[WriteRun]:
     """Group writes, which come in the order of their times, into runs."""
     runs: list[WriteRun] = []
     latest: dict[tuple[object, ...], WriteRun] = {}
@@ -288,10 +308,12 @@ def _grouped(writes: Iterable[Write]) -> list[WriteRun]:
             runs.append(run)
             latest[series] = run
         run.add(one)
+        if watcher:
+            watcher.written(run, one)
     return runs
 
 
-def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun]) -> Iterator[Write]:
+def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun], watcher: Watcher | None) -> Iterator[Write]:
     """Add each single put within `BESIDE_MS` of a load of its client to that load, and yield all other writes."""
     loads: dict[tuple[int, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
@@ -301,5 +323,7 @@ def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun]) -> Ite
         spans = loads.get((one.client, one.by), []) if one.kind == "put" else []
         if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
             spans[at - 1][2].add(one)
+            if watcher:
+                watcher.written(spans[at - 1][2], one)
         else:
             yield one
