@@ -54,6 +54,7 @@ class Verb(NamedTuple):
 
 
 VERBS = {
+    "each": Verb("verbs:each", over_network=False),
     "info": Verb("read.info:info"),
     "heading": Verb("read.info:who"),
     "starts": Verb("read.info:starts", over_network=False),
@@ -107,6 +108,15 @@ def prepare(arguments: Sequence[str]) -> None:
     verb = arguments[1] if arguments[0] == "--viewer" else arguments[0]
     if verb in VERBS:  # a caller over the network may send any word
         _function_of(verb)
+    if arguments[0] == "each":
+        for asked in json.loads(arguments[1])["questions"]:
+            _function_of(asked)
+
+
+def each(*directories: Path, questions: dict[str, Row]) -> Iterable[Row]:
+    """Yield for each directory the answers by verb. `questions` has the options of verbs that answer with one object."""
+    for directory in directories:
+        yield {verb: _function_of(verb)(directory, **options) for verb, options in questions.items()}
 
 
 def answer(verb: str, options: Row, places: list[str]) -> int:
