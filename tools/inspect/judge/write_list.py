@@ -16,7 +16,7 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.mass_writes import mass_runs_of_key
 from shardkv.tools.inspect.ask.reader import Unreadable, maybe, read_each
-from shardkv.tools.inspect.ask.runs import PAUSE_MS, Groups, RunList, WriteRun, list_runs
+from shardkv.tools.inspect.ask.runs import PAUSE_MS, Groups, RunList, Watcher, WriteRun, list_runs
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
 from shardkv.tools.inspect.configs import Configuration
@@ -30,7 +30,9 @@ SHOWN = 2
 largest neighbours."""
 
 
-def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress = unwatched) -> RunList:
+def write_list(
+    path: Path, prefix: bytes, shards: int | None, progress: Progress = unwatched, watcher: Watcher | None = None
+) -> RunList:
     """Return the recent runs of writes to keys that begin with `prefix`, and what is missing.
 
     `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of
@@ -52,7 +54,7 @@ def write_list(path: Path, prefix: bytes, shards: int | None, progress: Progress
     unread = [error.message for error in errors] + [f"{lost.name} is missing or empty" for lost in scope.lost]
     # `aside` are old disks, and `beside` are folders with more peers inside the cluster's directory.
     unread += [f"what {other} has: it was not read" for other in (*scope.aside, *scope.beside)]
-    listing = runs_of_peers(heads, known, shards, prefix=prefix, unread=unread, progress=progress)
+    listing = runs_of_peers(heads, known, shards, prefix=prefix, unread=unread, progress=progress, watcher=watcher)
     # A peer that is only out of reach may be intact. Any other error is damage.
     listing.damaged |= any(error.exit_code != UNREACHABLE for error in errors)
     # A group has None if there is no time after which all its writes are known.
@@ -71,6 +73,7 @@ def runs_of_peers(
     key: bytes | None = None,
     unread: Sequence[str] = (),
     progress: Progress = unwatched,
+    watcher: Watcher | None = None,
 ) -> RunList:
     """Return the recent runs of writes that some peers of one cluster hold.
 
@@ -84,7 +87,7 @@ def runs_of_peers(
     controllers = [path for path, peer in heads.items() if peer.gid == 0]
     names = token_names_of(controllers, head.cluster) if controllers else AtHand(place).token_names
     shards = shards or head.shard_count or AtHand(place).shards
-    listing = list_runs(groups, shards, prefix=prefix, key=key, names=names, progress=progress)
+    listing = list_runs(groups, shards, prefix=prefix, key=key, names=names, progress=progress, watcher=watcher)
     _note_forks(listing, groups)
     _note_former_groups(listing, groups, known)
     listing.limits += unread
