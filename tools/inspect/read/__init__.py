@@ -14,6 +14,7 @@ These modules give access to the files. Each builds on those above it:
     shard_count      finds out how many shards the peer's cluster has
     readable         reads the log's entries, and goes on past damaged records
     state            reads keys and sessions, and has `Player`, which applies entries as a peer does
+    effects          applies one operation, and tells what it did: its reply, and its rows before and after
     window           restores the state at any index of the window
     spilling_window  does the same in bounded memory, with temporary files
     entry_source     joins the entries of the log with the compacted ones of the recent past

@@ -92,7 +92,9 @@ def decoded_operation(operation: Operation) -> Decoded:
 def keys_in(command: Command | None) -> list[bytes]:
     """Return the keys that a command names, in order and each once."""
     if isinstance(command, Transact):
-        return list(dict.fromkeys(keys_of([command])))
+        parts = (*command.checks, *command.steps, *command.otherwise)
+        # Without inner transactions, a large batch is much faster this way.
+        return list(dict.fromkeys(keys_of(parts) if Transact in map(type, parts) else [part.key for part in parts]))
     return [command.key] if isinstance(command, KeyCommand) else []
 
 
