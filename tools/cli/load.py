@@ -17,13 +17,13 @@ import trio
 import shardkv
 from shardkv.client.api import Client
 from shardkv.errors import leaves
-from shardkv.replies import Row
 from shardkv.store.multi_process import why_not_shareable
-from shardkv.tools.cli.common import client_options, one_line_errors, put_out, status_line, told_to_end
+from shardkv.tools.cli.common import client_options, one_line_errors, printable, put_out, status_line, told_to_end
 from shardkv.tools.cli.data import has_store, print_row, report_write, wall_ms, with_client
 from shardkv.tools.common.failure import MAYBE, USAGE, Failure, fail, warn
 from shardkv.tools.loading.csv_rows import Columns
 from shardkv.tools.loading.duplicates import check_file
+from shardkv.tools.loading.preview import Preview
 from shardkv.tools.loading.reader import read_batches
 from shardkv.tools.loading.rows import InputRow, Notes
 from shardkv.tools.loading.writer import Counts, Writer
@@ -50,7 +50,12 @@ def _encoding(context: click.Context, option: click.Parameter, name: str | None)
     is_flag=True,
     help="Skip rows that look like a lock: an expiry, and 16 bytes, not all printable ASCII.",
 )
-@click.option("--dry-run", is_flag=True, help="Write nothing. List the stored rows whose values would be overwritten.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Write nothing. List the stored rows whose values would be overwritten, "
+    "and on standard error the keys that would be created or get another expiry.",
+)
 @click.option("--create", is_flag=True, help="Create an embedded store in --dir, if there is none.")
 @click.option("--key-column", default="key", show_default=True, metavar="NAME", help="The CSV column of the keys.")
 @click.option(
@@ -83,13 +88,8 @@ def load(
     """
     if create and (connect is not None or dry_run):
         raise click.UsageError("--create cannot be combined with --connect, SHARDKV_CONNECT or --dry-run")
-    columns, overwritten = Columns(options["key_column"], options["value_column"]), 0
-
-    def preview(row: Row) -> None:
-        nonlocal overwritten
-        overwritten += 1
-        print_row(row, as_json)
-
+    columns = Columns(options["key_column"], options["value_column"])
+    preview = Preview(wall_ms, partial(print_row, as_json=as_json), _name_key)
     writer = Writer(wall_ms, options["keep_existing"], options["skip_locks"], preview if dry_run else None)
     counts, notes = writer.counts, Notes()
     told_to_end()
@@ -109,9 +109,14 @@ def load(
             put_out(asdict(counts))
         _fail(failure, file, Counts() if dry_run else counts)
     if dry_run:
-        warn(f"dry run: {_summary(counts, 'would be written')}; stored values that would change: {overwritten:,}")
+        warn(f"dry run: {_summary(counts, 'would be written')}; {preview.summary()}")
     else:
         report_write(as_json, asdict(counts), _summary(counts))
+
+
+def _name_key(key: bytes, what: str) -> None:
+    """Use standard error, because programs take each line of standard output for a stored row."""
+    click.echo(f"{what}: {printable(key)}", err=True)
 
 
 def _opened(file: str) -> AbstractContextManager[BinaryIO]:

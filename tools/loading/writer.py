@@ -7,14 +7,12 @@ from dataclasses import dataclass, field
 
 from shardkv.client import many
 from shardkv.client.api import Client
-from shardkv.errors import KvError, Maybe, NoKey
+from shardkv.errors import KvError, Maybe
 from shardkv.limits import MAX_TTL_MS
 from shardkv.methods import TICKET_BYTES
 from shardkv.protocol import Check, SetStep, Step, Transact
-from shardkv.replies import Row, Versioned
+from shardkv.tools.loading.preview import Preview
 from shardkv.tools.loading.rows import InputRow
-
-PREVIEW_KEYS = 128
 
 
 @dataclass
@@ -40,12 +38,12 @@ def looks_like_a_lock(value: bytes, expires_ms: int | None) -> bool:
 
 @dataclass
 class Writer:
-    """One load. With `preview` it writes nothing, and passes it each stored row whose value would change."""
+    """One load. With `preview` it writes nothing, and only compares the rows with the store."""
 
     wall_ms: Callable[[], int]
     keep_existing: bool = False
     skip_locks: bool = False
-    preview: Callable[[Row], None] | None = None
+    preview: Preview | None = None
     counts: Counts = field(default_factory=Counts)
 
     async def write(self, kv: Client, batch: list[InputRow]) -> None:
@@ -58,7 +56,7 @@ class Writer:
             counts.locks += live - len(rows)
         winners = {row[1]: row for row in (reversed(rows) if self.keep_existing else rows)}
         if self.preview is not None:
-            results = await self._compare(kv, winners, self.preview)
+            results = await self.preview.compare(kv, winners, self.keep_existing)
         else:
             counts.unknown = len(rows)  # stays if the load is interrupted
             results = await self._store(kv, winners)
@@ -80,21 +78,6 @@ class Writer:
             return results
         others = {key: row[2] for key, row in rows.items() if key not in plain}
         return {**results, **await many.write_many(kv, others, step, kv.deadline_s)}
-
-    async def _compare(
-        self, kv: Client, rows: dict[bytes, InputRow], preview: Callable[[Row], None]
-    ) -> Mapping[bytes, int | KvError]:
-        """The results that `_store` would have. Few keys are read at a time, because each stored value may be large."""
-        results: dict[bytes, int | KvError] = {}
-        keys = list(rows)
-        for first in range(0, len(keys), PREVIEW_KEYS):
-            for key, found in (await kv.get_many(keys[first : first + PREVIEW_KEYS])).items():
-                if not isinstance(found, Versioned | NoKey):
-                    raise found
-                results[key] = int(isinstance(found, NoKey) or not self.keep_existing)
-                if isinstance(found, Versioned) and results[key] and found.value != rows[key][2]:
-                    preview(Row(key, *found))
-        return results
 
     def _count(self, rows: list[InputRow], results: Mapping[bytes, int | KvError]) -> None:
         counts, done = self.counts, len(rows)

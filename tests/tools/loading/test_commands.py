@@ -91,6 +91,29 @@ def test_skipped_rows_are_counted_and_a_dry_run_lists_what_would_change():
     assert stored() == before | {"new": "4" * 16}
 
 
+@pytest.mark.medium
+def test_a_dry_run_names_the_keys_that_would_come_back_or_get_another_expiry():
+    with shardkv.open_sync("store") as kv:
+        kv.put_many(dict.fromkeys(("lasting", "gets"), b""), check=True)
+        for key in ("same", "loses", "earlier", "later"):
+            kv.put(key, b"", ttl=2 * DAY_MS / 1000)
+    ends_ms = json.loads(run("scan --json --prefix same --dir store").stdout)["expires_ms"]
+    ends = {b"gone\n": 0, b"lasting": 0, b"same": ends_ms, b"gets": ends_ms, b"loses": 0}
+    ends |= {b"earlier": ends_ms - DAY_MS, b"later": ends_ms + DAY_MS}
+    text = "\n".join(json.dumps(json_row(key, b"", 1, expires_ms)) for key, expires_ms in ends.items())
+    done = run("load - --dir store --dry-run", text)
+    *named, summary = done.stderr.splitlines()
+    assert named == [
+        "would be created: gone\\x0a",
+        "would get an expiry: gets",
+        "would lose its expiry: loses",
+        "would expire earlier: earlier",
+        "would expire later: later",
+    ]
+    assert not done.stdout and "created: 1;" in summary and "expiry: 4;" in summary
+    assert run("load - --dir store --dry-run --keep-existing", text).stderr.splitlines()[:-1] == named[:1]
+
+
 @pytest.mark.parametrize("size", [1, 2, 9])
 @pytest.mark.parametrize(("option", "value", "written"), [("", "3", 3), ("--keep-existing", "1", 1)])
 def test_the_rows_of_a_pipe_count_in_order(monkeypatch, size, option, value, written):

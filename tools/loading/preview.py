@@ -1,0 +1,85 @@
+"""What a load would change, for `shardkv load --dry-run`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from shardkv.client.api import Client
+from shardkv.client.expiry_scan import AGREE_MS
+from shardkv.client.in_flight import call_each
+from shardkv.errors import KvError, NoKey
+from shardkv.replies import Row, Versioned
+from shardkv.tools.loading.rows import InputRow
+
+PREVIEW_KEYS = 128
+"""Few keys are read at a time, because each stored value may be large."""
+
+
+@dataclass
+class Preview:
+    """The counts of one dry run. `show_row` gets each stored row whose value would change.
+
+    `show_key` gets each other key that would change, and words that say how.
+    """
+
+    wall_ms: Callable[[], int]
+    show_row: Callable[[Row], None]
+    show_key: Callable[[bytes, str], None]
+    overwritten: int = 0
+    created: int = 0
+    other_expiry: int = 0
+
+    async def compare(
+        self, kv: Client, rows: dict[bytes, InputRow], keep_existing: bool
+    ) -> Mapping[bytes, int | KvError]:
+        """Show what these rows would change. Return 1 for each key that would be written, else 0. Raises `KvError`."""
+        results = {}
+        keys = list(rows)
+        for first in range(0, len(keys), PREVIEW_KEYS):
+            same_value = []
+            for key, found in (await kv.get_many(keys[first : first + PREVIEW_KEYS])).items():
+                results[key] = int(isinstance(found, NoKey) or not keep_existing)
+                if not isinstance(found, Versioned):
+                    self._missing(key, found)
+                elif keep_existing:
+                    continue
+                elif found.value == rows[key][2]:
+                    same_value.append(key)
+                else:
+                    self.overwritten += 1
+                    self.show_row(Row(key, *found))
+            changes = await call_each(same_value, lambda key: self._expiry_change(kv, key, rows[key][3]))
+            for key, change in changes.items():
+                if isinstance(change, KvError):  # it may have expired just now
+                    self._missing(key, change)
+                elif change:
+                    self.other_expiry += 1
+                    self.show_key(key, change)
+        return results
+
+    def _missing(self, key: bytes, error: KvError) -> None:
+        if not isinstance(error, NoKey):
+            raise error
+        self.created += 1
+        self.show_key(key, "would be created")
+
+    async def _expiry_change(self, kv: Client, key: bytes, expires_ms: int | None) -> str:
+        """Say how `expires_ms` would change a stored key's expiry, or return ""."""
+        asked_ms = self.wall_ms()
+        left_s = await kv.ttl(key)
+        if left_s is None:
+            return "" if expires_ms is None else "would get an expiry"
+        if expires_ms is None:
+            return "would lose its expiry"
+        # The store has measured the time that is left at some moment during the call, and by its own clock.
+        if expires_ms < asked_ms + left_s * 1000 - AGREE_MS:
+            return "would expire earlier"
+        return "would expire later" if expires_ms > self.wall_ms() + left_s * 1000 + AGREE_MS else ""
+
+    def summary(self) -> str:
+        """Return the counts in words."""
+        return (
+            f"missing keys that would be created: {self.created:,}; keys that would only get another expiry: "
+            f"{self.other_expiry:,}; stored values that would change: {self.overwritten:,}"
+        )
