@@ -24,44 +24,14 @@ from shardkv.tools.inspect.judge import key_history
 from shardkv.tools.inspect.judge.write_list import write_list
 from shardkv.tools.inspect.read import spilling_window, write_counts
 from shardkv.tools.inspect.read.state import Player
-from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
-from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process, run
+from tests.tools.inspect.write_stories import listed, played, side_of_a_fork, text
 
 pytestmark = pytest.mark.slow
 
 COUNTS = ("created", "overwritten", "removed")
-
-
-def played(folder: Path, story, *, replicas: int = 1, seed: int = 1) -> Path:
-    """Run `story(world, cluster)` on two groups, and write their directories."""
-
-    async def body(world) -> None:
-        cluster = SimCluster(world, controllers=1, replicas=replicas, shards=4, service=True)
-        for gid in (0, 1, 2):
-            cluster.group(gid).start()
-        await cluster.controller_client().init({gid: cluster._servers(gid) for gid in (1, 2)}, deadline_s=30.0)
-        await story(world, cluster)
-        await trio.sleep(1)
-        write_directories(cluster._raft_groups(), folder)
-
-    simulate(body, seed=seed)
-    return folder
-
-
-def listed(*arguments: object) -> tuple[list[dict], dict]:
-    with in_this_process():
-        code, out, said = run("history", *arguments, "--json")
-    assert code == 0, said
-    *runs, end = map(json.loads, out.splitlines())
-    return runs, end
-
-
-def text(*arguments: object) -> str:
-    with in_this_process():
-        return run("history", *arguments)[1]
 
 
 def totals(runs: list[dict]) -> list[int]:
@@ -351,23 +321,6 @@ def test_a_running_peer_lists_its_writes_over_the_network(tmp_path) -> None:
     assert "other groups" in end["limits"][-1] and " DIR " in runs[-1]["command"]
 
 
-def side_of_a_fork(folder: Path, key: str, *, compacts: bool, later_puts: int) -> Path:
-    """Put "order", which is in group 2, and then the key."""
-
-    async def story(world, cluster) -> None:
-        kv = cluster.client()
-        await kv.put("order", b"paid")
-        await kv.put(key, b"lost")
-        await trio.sleep(3)
-        for peer in cluster.group(2).peers.values() if compacts else ():
-            peer.node.compact_to(peer.node.status().last.index, False)
-        await trio.sleep(3)
-        for number in range(later_puts):
-            await kv.put(f"k{number}", key.encode())
-
-    return played(folder / key, story, replicas=2)
-
-
 def test_the_history_of_a_key_names_a_fork_whose_other_side_has_compacted_a_write_to_it(tmp_path: Path) -> None:
     ours = side_of_a_fork(tmp_path, "other", compacts=False, later_puts=10)
     theirs = side_of_a_fork(tmp_path, "order", compacts=True, later_puts=10)
@@ -407,7 +360,7 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
     assert failed and totals(runs) == [10, 0, 0]
 
 
-def test_the_text_warns_that_a_command_may_save_the_whole_store(tmp_path) -> None:
+def test_the_text_offers_the_exact_undo_in_place_of_a_command_that_saves_the_whole_store(tmp_path) -> None:
     async def story(world, cluster) -> None:
         kv = cluster.client()
         for key in ("apple", "berry", "zoo"):
@@ -419,5 +372,7 @@ def test_the_text_warns_that_a_command_may_save_the_whole_store(tmp_path) -> Non
     folder = played(tmp_path, story)
     runs, _ = listed(folder)
     assert set(saved(runs[-1]["command"])) == {"apple", "berry", "zoo"}
-    assert "the whole store" in text(folder) and "the whole store" in text(folder, "apple")
-    assert "deleted on purpose" in text(folder)
+    for shown in (text(folder), text(folder, "apple")):
+        assert runs[-1]["undo"] in shown.splitlines() and "before.jsonl" not in shown
+    with_prefix = text(folder, "--prefix", "a")
+    assert with_prefix.index("undo.jsonl") < with_prefix.index("later writes too") < with_prefix.index("before.jsonl")

@@ -19,25 +19,20 @@ from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 from shardkv.tools.inspect import times
 from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_runs_of_key
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
+from shardkv.tools.inspect.ask.run_names import RunName, key_argument, undo_command
 from shardkv.tools.inspect.ask.runs import RunList, WriteRun
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import Row, clock, counted, is_text, key_meant, quoted, safe, span
+from shardkv.tools.inspect.words import Row, clock, counted, key_meant, quoted, safe, span
 from shardkv.tools.legacy.names import with_old_keys
 
 SAVE = " > before.part && mv before.part before.jsonl"
 """The end of a saving command. A rerun fails once the past has expired, and must not destroy the file."""
 
-WITH_PREFIX = "-- To undo an accident, paste the command under its FIRST run. It saves all keys with the prefix."
-WHAT_IS_SAVED = (
-    "-- For a run of several keys, the command saves ALL keys with their common prefix, even the whole store."
-)
-WITHOUT_PREFIX = f"{WHAT_IS_SAVED}\n-- To choose the keys, or if an accident has several runs, add --prefix."
-HOW_TO_LOAD = """\
--- Then `shardkv load before.jsonl` restores the keys. It overwrites later writes to them, which --dry-run lists.
--- It also brings back keys that were deleted on purpose since, and old ttls. --dry-run does not list those.
--- Keys that were created after the saved time stay, also those that the accident created."""
+HOW_TO_UNDO = """\
+-- To undo a run, paste its `inspect undo` command, which only saves a file. Then run `shardkv load undo.jsonl`.
+-- If an accident has several runs, add the names of the others to that one command."""
 NO_CLUSTER = (
     "-- For DIR, give a directory with peers of all groups. Check its list: a run may begin earlier in another group."
 )
@@ -70,8 +65,8 @@ def history(
 
     DIR is the directory of a cluster or of one peer, or a peer's address. Without KEY, the writes to the whole store or to
     --prefix are listed as runs. A run is one client's writes of one kind, without a long pause. A run that removed or
-    overwrote keys has a command that saves them from before it, for `shardkv load`. If they are several, it saves ALL keys
-    with their common prefix; with --prefix, all keys with that prefix. The last lines say since when the list is complete.
+    overwrote keys has an `inspect undo` command, which saves their old values for `shardkv load`.
+    The last lines say since when the list is complete.
     --since, --until and --group select whole runs, and never cut one.
 
     With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
@@ -86,7 +81,9 @@ def history(
     Example: shardkv inspect history shardkv-data greeting
              shardkv inspect history shardkv-data --prefix user/
     --json: without KEY, one object per run: kind (put load delete transaction) by client created overwritten removed
-    prefix (hex) groups first_ms last_ms whole (it did not begin earlier) command (or null); last: complete [{gid after_ms
+    prefix (hex) groups first_ms last_ms whole (it did not begin earlier) run (its name) undo (the command that writes
+    undo.jsonl, or null) command (one that saves ALL keys with --prefix, or else with the run's prefix, in before.jsonl; or
+    null); last: complete [{gid after_ms
     (0: from the beginning, null: never)}] limits [text] damaged.
     With KEY: one object per line: first peer at through_log stored, as of `get`, key shard first last commit start (the
     state that the log was applied to), for a cluster all from the key's last owner; then for each operation: peer
@@ -94,7 +91,8 @@ def history(
     applied client seq token (from level 3 on) by (the token in words) command and its fields, text, outcome: null if it is
     not known, or effect (applied none duplicate refused, null if not known) code fields tick version_after told_by
     (replay session) text; last: present (the stored key) and now (after the committed log), both as of `get`, limits
-    [text] damaged mass_writes [{kind (delete load) client keys prefix (hex) groups first_ms last_ms whole command}].
+    [text] damaged mass_writes [{kind (delete load) client keys prefix (hex) groups first_ms last_ms whole run undo
+    command}].
     """
     if key is None and export is not None:
         fail("--export needs a KEY: the list of all writes comes from the peers' recent past", USAGE)
@@ -157,41 +155,72 @@ def _show_list(
     source = directory if is_cluster else Path("DIR")
     if as_json:
         complete = [{"gid": gid, "after_ms": ms} for gid, ms in found.complete_after.items()]
-        show((_run_row(run, _saving(run, source, prefix)) for run in found.runs), as_json, str)
+        show((_run_row(run, source, prefix) for run in found.runs), as_json, str)
         show([{"complete": complete, "limits": found.limits, "damaged": found.damaged}], as_json, str)
         return found.damaged
     click.echo(
         f"-- {counted(len(found.runs), 'run')} of writes to {_keys_text(prefix, in_hex)}, oldest first; times are UTC"
     )
     for run in found.runs:
-        click.echo("\n".join(_run_lines(run, _saving(run, source, prefix), in_hex)))
+        click.echo("\n".join([*run_heading(run, in_hex), *_undo_lines(run, undo_command(run, source, prefix))]))
+        # Only for a prefix that the user has chosen: that of a run's keys may be the whole store.
+        if prefix and (saving := _saving(run, source, prefix)):
+            click.echo(f"    {_whole_prefix(prefix, in_hex)}\n{saving}")
+    if any(run.lowest != run.highest for run in found.runs):
+        click.echo("-- a key counts each time that it is written")
     if left_out:
         click.echo(f"-- not shown: {counted(left_out, 'run')} at other times or in other groups")
     if any(run.destroyed for run in found.runs):
-        click.echo(
-            "\n".join([WITH_PREFIX if prefix else WITHOUT_PREFIX, HOW_TO_LOAD, *[NO_CLUSTER] * (not is_cluster)])
-        )
+        click.echo("\n".join([HOW_TO_UNDO, *[NO_CLUSTER] * (not is_cluster)]))
     click.echo("\n".join(_completeness(found)))
     return found.damaged
 
 
-def _run_row(run: WriteRun, saving: str | None) -> Row:
+def _run_row(run: WriteRun, directory: Path, prefix: bytes) -> Row:
     counts = {"created": run.created, "overwritten": run.overwritten, "removed": run.removed}
     shared = {name: value for name, value in asdict(MassWrite.of(run)).items() if name != "keys"}
-    return shared | {"by": run.by, **counts, "command": saving}
+    return shared | {
+        "by": run.by,
+        **counts,
+        **_undo_fields(run, directory, prefix),
+        "command": _saving(run, directory, prefix),
+    }
 
 
-def _run_lines(run: WriteRun, saving: str | None, in_hex: bool, mark: str = "") -> Iterator[str]:
+def _undo_fields(run: WriteRun, directory: Path, prefix: bytes = b"") -> Row:
+    return {"run": str(RunName.of(run)), "undo": undo_command(run, directory, prefix)}
+
+
+def _amount(run: WriteRun, count: int) -> str:
+    if count == 1:
+        return "1 key"
+    return f"1 key {count:,} times" if run.lowest == run.highest else f"{count:,} keys"
+
+
+def run_heading(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
+    """Yield the lines that say what a run did, when, and by whom."""
     counts = {"removed": run.removed, "overwrote": run.overwritten, "created": run.created}
-    did = ", ".join(f"{verb} {count:,} key{'s' * (count != 1)}" for verb, count in counts.items() if count)
-    ends = (_key_text(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
+    did = ", ".join(f"{verb} {_amount(run, count)}" for verb, count in counts.items() if count)
+    ends = (key_words(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
     took = f", until {clock(run.last_ms)[11:]} ({span(run.last_ms - run.first_ms)})" * (run.last_ms > run.first_ms)
     yield safe(f"{clock(run.first_ms)}  {run.kind}: {did}: {' to '.join(ends)}{mark}")
     yield safe(f"    by {run.by}, client {run.client:016x}{took}")
     if not run.whole:
         yield "    it may have begun earlier, or have more writes: the list is not complete for this time"
-    if saving:
-        yield saving  # neither indented nor folded, so that it can be pasted
+
+
+def _undo_lines(run: WriteRun, undo: str | None) -> list[str]:
+    # A command is neither indented nor folded, so that it can be pasted.
+    return (
+        ["    To undo it, this saves the old values of only its keys:", undo]
+        if undo
+        else [f"    run {RunName.of(run)}"]
+    )
+
+
+def _whole_prefix(prefix: bytes, in_hex: bool) -> str:
+    keys = f"ALL {_keys_text(prefix, in_hex)}" if prefix else "the whole store"
+    return f"To revert everybody's later writes too, this saves {keys} from before it:"
 
 
 def _completeness(found: RunList) -> Iterator[str]:
@@ -203,18 +232,13 @@ def _completeness(found: RunList) -> Iterator[str]:
     yield from (safe(f"-- not known: {limit}") for limit in found.limits)
 
 
-def _key_text(key: bytes, in_hex: bool) -> str:
-    return key.hex() if in_hex else quoted(key)
+def key_words(key: bytes, in_hex: bool, longest: int = 64) -> str:
+    """Show a key among other words."""
+    return key.hex() if in_hex else quoted(key, longest)
 
 
 def _keys_text(prefix: bytes, in_hex: bool) -> str:
-    return f"keys that begin with {_key_text(prefix, in_hex)}" if prefix else "all keys"
-
-
-def _typed(key: bytes) -> tuple[str, bool]:
-    """Return how to write a key or a prefix on a `shardkv` command line: the argument's text, and whether that text is hex,
-    so that the command needs --hex."""
-    return (key.decode(), False) if is_text(key) and key_meant(key) == key else (key.hex(), True)
+    return f"keys that begin with {key_words(prefix, in_hex)}" if prefix else "all keys"
 
 
 def _saving(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
@@ -229,12 +253,12 @@ def _saving(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
         return None
     if prefix or run.lowest != run.highest:
         return _scan(run, directory, prefix or run.prefix)
-    key, in_hex = _typed(run.prefix)
+    key, in_hex = key_argument(run.prefix)
     return command("shardkv inspect get", directory, key, at=iso(run.first_ms - 1), hex=in_hex, json=True) + SAVE
 
 
 def _scan(run: WriteRun, directory: Path, prefix: bytes) -> str:
-    text, in_hex = _typed(prefix)
+    text, in_hex = key_argument(prefix)
     before = iso(run.first_ms - 1)
     return command("shardkv inspect scan", directory, at=before, prefix=text or None, hex=in_hex, json=True) + SAVE
 
@@ -258,7 +282,8 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
         *rows, end = found.rows()
         mass = mass_runs_of_key(found.writes.runs if found.writes else ())
         end["mass_writes"] = [
-            asdict(MassWrite.of(run)) | {"command": _scan(run, directory, run.prefix)} for run in mass
+            asdict(MassWrite.of(run)) | _undo_fields(run, directory) | {"command": _scan(run, directory, run.prefix)}
+            for run in mass
         ]
         show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
         return found.damaged
@@ -274,26 +299,24 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
     from shardkv.tools.inspect.judge.write_list import runs_around
 
     runs, left_out, prefix = runs_around(writes.runs, question.key)
+    # The operations above have said who created the key, and there is nothing to restore from before that.
+    mass = set(mass_runs_of_key(runs))
+    runs = [run for run in runs if run.destroyed or run in mass]
     if runs:
-        yield "-- the runs that wrote this key, and earlier or later ones in the same range or by the same client:"
-        mass = set(mass_runs_of_key(runs))
+        yield "-- the runs around this key that may need an undo (a key counts each time that it is written):"
         for run in runs:
-            saving = _saving(run, directory)
-            if saving and run in mass:
-                saving = (
-                    f"    the key was part of {MassWrite.of(run).text}. This saves the keys from before it:\n{saving}"
-                )
-            yield from _run_lines(run, saving, question.in_hex, "  [this key]" * bool(run.to_key))
+            yield from run_heading(run, question.in_hex, "  [this key]" * bool(run.to_key))
+            yield from _undo_lines(run, undo_command(run, directory) if run.to_key else None)
+            # Released recipes search for this description, and take the command in the next line.
+            if run in mass and (saving := _saving(run, directory)):
+                yield f"    The key was part of {MassWrite.of(run).text}. {_whole_prefix(run.prefix, question.in_hex)}"
+                yield saving
         if left_out:
             yield f"-- not shown: {counted(left_out, 'more such run')}"
         if not all(run.whole for run in runs):
             yield from _completeness(writes)
-    text, in_hex = _typed(prefix)
-    if not runs:
-        yield "-- This lists the writes to this key's range, with the commands that undo them:"
-    else:
-        yield WHAT_IS_SAVED
-        yield "-- An accident can have several runs with different prefixes. This lists them all:"
+    text, in_hex = key_argument(prefix)
+    yield "-- This lists the writes to this key's range, with the commands that undo them:"
     yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
 
 

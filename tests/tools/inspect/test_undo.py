@@ -1,0 +1,316 @@
+"""`inspect undo` saves exactly what some runs have destroyed, and says what it leaves out or cannot know."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+import pytest
+import trio
+from click.testing import CliRunner
+
+import shardkv
+from shardkv.config import shard_of
+from shardkv.tools.cli.data import wall_ms
+from shardkv.tools.cli.inspect import undo_commands
+from shardkv.tools.cli.main import cli
+from shardkv.tools.common.json_rows import parse_row
+from shardkv.tools.inspect.ask.run_names import RunName
+from shardkv.tools.loading.writer import Writer
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
+from shardkv.tools.testkit.sim_cluster.world import WALL_MS
+from tests.support.campaigns import CAMPAIGN
+from tests.tools.inspect.helpers import in_this_process, run
+from tests.tools.inspect.write_stories import listed, played, side_of_a_fork
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"{letter}{number}" for letter in "abc" for number in range(8)]
+ODD = b"\xff$(echo a)\n\x1b[2J"
+FILE = Path("undo.jsonl")
+HOUR_S = 3600
+PATIENT = {"deadline_s": 300}
+
+
+@pytest.fixture(autouse=True)
+def an_hour_later(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(undo_commands, "wall_ms", lambda: WALL_MS + HOUR_S * 1000)
+
+
+class Undone(NamedTuple):
+    rows: list[tuple[bytes, bytes, int | None]]
+    keys: dict[str, dict]
+    end: dict
+
+    @property
+    def values(self) -> dict[str, bytes]:
+        return {key.decode(): value for key, value, _ in self.rows}
+
+    def having(self, outcome: str) -> set[str]:
+        return {key for key, row in self.keys.items() if row["outcome"] == outcome}
+
+
+def said(*arguments: object, code: int = 0) -> str:
+    with in_this_process():
+        found, out, error = run("undo", *arguments)
+    assert found == code, out + error
+    return out if code < 2 else error
+
+
+def undone(*arguments: object, code: int = 0) -> Undone:
+    FILE.unlink(missing_ok=True)
+    *keys, end = map(json.loads, said(*arguments, "--output", FILE, "--json", code=code).splitlines())
+    assert end["complete"] == (code == 0)
+    return Undone(list(map(parse_row, FILE.read_text().splitlines())), {row.get("key"): row for row in keys}, end)
+
+
+def names(folder: Path) -> list[str]:
+    return [one["run"] for one in listed(folder)[0]]
+
+
+class Model:
+    """Each key's changes, as (whether an accident made it, value). A lock for each key makes their order known."""
+
+    def __init__(self) -> None:
+        self.changes = defaultdict(lambda: [(False, None)])
+        self._locks = defaultdict(trio.Lock)
+
+    async def write(self, kv, kind: str, keys: list[str], value: bytes, *, is_bad: bool) -> None:
+        for key in sorted(keys):
+            await self._locks[key].acquire()
+        if kind == "delete":
+            await kv.delete_many(keys, check=True, **PATIENT)
+        elif kind == "load":
+            await kv.put_many(dict.fromkeys(keys, value), check=True, **PATIENT)
+        for key in keys:
+            old = self.changes[key][-1][1]
+            new = {"delete": None, "append": (old or b"") + value}.get(kind, value)
+            if kind == "append":
+                await kv.txn(shardkv.txn.append(key, value), **PATIENT)
+            elif kind == "put":
+                await kv.put(key, value, ttl=9 * HOUR_S, **PATIENT)
+            if old or new:
+                self.changes[key].append((is_bad, new))
+            self._locks[key].release()
+
+    def restorable(self) -> dict[str, bytes]:
+        """The last good value of each key whose bad changes all came after it."""
+        found = {}
+        for key, changes in self.changes.items():
+            bad = [is_bad for is_bad, _ in changes]
+            if any(bad) and bad == sorted(bad) and (value := changes[bad.count(False) - 1][1]):
+                found[key] = value
+        return found
+
+
+@pytest.mark.parametrize("seed", [seed if seed < 4 else pytest.param(seed, marks=CAMPAIGN) for seed in range(40)])
+def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, seed: int) -> None:
+    rng, model, kinds = Random(seed), Model(), ("load", "delete", "put", "append")
+
+    async def accident(kv) -> None:
+        kind, keys = rng.choice(kinds), rng.sample(KEYS, rng.choice((6, 16)))
+        for _ in range(rng.randint(1, 2)):
+            for half in (keys[::2], keys[1::2]):
+                await trio.sleep(rng.choice((0, 0, 0.5, 4, 11)))
+                await model.write(kv, kind, half, b"bad %d" % rng.getrandbits(32), is_bad=True)
+
+    async def busy(kv) -> None:
+        for number in range(25):
+            await model.write(kv, rng.choice(kinds), rng.sample(KEYS[:8], 1), b"good %d" % number, is_bad=False)
+            await trio.sleep(rng.random())
+
+    async def story(world, cluster) -> None:
+        app, control = cluster.client(), cluster.controller_client()
+        await model.write(app, "load", KEYS[2:-2], b"first", is_bad=False)
+        world.net.conditions = UNRELIABLE  # lost replies make the clients repeat operations
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(busy, app)
+            for _ in range(3):
+                nursery.start_soon(accident, cluster.client())
+            for shard in rng.sample(range(4), 2):
+                await trio.sleep(rng.uniform(0, 5))
+                await control.move(shard, 3 - (await control.query(**PATIENT)).shards[shard], **PATIENT)
+                await cluster.snapshot(rng.choice((1, 2)))
+        world.net.conditions = RELIABLE
+        write_directories(cluster._raft_groups(), folder := tmp_path / "paused")
+        runs = listed(folder)[0]
+        found = undone(folder, *(one["run"] for one in reversed(runs) if one["client"] != runs[0]["client"]))
+        assert found.values == model.restorable() != {}
+        assert found.keys.keys() == {key for key, changes in model.changes.items() if any(bad for bad, _ in changes)}
+        assert found.having("changed") == {key for key in found.keys if not model.changes[key][-1][0]}
+        await Writer(lambda: world._wall_ms("loader")).write(app, [(1, *row) for row in found.rows])
+        last = {key: changes[-1][1] for key, changes in model.changes.items() if changes[-1][1]}
+        assert {row.key.decode(): row.value async for row in app.scan()} == last | model.restorable()
+
+    played(tmp_path / "end", story, seed=seed)
+
+
+def played_steps(folder: Path, *steps) -> Path:
+    """Store KEYS, and then let a new client do each step."""
+
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many(dict.fromkeys([*KEYS, ODD], b"good"), check=True)
+        for step in steps:
+            await trio.sleep(1)
+            await step(cluster.client())
+
+    return played(folder, story)
+
+
+@pytest.fixture(scope="module")
+def accident(tmp_path_factory) -> Path:
+    """A bad load that is repeated, a good write, a delete, and another good write."""
+    bad = dict.fromkeys([*KEYS[:16], "new", "gone"], b"bad")
+    return played_steps(
+        tmp_path_factory.mktemp("accident"),
+        *[lambda kv: kv.put_many(bad)] * 2,
+        lambda kv: kv.put("b0", b"between"),
+        lambda kv: kv.delete_many([*KEYS[8:], "gone"]),
+        lambda kv: kv.put("a0", b"later"),
+    )
+
+
+def test_a_repeated_load_and_a_delete_are_undone_together(accident) -> None:
+    _, load, again, between, delete, later = names(accident)
+    found = undone(accident, delete, load, again)
+    assert found.values == dict.fromkeys({*KEYS} - {"a0", "b0"}, b"good")
+    left_out = {key: (row["outcome"], row["run"]) for key, row in found.keys.items() if key not in found.values}
+    assert left_out == {
+        "a0": ("changed", later),
+        "b0": ("overwritten", between),
+        "new": ("created", None),
+        "gone": ("absent", None),
+    }
+    assert FILE.stat().st_mode & 0o077 == 0 and found.end["limits"] == []
+    report = said(accident, delete, load, again)
+    assert all(f"\n    {key}" in report for key in left_out) and later in report
+    since = report.split("--since ")[1].split()[0]
+    assert undone(accident, delete, load, again, "--since", since).values["b0"] == b"between"
+
+
+def test_the_first_run_alone_names_the_later_ones_even_beyond_the_named_keys(accident, monkeypatch) -> None:
+    monkeypatch.setattr(undo_commands, "NAMED", 2)
+    _, load, again, _, delete, _ = names(accident)
+    report = said(accident, load)
+    assert "0 keys can be restored" in report and again in report and f"9 of those in {delete}" in report
+
+
+def test_the_printed_command_keeps_the_prefix_of_its_list(tmp_path) -> None:
+    folder = played_steps(tmp_path / "it's", lambda kv: kv.delete_many([ODD, *KEYS]))
+    said(*shlex.split(listed(folder, "--prefix", "ff", "--hex")[0][-1]["undo"])[3:])
+    assert parse_row(FILE.read_text().strip()) == (ODD, b"good", None)
+
+
+def test_an_old_expiry_is_kept_and_an_expired_value_is_named(tmp_path) -> None:
+    folder = played_steps(
+        tmp_path / "data",
+        lambda kv: kv.put("brief", b"good", ttl=60),
+        lambda kv: kv.put("long", b"good", ttl=2 * HOUR_S),
+        lambda kv: kv.put_many({"brief": b"bad", "long": b"bad"}),
+        lambda kv: kv.expire("a0", 0.1),
+    )
+    _, _, long, *bad = names(folder)
+    found = undone(folder, *bad)
+    assert found.rows == [(b"a0", b"good", None), (b"long", b"good", RunName.parse(long).first_ms + 2 * HOUR_S * 1000)]
+    assert found.having("expired") == {"brief"}
+
+
+def test_a_run_is_undone_from_a_time_on_and_an_outdated_name_is_noticed(tmp_path) -> None:
+    async def work(kv) -> None:
+        for value in (b"better", b"bad"):
+            await kv.put("a0", value)
+            await trio.sleep(1)
+
+    folder = played_steps(tmp_path / "data", work)
+    name = RunName.parse(names(folder)[-1])
+    assert undone(folder, name).values == {"a0": b"good"}
+    assert undone(folder, name, "--since", f"{name.last_ms}ms").values == {"a0": b"better"}
+    assert "after the last write" in said(folder, name, "--since", f"{name.last_ms + 1}ms", code=2)
+    assert f"to undo all, give {name}" in said(folder, name._replace(last_ms=name.first_ms), code=1)
+
+
+@pytest.fixture(scope="module")
+def moved(tmp_path_factory) -> Path:
+    """One run writes KEYS twice. In between, shard 0 leaves group 1, whose clock is ahead and whose log is compacted."""
+
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many(dict.fromkeys(KEYS, b"good"), check=True)
+        await trio.sleep(20)
+        world.wall_offsets_s |= dict.fromkeys(cluster.group(1).names.values(), 2)
+        cluster.group(1).crash(0)
+        cluster.group(1).start(0)
+        await trio.sleep(5)
+        kv = cluster.client()
+        await kv.put_many(dict.fromkeys(KEYS, b"bad"), check=True)
+        await cluster.controller_client().move(0, 2, **PATIENT)
+        await cluster.snapshot(1)
+        await kv.put_many(dict.fromkeys(KEYS, b"worse"), check=True)
+
+    return played(tmp_path_factory.mktemp("moved"), story)
+
+
+def test_the_moves_of_a_shard_order_its_writes_whatever_the_clocks_say(moved) -> None:
+    assert undone(moved, *names(moved)[1:]).values == dict.fromkeys(KEYS, b"good")
+
+
+@pytest.mark.parametrize("lost", ["server-1-0", "server-1-0/past"])
+def test_only_proven_values_are_saved_and_they_replace_no_earlier_file(moved, lost: str) -> None:
+    folder, bad = shutil.copytree(moved, Path("copy")), names(moved)[1:]
+    shutil.rmtree(folder / lost)
+    found = undone(folder, *bad, code=1)
+    assert set(found.values.values()) == {b"good"} and "group 1" in found.end["limits"][0]
+    of_the_moved_shard = {key for key in KEYS if shard_of(key.encode(), 4) == 0}
+    assert found.having("unproven") >= of_the_moved_shard
+    FILE.write_text("earlier")
+    assert "another --output" in said(folder, *bad, "--output", FILE, code=3)
+    assert "cannot prove" in said(folder, *bad, "--prefix", min(of_the_moved_shard), "--output", FILE, code=3)
+    assert FILE.read_text() == "earlier"
+
+
+def test_a_fork_is_refused(tmp_path) -> None:
+    ours, theirs = (side_of_a_fork(tmp_path, key, compacts=False, later_puts=4) for key in ("other", "order"))
+    runs = names(ours)
+    shutil.rmtree(ours / "server-2-1")
+    shutil.copytree(theirs / "server-2-1", ours / "server-2-1")
+    assert "group 2 is forked" in said(ours, *runs, "--prefix", "order", code=3)
+
+
+def test_stopped_disks_show_later_writes_only_until_their_end(accident) -> None:
+    *_, delete, later = map(RunName.parse, names(accident))
+    assert delete.first_ms <= undone(accident, delete).end["seen_until_ms"] <= later.last_ms + 2000
+
+
+def test_bad_arguments_are_refused(accident) -> None:
+    name = names(accident)[1]
+    assert "not the name of a run" in said(accident, "3", code=2)
+    assert "there is no run" in said(accident, name, name.replace("load", "put"), code=2)
+    assert "is an address" in said("127.0.0.1:1", name, code=2)
+    os.mkfifo("pipe")
+    assert "regular file" in said(accident, name, "--output", "pipe", code=2)
+    assert "cannot be written" in said(accident, name, "--output", "no/folder", code=2)
+
+
+@pytest.mark.process
+def test_the_pasted_command_and_a_load_repair_a_running_cluster(used_cluster) -> None:
+    folder = used_cluster.folder
+    with shardkv.connect_sync(folder, deadline_s=60) as kv:
+        kv.put_many(dict.fromkeys(KEYS, b"old"), check=True)
+        kv.delete_many(KEYS[::2], check=True)
+        kv.put_many(dict.fromkeys(KEYS[:2], b"new"), check=True)
+        *runs, _ = map(json.loads, run("history", folder, "--json")[1].splitlines())
+        began_ms, line = wall_ms(), [one for one in runs if one["kind"] == "delete"][-1]["undo"]
+        done = subprocess.run([sys.executable, "-m", *shlex.split(line), "--json"], capture_output=True, check=False)
+        assert done.returncode == 0, done
+        assert json.loads(done.stdout.splitlines()[-1])["seen_until_ms"] >= began_ms
+        assert CliRunner().invoke(cli, ["load", str(FILE), "--dir", str(folder)]).exit_code == 0
+        assert [kv.get(key).value for key in KEYS] == [b"new"] * 2 + [b"old"] * (len(KEYS) - 2)

@@ -1,0 +1,180 @@
+"""`shardkv inspect undo`: save the values that some runs of writes have destroyed, for `shardkv load`."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import mkstemp
+from typing import get_args
+
+import click
+
+from shardkv.shell import command
+from shardkv.tools.cli.common import json_option, put_out
+from shardkv.tools.cli.data import wall_ms
+from shardkv.tools.cli.inspect.commands import DIRECTORY, key_hex, progress_bar
+from shardkv.tools.cli.inspect.history_commands import key_words, run_heading
+from shardkv.tools.cli.inspect.state_commands import SHARDS
+from shardkv.tools.cli.inspect.time_options import understood
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
+from shardkv.tools.common.json_rows import json_row, text_fields
+from shardkv.tools.inspect.ask.reader import is_address
+from shardkv.tools.inspect.ask.run_names import RunName
+from shardkv.tools.inspect.judge.undo import KeyUndo, Outcome, Request, Undo, undo_of
+from shardkv.tools.inspect.moments import iso
+from shardkv.tools.inspect.times import FORMS
+from shardkv.tools.inspect.words import Row, clock, counted, safe
+
+NAMED = 100
+"""The text names this many keys for each reason."""
+
+_REASONS: dict[Outcome, str] = {
+    "changed": "changed since by another write. If that is part of the accident, add the name of its run",
+    "overwritten": "changed by another write, and then DAMAGED AGAIN by the accident",
+    "created": "created by the accident. A load deletes nothing, so delete these yourself",
+    "expired": "whose old value has expired. If the accident has left a value there, delete it yourself",
+    "absent": "created and deleted again by the accident, so there is nothing to do",
+    "unproven": "whose old value these disks cannot prove",
+}
+
+
+def _names(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> list[RunName]:
+    try:
+        return list(map(RunName.parse, texts))
+    except ValueError as error:
+        raise click.BadParameter(f"{error}: `shardkv inspect history DIR` lists them") from None
+
+
+@click.command()
+@DIRECTORY
+@click.argument("names", nargs=-1, required=True, callback=_names, metavar="RUN...")
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write the old values to this file, replacing it. Without this option, only report.",
+)
+@click.option("--since", metavar="TIME", help=f"Undo only the writes at or after this time: {FORMS}.")
+@click.option("--prefix", default="", help="Undo only the writes to keys that begin with this.")
+@click.option("--hex", "in_hex", is_flag=True, help="Give the prefix in hex, and show keys in hex in the text.")
+@SHARDS
+@json_option
+def undo(
+    directory: Path,
+    names: list[RunName],
+    output: Path | None,
+    since: str | None,
+    prefix: str,
+    in_hex: bool,
+    shards: int | None,
+    as_json: bool,
+) -> None:
+    """Save the values that some runs of writes have overwritten or deleted, for `shardkv load`.
+
+    DIR is the directory of a cluster, which is not changed. `inspect history DIR` lists the runs and their names. Give all
+    runs of an accident at once: each of their keys is saved as it was before their first write to it. A key is left out, and
+    named, if another write has changed it since, if the runs created it, or if its old value has expired.
+
+    The load overwrites what is written to these keys after this command, so pause their writers first.
+    Exit code 1 if the undo may be incomplete: the file is then written only if it is new. Exit code 3 if nothing was saved
+    because the disks cannot prove the old values.
+
+    \b
+    Example: shardkv inspect undo shardkv-data delete-49cb75d3b2adbea1-1769860800250+12 --output undo.jsonl
+    --json: one object per key: key (or key_base64) outcome (saved changed overwritten created expired absent unproven)
+    run (the other run that changed it last, or null); last: the count of each outcome, seen_until_ms complete limits [text].
+    """
+    if is_address(directory):
+        fail(f"{directory} is an address, but an undo is read from the directories of all groups", USAGE)
+    if output is not None and (output.is_symlink() or (output.exists() and not output.is_file())):
+        fail(f"--output must be a regular file, not {output}", USAGE)
+    since_ms = understood("--since", since, [directory], bound=True) or 0
+    request = Request(names, bytes.fromhex(key_hex(prefix, in_hex)), since_ms, wall_ms())
+    with ExitStack() as stack:
+        with progress_bar("replaying") as progress:
+            found = stack.enter_context(undo_of(directory, request, shards, progress))
+        if output is not None:
+            _save(found, output)
+        if as_json:
+            for row in _objects(found):
+                put_out(row)
+        else:
+            click.echo("\n".join(map(safe, _report(found, output, in_hex))))
+    sys.exit(NEGATIVE if found.gaps else 0)
+
+
+def _save(found: Undo, file: Path) -> None:
+    """Write all saved rows or none, so that only the user can read them. Raises `Failure`."""
+    # It may be from an earlier try, when the disks still had everything.
+    if found.gaps and file.exists():
+        why = f"this undo may be incomplete ({'; '.join(found.gaps)})"
+        fail(f"nothing was saved: {why}, so it does not replace the older {file}. Give another --output", UNREACHABLE)
+    try:
+        descriptor, part = mkstemp(".part", "undo-", file.parent)
+        try:
+            with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
+                for key, _, old, _, _ in found.outcomes():
+                    if old is not None:
+                        stream.write(json.dumps(json_row(key, old.value, old.version, old.expires_ms)) + "\n")
+                stream.flush()
+                os.fsync(descriptor)  # soon it may be the only copy of these values
+            Path(part).replace(file)
+        finally:
+            Path(part).unlink(missing_ok=True)
+    except OSError as error:
+        fail(f"{file} cannot be written: {error.strerror}", USAGE)
+
+
+def _objects(found: Undo) -> Iterator[Row]:
+    for key, outcome, _, other, _ in found.outcomes():
+        yield {**text_fields("key", key), "outcome": outcome, "run": str(RunName.of(other.run)) if other else None}
+    counts = {outcome: found.counts[outcome] for outcome in get_args(Outcome)}
+    yield {
+        **counts,
+        "seen_until_ms": found.seen_until_ms,
+        "complete": not found.gaps,
+        "limits": found.gaps + found.limits,
+    }
+
+
+def _report(found: Undo, file: Path | None, in_hex: bool) -> Iterator[str]:
+    for run in found.runs:
+        yield from run_heading(run, in_hex)
+    yield from _left_out(found, in_hex)
+    yield from (f"-- not known: {limit}" for limit in found.limits)
+    yield from (f"-- MAY BE INCOMPLETE: {gap}" for gap in found.gaps)
+    saved = counted(found.counts["saved"], "key")
+    yield f"-- saved {saved} in {file}" if file else f"-- {saved} can be restored: add --output FILE to save them"
+    yield f"-- later writes were seen until {clock(found.seen_until_ms)} UTC; the load overwrites newer ones"
+    if file and found.counts["saved"]:
+        yield f"-- next: `{command('shardkv load', file)}`, with your cluster's --dir or --connect; --dry-run previews it"
+
+
+def _left_out(found: Undo, in_hex: bool) -> Iterator[str]:
+    lines: dict[Outcome, list[str]] = {outcome: [] for outcome in _REASONS if found.counts[outcome]}
+    unnamed = {outcome: Counter[RunName]() for outcome in lines}
+    for key in found.outcomes() if lines else ():
+        if key.outcome in lines and len(lines[key.outcome]) < NAMED:
+            lines[key.outcome].append(_key_line(key, in_hex))
+        elif key.other:
+            unnamed[key.outcome][RunName.of(key.other.run)] += 1
+    for outcome, named in lines.items():
+        yield f"-- left out: {counted(found.counts[outcome], 'key')} {_REASONS[outcome]}"
+        yield from named
+        if more := found.counts[outcome] - len(named):
+            yield f"    and {more} more, which --json lists"
+        # A forgotten run of the accident must not hide behind the limit.
+        yield from (f"    {count} of those in {name}" for name, count in unnamed[outcome].most_common(NAMED))
+
+
+def _key_line(key: KeyUndo, in_hex: bool) -> str:
+    line = f"    {key_words(key.key, in_hex, len(key.key))}"
+    if key.other:
+        line += f"  by {key.other.run.by} in {RunName.of(key.other.run)}"
+    if key.again_ms:
+        line += f"; to get that back, undo with --since {iso(key.again_ms)}"
+    return line

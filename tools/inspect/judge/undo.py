@@ -1,0 +1,184 @@
+"""The exact undo of some runs of writes: for each of their keys, the row to load, or why there is none.
+
+**The rule**: a key is saved only if the disks show the runs' first write to it, and no other write after that one.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import dropwhile, zip_longest
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from shardkv.machine.versioned import StoredRow
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.inspect.ask.group_history import groups_of
+from shardkv.tools.inspect.ask.key_writes import KeyWrite, KeyWrites
+from shardkv.tools.inspect.ask.reader import maybe
+from shardkv.tools.inspect.ask.run_names import RunName
+from shardkv.tools.inspect.ask.runs import RunList
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.ask.traces import readable_traces
+from shardkv.tools.inspect.configs import Configuration
+from shardkv.tools.inspect.judge.timeline import configurations
+from shardkv.tools.inspect.judge.write_list import write_list
+from shardkv.tools.inspect.moments import iso
+from shardkv.tools.inspect.progress import Progress
+
+Outcome = Literal["saved", "changed", "overwritten", "created", "expired", "absent", "unproven"]
+
+
+class Request(NamedTuple):
+    """What to undo: the named runs' writes to keys with `prefix`, from `since_ms` on. `now_ms` is when it was asked."""
+
+    names: Sequence[RunName]
+    prefix: bytes
+    since_ms: int
+    now_ms: int
+
+
+class KeyUndo(NamedTuple):
+    """What the undo does about one key. A saved key has its `old` row.
+
+    A changed key has the last `other` write. So has an overwritten one, which the runs wrote again at `again_ms`.
+    """
+
+    key: bytes
+    outcome: Outcome
+    old: StoredRow | None = None
+    other: KeyWrite | None = None
+    again_ms: int | None = None
+
+
+@contextmanager
+def undo_of(directory: Path, request: Request, shards: int | None, progress: Progress) -> Iterator[Undo]:
+    """Read the disks in a directory, and open the undo. Raises `Failure`."""
+    try:
+        with closing(KeyWrites(request.names, request.since_ms)) as writes:
+            listing = write_list(directory, request.prefix, shards, progress, watcher=writes)
+            controllers = [place for place in scope_of([directory]).places if maybe("heading", place).get("gid") == 0]
+            yield Undo(request, writes, listing, configurations(groups_of(readable_traces(controllers))))
+    except sqlite3.OperationalError as error:
+        fail(f"the temporary file cannot be written ({error}): set TMPDIR", UNREACHABLE)
+
+
+class Undo:
+    """The undo of `runs`. Creating it raises `Failure` if there is nothing to undo, or no old value can be proven.
+
+    `gaps` say why writes of the runs may be missing from it, and `limits` what else is not known. Other writes were seen
+    up to `seen_until_ms`.
+    """
+
+    def __init__(self, request: Request, writes: KeyWrites, listing: RunList, known: Sequence[Configuration]) -> None:
+        self._request, self._writes, self._listing = request, writes, listing
+        self._start_ms = max(request.since_ms, min(name.first_ms for name in request.names))
+        self._configs = _in_force_since(known, self._start_ms)
+        self._forked = {gid for gid, group in writes.groups.items() if any(group.diverged())}
+        # As an owner, 0 is no group.
+        self._gids = ({gid for config in self._configs for gid in config.shards} or {*writes.groups}) - {0}
+        self._gids |= {gid for runs in writes.runs_of.values() for run in runs for gid in run.groups}
+        self.runs = [run for run in listing.runs if any(run in runs for runs in writes.runs_of.values())]
+        self.gaps = list(self._gaps_of_groups())
+        self.limits = listing.limits
+        self.counts = Counter(key.outcome for key in self.outcomes())
+        self._refuse_if_useless()
+        self.gaps += self._gaps_of_runs()
+        self.seen_until_ms = min(map(self._seen_until_ms, self._gids & writes.groups.keys()))
+
+    def outcomes(self) -> Iterator[KeyUndo]:
+        """Yield each key that the runs have changed, in order."""
+        for key, writes in self._writes.by_key():
+            yield self._decide(key, list(dropwhile(lambda write: not write.chosen, writes)))
+
+    def _decide(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
+        """Decide about a key by its writes, which begin with the first chosen one."""
+        if others := [number for number, write in enumerate(writes) if not write.chosen]:
+            other, *again = writes[others[-1] :]
+            if again:
+                return KeyUndo(key, "overwritten", other=other, again_ms=again[0].time_ms)
+            return KeyUndo(key, "changed", other=other)
+        first, remains = writes[0], writes[-1].remains
+        # The runs may have written the key earlier, in this group or in one that had the shard before.
+        earlier_owners = {config.shards[first.shard] for config in self._configs if config.num < first.arrived}
+        if not all(map(self._shows_the_start, {first.gid, *earlier_owners} - {0})):
+            return KeyUndo(key, "unproven")
+        if first.old is None:
+            return KeyUndo(key, "created" if remains else "absent")
+        old = self._writes.old_row(first.old)
+        if 0 < old.expires_ms <= self._request.now_ms:
+            return KeyUndo(key, "expired")
+        return KeyUndo(key, "saved", old)
+
+    def _shows_the_start(self, gid: int) -> bool:
+        """Return whether a group has one history, which is known from before the first write that is to be undone."""
+        after_ms = self._writes.known_after_ms.get(gid)
+        # 0 is the group's beginning, which is also before the entries of old releases, whose time is 0.
+        return after_ms is not None and (after_ms == 0 or after_ms < self._start_ms) and gid not in self._forked
+
+    def _gaps_of_groups(self) -> Iterator[str]:
+        for gid in sorted(self._gids):
+            after_ms = self._writes.known_after_ms.get(gid)
+            if gid in self._forked:
+                yield f"group {gid} is forked: give the disks of one history"
+            elif after_ms is None:
+                yield f"the writes of group {gid} were not read: give the directories of all groups"
+            elif not self._shows_the_start(gid):
+                yield f"group {gid} no longer keeps its writes up to {iso(after_ms)}{self._advice_after(after_ms)}"
+            elif self._listing.complete_after[gid] is None:
+                yield f"the newest writes of group {gid} were not read"
+
+    def _advice_after(self, after_ms: int) -> str:
+        has_later_writes = any(name.last_ms > after_ms for name in self._request.names)
+        return f": --since {iso(after_ms + 1)} undoes the later ones" if has_later_writes else ""
+
+    def _gaps_of_runs(self) -> Iterator[str]:
+        names, since_ms = self._request.names, self._request.since_ms
+        if not self._configs:
+            yield "no controller was read, so the runs may have writes in other groups"
+        for run in self.runs:
+            ends = (min(max(run.first_ms, since_ms), run.last_ms), run.last_ms)
+            if not all(any(name.covers(run, time_ms) for name in names) for time_ms in ends):
+                yield f"a run has more writes than its given name covers: to undo all, give {RunName.of(run)}"
+            # From a given time on, it does not matter when the run began.
+            if not run.whole and since_ms < run.first_ms:
+                yield f"{RunName.of(run)} may have begun earlier, and then may have damaged the saved values already"
+
+    def _refuse_if_useless(self) -> None:
+        why = "; ".join([*self.gaps, *self.limits])
+        for name, runs in self._writes.runs_of.items():
+            if not runs and why:
+                fail(f"these disks do not show the run {name}: {why}", UNREACHABLE)
+            if not runs:
+                with_prefix = " with this prefix" if self._request.prefix else ""
+                fail(f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs", USAGE)
+        if not self.counts:
+            fail(
+                f"--since is after the last write of these runs, at {iso(max(run.last_ms for run in self.runs))}", USAGE
+            )
+        if self.counts["unproven"] and not self.counts["saved"]:
+            fail(f"the disks cannot prove the old values: {why}", UNREACHABLE)
+
+    def _seen_until_ms(self, gid: int) -> int:
+        """Return a time up to which each acknowledged write of a group was seen."""
+        group = self._writes.groups[gid]
+        last_write_ms = self._writes.last_write_ms.get(gid, 0)
+        # Peers that are behind may run for long without learning of a write.
+        if self._listing.complete_after[gid] is None or any(group.unread_majority()):
+            return last_write_ms or self._start_ms
+        if any(shape.running for shape in group.shapes.values()):
+            return self._request.now_ms  # their logs were read after that
+        return max(
+            last_write_ms, *(int(maybe("disk_end", place).get("alive_ms", 0)) for place in group.places.values())
+        )
+
+
+def _in_force_since(known: Sequence[Configuration], time_ms: int) -> list[Configuration]:
+    """Return the configurations whose groups may have served shards at or after a time."""
+    return [
+        config
+        for config, successor in zip_longest(known, known[1:])
+        if successor is None or successor.in_force_ms is None or successor.in_force_ms >= time_ms
+    ]
