@@ -23,7 +23,6 @@ from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.ask.beside import AtHand, end_of_logs, heading_of
 from shardkv.tools.inspect.ask.group_history import groups_of
-from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, readable_traces
@@ -31,6 +30,7 @@ from shardkv.tools.inspect.configs import shard_config_of
 from shardkv.tools.inspect.judge.event import end_of, selected
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
+from shardkv.tools.inspect.judge.moment import cluster_at
 from shardkv.tools.inspect.judge.timeline import configurations, events
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.moments import KeyRange

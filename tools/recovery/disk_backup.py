@@ -9,7 +9,7 @@ from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW, page_of
 from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, quiet
 from shardkv.tools.backup.target import Target, new_backup
-from shardkv.tools.inspect.ask.moment import cluster_at
+from shardkv.tools.inspect.judge.moment import cluster_at
 from shardkv.tools.inspect.moments import KeyRange, ShardAt
 
 

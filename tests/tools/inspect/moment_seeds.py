@@ -22,7 +22,7 @@ import trio
 
 from shardkv import disks
 from shardkv.tools.demos.stories import LIMITS
-from shardkv.tools.inspect.ask import moment
+from shardkv.tools.inspect.judge import moment
 from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.scan import events_of

@@ -14,7 +14,7 @@ import click
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, warn
 from shardkv.tools.common.json_rows import json_row
-from shardkv.tools.inspect.ask.moment import ClusterAt, KeyAt, cluster_at
+from shardkv.tools.inspect.judge.moment import ClusterAt, KeyAt, cluster_at
 from shardkv.tools.inspect.moments import KeyRange, iso
 from shardkv.tools.inspect.words import counted, quoted
 
