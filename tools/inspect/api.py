@@ -23,10 +23,12 @@ from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.ask.beside import AtHand, end_of_logs, heading_of
 from shardkv.tools.inspect.ask.group_history import groups_of
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
+from shardkv.tools.inspect.ask.peers import Peers
+from shardkv.tools.inspect.ask.reader import ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, readable_traces
 from shardkv.tools.inspect.configs import shard_config_of
+from shardkv.tools.inspect.judge.doubts import DisksAtHand, remarks
 from shardkv.tools.inspect.judge.event import end_of, selected
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
@@ -290,14 +292,20 @@ class Disks:
     def configurations(self) -> tuple[ShardConfig, ...]:
         """Return the configurations that have been in force, oldest first, as the controllers' disks show them.
 
-        Raises `DiskError` if no controller can be read.
+        The logger ``shardkv`` warns if those disks are too few, old or forked. Raises `DiskError` if no controller can be
+        read.
         """
         places = [peer.directory for peer in self.peers.values() if peer.gid == 0]
         with _disk_errors():
             traces = readable_traces(places) or [*map(read_trace, places)]  # which raises the reason
         if not any(_is_controller(trace.head) for trace in traces):
             raise DiskError(f"{self.directory} has no controller that can be read")
+        self._warn_of_doubts(0)
         return tuple(shard_config_of(one) for one in configurations(groups_of(traces)) if one.finished)
+
+    def _warn_of_doubts(self, gid: int | None) -> None:
+        for remark in remarks(DisksAtHand(scope_of([self.directory])).of_entries(gid)):
+            logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, remark)
 
     def timeline(
         self,
@@ -317,6 +325,7 @@ class Disks:
         if not any(gid in (None, trace.gid) for trace in (*traces, *old)):
             of_group = "" if gid is None else f" of group {gid}"
             raise DiskError(f"{self.directory} has no peer{of_group} that can be read")
+        self._warn_of_doubts(gid)
         found = events(traces, old)
         found = selected(found, _bound(since, end_of(found)), _bound(until, end_of(found)), gid)
         return tuple(Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
@@ -374,18 +383,14 @@ def open(directory: str | os.PathLike[str]) -> Disks:
     found = [*scope.lost, *scope.places]
     last = {place.name: place for place in found}
     keys = {place: place.name if last[place.name] == place else str(place.relative_to(path)) for place in found}
-    peers, unreadable, heads = {}, {keys[lost]: f"{lost} is missing or empty" for lost in scope.lost}, []
-    for place in scope.places:
-        try:
-            heads.append(head := heading_of(place))
-        except Unreadable as error:
-            if place == path and not any((path / part).is_dir() for part in ("log", "state")):
-                raise DiskError(error.message) from None
-            unreadable[keys[place]] = error.message
-            continue
-        peers[keys[place]] = _peer(place, head)
+    read = Peers(scope)
+    if path in read.errors and not any((path / part).is_dir() for part in ("log", "state")):
+        raise DiskError(read.errors[path].message)
     with _disk_errors():
-        one_cluster(heads, 0)
+        one_cluster(list(read.heads.values()), 0)
+    peers = {keys[place]: _peer(place, head) for place, head in read.heads.items()}
+    unreadable = {keys[lost]: f"{lost} is missing or empty" for lost in scope.lost}
+    unreadable |= {keys[place]: error.message for place, error in read.errors.items()}
     return Disks(path, MappingProxyType(peers), MappingProxyType(unreadable), (*scope.aside, *scope.beside))
 
 

@@ -25,6 +25,7 @@ What single peers say:
 
 What several peers say together:
 
+    peers          remembers what the peers of one command have answered
     beside         adds to one peer what the directories beside it know
     skims          shows without decoding that logs are intact and equal
     group_history  finds who has which entries of a group, which are committed, and where they fork
@@ -32,9 +33,8 @@ What several peers say together:
     runs           lists all recent writes as runs (`inspect history DIR`)
     mass_writes    finds the mass deletes and loads among the runs
 
-A point in time (`--at`):
+A point in time (`--at`, see `judge.moment`):
 
-    moment         reads the keys of a cluster from its directories, or from a backup
     group_moment   reads one group from the first disk that can answer
     owners         decides which group's copy of a shard counts
 """

@@ -1,6 +1,6 @@
 """What the peers beside a directory add to it: the number of shards, the names of tokens, and later commits.
 
-Each peer is read by a process of its own, so a damaged one does no harm.
+The peers are read by other processes, so a damaged one does no harm.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from shardkv.peer.cut_entries import is_cut_file
 from shardkv.places import peer_directories, split_name
 from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines, maybe
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines, maybe, maybe_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.commitment import Committed
 from shardkv.tools.inspect.configs import shard_config_in
@@ -34,12 +34,12 @@ def heading_of(place: Path) -> PeerSummary:
 def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
     """Return the names of tokens, by id in hex, from the histories of the readable controllers of this cluster."""
     names: dict[str, str] = {}
-    for found in (maybe("tokens", path) for path in controllers):
+    for found in maybe_each("tokens", controllers).values():
         names |= found["names"] if found.get("cluster") == cluster else {}
     return names
 
 
-@dataclass(frozen=True)
+@dataclass
 class AtHand:
     """A peer and those beside it.
 
@@ -58,7 +58,7 @@ class AtHand:
         return None
 
     @cached_property
-    def _others(self) -> dict[Path, int]:
+    def others(self) -> dict[Path, int]:
         """The other directories of peers, each with the group that its name says."""
         own = Path(os.path.normpath(self.place.absolute()))  # a link stays among the directories beside it
         found = [] if is_address(self.place) else peer_directories(own.parent)
@@ -71,7 +71,7 @@ class AtHand:
             return None
         if self.head.shard_count is not None:
             return self.head.shard_count
-        for path, gid in sorted(self._others.items(), key=lambda other: other[1] == 0):
+        for path, gid in sorted(self.others.items(), key=lambda other: other[1] == 0):
             other = maybe("heading" if gid else "info", path)
             config = shard_config_in(other.get("config_committed"))
             count = len(config.shards) if config else other.get("shard_count")
@@ -82,14 +82,14 @@ class AtHand:
     @cached_property
     def token_names(self) -> dict[str, str]:
         """The names of the tokens that the logs of the controllers have, by id in hex."""
-        controllers = [path for path, gid in self._others.items() if gid == 0]
+        controllers = [path for path, gid in self.others.items() if gid == 0]
         return token_names_of(controllers, self.head.cluster) if self.head else {}
 
     @cached_property
     def _history(self) -> GroupHistory:
         if self.head is None:
             return GroupHistory("", 0, {})
-        places = [self.place, *(path for path, gid in self._others.items() if gid == self.head.gid)]
+        places = [self.place, *(path for path, gid in self.others.items() if gid == self.head.gid)]
         return self.group or GroupHistory(self.head.cluster, self.head.gid, {str(path): path for path in places})
 
     @property
@@ -132,7 +132,13 @@ class AtHand:
             return {}, []
         if not first:
             gone = self.head.first.index - 1 if self.head.first else base
-            return {}, [f"entries up to {gone} are compacted: --from 1 also reads the recent past"] if gone else []
+            if not gone:
+                return {}, []
+            kept = maybe("kept", self.place)
+            # After a snapshot from its leader, a peer has no recent past.
+            has_more = kept.get("last") and kept["first"] <= gone
+            advice = ": --from 1 also reads the recent past" if has_more else ", and this peer has kept none of them"
+            return {}, [f"entries up to {gone} are compacted{advice}"]
         kept = maybe("kept", self.place)  # a running peer before 0.7.0 has kept nothing
         oldest = kept["first"] if kept.get("last") else base + 1
         problems = {self.head.name: kept.get("problem", "")}

@@ -9,7 +9,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, maybe_each
 from shardkv.tools.inspect.digests import Digests
 from shardkv.tools.inspect.facts import Disk, Facts, Owner, Problem
 from shardkv.tools.inspect.words import Row
@@ -91,9 +91,11 @@ def _kind_in_words(text: str) -> Problem:
 def survey(places: Sequence[Path]) -> list[Disk]:
     """Get the facts of each place, without verifying it. A place that cannot be read has none."""
     disks = [Disk(place, label, []) for place, label in labels_of(places).items()]
+    answers = maybe_each("survey", places, with_state=True)
     for disk in disks:
-        disk.owner, disk.facts = _surveyed(disk, with_state=True)
-        disk.later = disk.facts
+        if found := answers[disk.place]:
+            disk.owner = Owner(*found["owner"])
+            disk.later = disk.facts = Facts.from_row(found)
     return disks
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from shardkv.tools.inspect.answers import Elected, Logged, Members
-from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, maybe
+from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, maybe_each
 from shardkv.tools.inspect.ask.traces import PeerTrace, read_trace
 from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
 from shardkv.tools.inspect.digests import Digests
@@ -86,7 +86,9 @@ class GroupHistory:
         self.read: dict[str, tuple[int, Digests]] = {}
         """Of the peers whose entries were read: the last committed index, and the digests."""
         self._unread: set[str] = set()
-        self._sums = cache(lambda name, edges: maybe("sums", places[name], edges=edges).get("sums", ()))
+        # Peers give no checksums over the network.
+        directories = [place for place in places.values() if not is_address(place)]
+        self._all_sums = cache(lambda edges: maybe_each("sums", directories, edges=edges))
 
     @classmethod
     def of(cls, gid: int, disks: Sequence[Disk]) -> GroupHistory:
@@ -145,6 +147,15 @@ class GroupHistory:
         """Return a limit for each peer that the comparison of pasts has left out."""
         return [f"the recent past of {name} could not be read, so it was not compared" for name in sorted(self._unread)]
 
+    def _sums(self, name: str, edges: tuple[int, ...]) -> list[int | None]:
+        return list(self._all_sums(edges).get(self.places[name], {}).get("sums", ()))
+
+    @cached_property
+    def pasts(self) -> dict[str, Row]:
+        """How far back each peer reaches: its answer to the verb "kept", which is empty if it gives none."""
+        answers = maybe_each("kept", self.places.values())
+        return {name: answers[place] for name, place in self.places.items()}
+
     def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
         sums = zip_longest(*(self._sums(name, tuple(edges)) for name in names))
         # A peer that lacks some entries of a range gives None for it, which is no disagreement.
@@ -155,8 +166,9 @@ class GroupHistory:
         """The logs that can be read, and are of this group."""
         if self._shapes is None:
             self._shapes = {}
+            answers = maybe_each("shape", self.places.values())
             for name, place in self.places.items():
-                found = maybe("shape", place)
+                found = answers[place]
                 if found.get("shape") and (found["cluster"], found["gid"]) == (self._cluster, self.gid):
                     self._shapes[name] = LogShape.from_row(found["shape"])
         return self._shapes
@@ -171,8 +183,9 @@ class GroupHistory:
             return
         voters = dict(max(self.shapes.values(), key=lambda shape: shape.last).voters)
         # A recovering or forming peer may lack committed entries, so it does not count.
-        # Nor does a learner or a removed peer.
-        read = len({shape.peer for shape in self.shapes.values() if shape.counts} & voters.keys())
+        # Nor does a learner, a removed peer, or a disk that was replaced.
+        voting = (log for log in self.shapes.values() if log.counts and log.peer in voters)
+        read = len({log.peer for log in voting if log.incarnation >= voters[log.peer]})
         if 2 * read < len(voters):
             yield f"the newest writes of group {self.gid}: only {read} of {len(voters)} voters were read"
 
@@ -200,10 +213,7 @@ class GroupHistory:
     def conflicts(self) -> list[tuple[int, str, str]]:
         """(index, peer, peer) in order: where two first differ in committed entries, or within a term."""
         if self._kept is None:  # nobody has read the logs either
-            self._kept = {
-                name: (maybe("kept", self.places[name]).get("first", 1), log.commit)
-                for name, log in self.shapes.items()
-            }
+            self._kept = {name: (self.pasts[name].get("first", 1), log.commit) for name, log in self.shapes.items()}
         self._compare_pasts(self._kept)
         return sorted((index, *pair) for pair in combinations(self.read, 2) if (index := self._conflict(pair)))
 

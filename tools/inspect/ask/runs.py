@@ -20,7 +20,7 @@ from typing import IO, Any, NamedTuple, Protocol
 
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.group_history import GroupHistory
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, maybe
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
 from shardkv.tools.inspect.ask.reading_order import Holdings, reading_order
 from shardkv.tools.inspect.progress import Progress, part_of, unwatched, without_reports
 from shardkv.tools.inspect.words import Row
@@ -223,7 +223,6 @@ def _read_group(
             # UNREACHABLE is a disk out of reach, which may be intact.
             listing.damaged |= error.exit_code != UNREACHABLE
 
-    listing.limits += group.unread_majority()
     # The newest log is read to its end, which may have acknowledged writes that no disk proves committed.
     if done > committed:
         listing.limits.append(f"whether group {group.gid} committed its entries after {committed}: they are counted")
@@ -250,7 +249,7 @@ def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[
     held = {name: Holdings(shape.last.index, shape.last.term) for name, shape in shapes.items()}
     # How far back a peer reaches only decides the order, so a single one is not asked.
     for name, shape in shapes.items() if whole_past and len(shapes) > 1 else ():
-        first = maybe("kept", group.places[name]).get("first", shape.first.index + 1)
+        first = group.pasts[name].get("first", shape.first.index + 1)
         held[name] = held[name]._replace(first=first)
     for name in reading_order(held):
         shape = shapes[name]

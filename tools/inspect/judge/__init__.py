@@ -18,6 +18,8 @@ A check decides what is wrong, and a module beside it has the words:
 
 The other modules serve other commands:
 
+    doubts          knows the disks at hand, and why an answer from them may be wrong. All commands ask it
+    moment          reads the keys of a cluster at a point in time, or those of a backup
     timeline        puts the events of all peers in one order, and lists the configurations
     event           defines an event of the timeline, and its filter
     journal_events  turns the lines of a journal into events

@@ -17,18 +17,16 @@ from operator import attrgetter, itemgetter
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE
-from shardkv.tools.inspect.ask.beside import AtHand, heading_of
-from shardkv.tools.inspect.ask.gather import labels_of
-from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
+from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
-from shardkv.tools.inspect.ask.reader import Unreadable, read_each
-from shardkv.tools.inspect.ask.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.runs import RunList, may_belong_to_a_load
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.skims import agreeing_logs
-from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
+from shardkv.tools.inspect.ask.traces import one_cluster
 from shardkv.tools.inspect.configs import Configuration
-from shardkv.tools.inspect.judge.timeline import configurations
+from shardkv.tools.inspect.judge.doubts import DisksAtHand, Doubt, doubts_of_peer
 from shardkv.tools.inspect.judge.write_list import runs_of_peers
 from shardkv.tools.inspect.progress import Progress, part_of, unwatched
 from shardkv.tools.inspect.summary import PeerSummary
@@ -49,12 +47,15 @@ def key_history(path: Path, question: Question, progress: Progress = unwatched) 
     both, a limit says so.
     """
     scope = scope_of([path])
+    disks = DisksAtHand(scope) if scope.folders else None
 
     def answer(asked: Question) -> KeyHistory:
-        if not scope.folders:
-            return peer_history(AtHand(scope.places[0]), asked, progress=progress)
-        limits = [f"{lost.name} is missing or empty" for lost in scope.lost]
-        return _of_cluster(path, scope.places, limits, asked, progress)
+        if disks:
+            return _of_cluster(path, disks, asked, progress)
+        peer = AtHand(scope.places[0])
+        history = peer_history(peer, asked, progress=progress)
+        _add_doubts(history, doubts_of_peer(peer))
+        return history
 
     found = answer(question)
     if not question.in_hex and key_meant(question.key) != question.key:
@@ -85,50 +86,62 @@ def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
 # --- a cluster -------------------------------------------------------------------------------------------------------
 
 
-def _of_cluster(
-    path: Path, places: Sequence[Path], limits: list[str], question: Question, progress: Progress
-) -> KeyHistory:
+def _of_cluster(path: Path, disks: DisksAtHand, question: Question, progress: Progress) -> KeyHistory:
     """Ask each group for the key, join the answers, and add what the controllers and the list of writes say."""
     if question.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", UNREACHABLE)
-    errors: list[Unreadable] = []
-    heads = dict(read_each(lambda place: (place, heading_of(place)), places, errors.append)[0])
-    one_cluster(list(heads.values()), UNREACHABLE)
-    gids = sorted({head.gid for head in heads.values()})
+    one_cluster(list(disks.heads.values()), UNREACHABLE)
     # Group 0, the controllers, is asked only if no shard group is at hand.
-    shard_gids = [gid for gid in gids if gid]
-    histories = [_history_of(gid, heads) for gid in shard_gids or gids]
+    shard_gids = [gid for gid in disks.gids if gid]
+    histories = [disks.group(gid) for gid in shard_gids or disks.gids]
+    errors: list[Unreadable] = []
     groups: dict[int, KeyHistory] = {}
+    settled_forks = set()
     for number, history in enumerate(histories):
         of_group = part_of(progress, number, 2 * len(histories))  # the second half is for the runs
-        if answers := _answers(history, heads, question, errors, of_group):
-            groups[history.gid] = _joined(history, heads, answers)
+        if answers := _answers(history, disks, question, errors, of_group):
+            group = groups[history.gid] = _joined(history, disks.heads, answers)
+            if group.operations and _has_read_all_sides(history, answers):
+                settled_forks.add(history.gid)
     if not groups:
-        raise errors[0] if errors else Unreadable(path, "it has no directory of a peer", UNREACHABLE)
+        raise [*disks.errors.values(), *errors, Unreadable(path, "it has no directory of a peer", UNREACHABLE)][0]
 
     holders = {gid: group for gid, group in groups.items() if _has_had_the_shard(group)}
     # If no group at hand has had the shard, any answer will do to say so.
-    owner = max((holders or groups).values(), key=_claim)
-    answer = _across_groups(owner, list(holders.values()), limits, errors)
-    for history in histories:
-        # If no disk serves the shard, it may have arrived in any group since that group's disks ended.
-        if groups.get(history.gid) is owner or _latest(owner)["state"] != "serving":
-            answer.limits += history.unread_majority()
-    if not shard_gids:  # the key is a record of the controllers, which is in no shard
+    gid, owner = max((holders or groups).items(), key=lambda item: _claim(item[1]))
+    answer = _across_groups(owner, list(holders.values()), errors)
+    shard, end = owner.head["shard"], _latest(owner)
+    if shard_gids:
+        doubts = disks.of_shard(shard, gid if end["state"] == "serving" else None, end["gid"])
+    else:  # the key is a record of the controllers, which is in no shard
+        doubts = [*disks.unread(), *disks.of_group(0)]
+    _add_doubts(answer, (doubt for doubt in doubts if doubt.kind != "fork" or doubt.gid not in settled_forks))
+    if not shard_gids:
         return answer
-
-    known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
-    answer.limits += _groups_lacking(known, groups, owner.head["shard"], _latest(owner)["gid"])
-    answer.limits += _name_recoveries(known, answer.operations, owner.head["shard"])
+    answer.limits += _name_recoveries(disks.configurations, answer.operations, shard)
 
     # Listing the runs takes another replay, so it is done only if a mass write may have touched the key.
-    # Damage may hide a batch, and the other side of a fork may have compacted a write. The list's limits name both.
-    is_forked = any(any(history.diverged()) for history in histories if history.gid in holders)
-    if errors or answer.damaged or is_forked or _may_be_in_a_mass_write(answer.operations, histories):
-        answer.writes = runs_of_peers(heads, known, question.shards, key=question.key, progress=part_of(progress, 1, 2))
+    # Damage may hide a batch.
+    if errors or disks.errors or answer.damaged or _may_be_in_a_mass_write(answer.operations, histories):
+        answer.writes = runs_of_peers(disks, question.shards, key=question.key, progress=part_of(progress, 1, 2))
     else:
         answer.writes = RunList()
     return answer
+
+
+def _add_doubts(answer: KeyHistory, doubts: Iterable[Doubt]) -> None:
+    for doubt in dict.fromkeys(doubts):
+        answer.limits.append(doubt.text)
+        answer.damaged |= doubt.is_damage
+
+
+def _has_read_all_sides(history: GroupHistory, answers: Mapping[Path, KeyHistory]) -> bool:
+    """Return whether each peer was replayed from before a fork on. Then `_joined` knows if it concerns the key."""
+    if len(answers) < len(history.places) or not history.conflicts:
+        return False
+    # Only an equal entry before the first difference shows that the fork did not begin among compacted ones.
+    last_equal = history.conflicts[0][0] - 1
+    return all(answer.unknown < last_equal and not answer.damaged for answer in answers.values())
 
 
 def _has_had_the_shard(answer: KeyHistory) -> bool:
@@ -136,11 +149,9 @@ def _has_had_the_shard(answer: KeyHistory) -> bool:
     return bool(answer.operations) or _latest(answer)["state"] != "absent"
 
 
-def _across_groups(
-    owner: KeyHistory, holders: Sequence[KeyHistory], limits: Sequence[str], errors: Sequence[Unreadable]
-) -> KeyHistory:
+def _across_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequence[Unreadable]) -> KeyHistory:
     """Join the histories of the groups that have had the shard. The key's present state is that of `owner`."""
-    all_limits = [*limits, *(error.message for error in errors)]
+    all_limits = [error.message for error in errors]
     for group in holders:
         all_limits += group.limits
     placed = merge(*map(_in_order, holders), key=itemgetter(0))
@@ -209,16 +220,9 @@ def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
     return state in ("serving", "frozen"), num, state == "serving"
 
 
-def _history_of(gid: int, heads: Mapping[Path, PeerSummary]) -> GroupHistory:
-    """Return the history of a group, with its peers in the order in which they are asked."""
-    held = {place: Holdings(head.last.index, head.last.term) for place, head in heads.items() if head.gid == gid}
-    order = reading_order(held)
-    return GroupHistory(heads[order[0]].cluster, gid, {label: place for place, label in labels_of(order).items()})
-
-
 def _answers(
     history: GroupHistory,
-    heads: Mapping[Path, PeerSummary],
+    disks: DisksAtHand,
     question: Question,
     errors: list[Unreadable],
     progress: Progress,
@@ -230,16 +234,17 @@ def _answers(
     logs_agree = cache(lambda: bool(agreeing_logs(history.places)) and not history.conflicts)
     for label, place in history.places.items():
         name = label if label != place.name else ""  # only copies with one name need a label
-        twin = _twin(history, place, heads[place], answers) if answers and logs_agree() else None
+        twin = _twin(history, place, disks.heads[place], answers) if answers and logs_agree() else None
         try:
             # Only the first replay reports progress: the others mostly borrow from it.
-            answer = peer_history(AtHand(place, history), question, name, twin, unwatched if answers else progress)
+            answer = peer_history(disks.peer(place), question, name, twin, unwatched if answers else progress)
         except Unreadable as error:
             errors.append(error)
             continue
         answers[place] = answer
-        # The first answer is that of the most up-to-date log. If it has never seen the shard, the others are not read.
-        if len(answers) == 1 and not _has_had_the_shard(answer):
+        # The first answer is that of the most up-to-date log. But after a rollback, only another may have had the shard.
+        never_had_it = len(answers) == 1 and not _has_had_the_shard(answer)
+        if never_had_it and not disks.may_have_had(history.gid, answer.head["shard"]):
             break
     return answers
 
@@ -343,20 +348,3 @@ def _name_recoveries(known: Sequence[Configuration], operations: Sequence[Row], 
                 f"which writes before change {config.num} still count: it is the {config.note}. "
                 "`shardkv inspect lost` lists those that do not"
             )
-
-
-def _groups_lacking(
-    known: Sequence[Configuration], groups: dict[int, KeyHistory], shard: int, target: int | None
-) -> Iterator[str]:
-    """Yield a limit for each group that is given the shard, and of which no peer has answered.
-
-    `target` is the group to which the shard's last known owner has given it. The controllers' disks may be too old to know.
-    """
-    if not known:
-        yield "no controller at hand has a configuration, so other groups may have had the shard too"
-    # The slice is empty for a configuration that lacks this shard. The owner 0 stands for no group.
-    owners = {gid for config in known for gid in config.shards[shard : shard + 1]}
-    for gid in sorted(owners - {0, *groups}):
-        yield f"a configuration gives the shard to group {gid}, and none of its peers can be read here"
-    if target and target not in {*owners, *groups}:
-        yield f"the shard is given to group {target}, and none of its peers can be read here"

@@ -29,7 +29,7 @@ from shardkv.tools.common.recovery_text import may_have, source_of
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.gather import Progress, read_again, survey
 from shardkv.tools.inspect.ask.group_history import GroupHistory
-from shardkv.tools.inspect.ask.last_words import last_words, of_these_disks
+from shardkv.tools.inspect.ask.last_words import last_words
 from shardkv.tools.inspect.ask.ledger import LAST, Cell, Ledger, Stretch
 from shardkv.tools.inspect.ask.outlines import Outline, outline_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
@@ -37,12 +37,12 @@ from shardkv.tools.inspect.ask.scope import Scope, scope_of
 from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.continuity import Outlined, ran_through, shards_in, suspect_shards
-from shardkv.tools.inspect.judge.cross_check import contradict, cross_check
+from shardkv.tools.inspect.judge.cross_check import contradict
+from shardkv.tools.inspect.judge.doubts import mismatches
 from shardkv.tools.inspect.judge.findings import listed
 from shardkv.tools.inspect.judge.group import Group, Log
 from shardkv.tools.inspect.judge.lineage import UNSURE, Branch, Line, Origin, Since, has_expired, has_jumped
 from shardkv.tools.inspect.judge.member_check import sort_out
-from shardkv.tools.inspect.judge.peer_check import own_log, relapses
 from shardkv.tools.inspect.judge.shard_check import in_force
 from shardkv.tools.inspect.words import counted, named, quoted
 
@@ -127,6 +127,7 @@ class _Search:
     def __init__(self, scope: Scope) -> None:
         self.ledger = Ledger()
         self.limits: list[str] = []
+        self.words = {place: last_words(place) for place in scope.places}
         disks = survey([*scope.places, *scope.aside])
         # A disk has no owner if it cannot be read.
         if all(disk.owner is None for disk in disks):
@@ -230,29 +231,13 @@ class _Search:
 
         `shown` are the groups of which lost writes are listed.
         """
-        for gid, group in self.members.groups.items():
-            if gid == 0:  # controllers store no keys
-                continue
-            words = of_these_disks({disk.place: last_words(disk.place) for disk in group.disks}, group.disks)
-            # The relapse of one peer is a note. Only that of a majority can lose writes.
-            losses = [finding for finding in relapses(group, words) if finding.severity != "note"]
-            of_peers = []
-            for disk in group.disks:
-                # Its other findings, such as why a peer died, show no loss.
-                of_peers += [finding for finding in own_log(disk, words[disk.place]) if finding.kind == "rolled-back"]
-            # Listed writes already account for a mismatch between the group's disks.
-            if group.gid not in shown:
-                # "diverged" peers have the same entries and only different states, so no write is lost.
-                compared = [finding for finding in cross_check(group) if finding.kind != "diverged"]
-                # A finding about the whole group is a fork or a majority's loss, so it counts by itself.
-                of_peers += [finding for finding in compared if finding.place != group.place]
-                losses += [finding for finding in compared if finding.place == group.place]
-            # While only a minority went back, another peer still has each committed write. If no disk names the voters,
-            # `spare` is -1, and one peer is enough.
-            if len({finding.place for finding in of_peers}) > max(group.spare, 0):
-                losses += of_peers
-            if losses:
-                yield f"{losses[0].place}: {losses[0].text}. Give its newer directories, if you have them"
+        named_groups: set[int | None] = {0}  # controllers store no keys
+        # Listed writes already account for a mismatch between a group's disks.
+        for doubt in mismatches(self.members, self.words, explained=shown):
+            # Peers that have diverged have the same entries and only different states, so no write is lost.
+            if doubt.gid not in named_groups and doubt.kind != "diverged":
+                named_groups.add(doubt.gid)
+                yield f"{doubt.text}. Give its newer directories, if you have them"
 
     def run(self, progress: Progress) -> LostWrites:
         """Read the disks, and compare them shard by shard."""

@@ -28,8 +28,9 @@ from shardkv.tools.inspect.answers import typed
 from shardkv.tools.inspect.ask.group_moment import GroupDisks, Question
 from shardkv.tools.inspect.ask.mass_writes import mass_writes_at
 from shardkv.tools.inspect.ask.owners import Missing, copy_of
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, ask_each, is_address
 from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.judge.doubts import DisksAtHand
 from shardkv.tools.inspect.moments import Controllers, DiskEnd, GroupAt, KeyRange, ShardAt, iso
 from shardkv.tools.inspect.row_file import locate_rows, write_rows
 from shardkv.tools.inspect.words import named
@@ -123,7 +124,13 @@ class _Directories:
     def __init__(self, paths: Sequence[Path], question: Question, without: set[int]) -> None:
         self._without = without
         self._unread: list[str] = []
-        self._disks = self._read_ends(paths)
+        for path in paths:
+            if is_address(path):
+                fail(f"{path} is an address, but a point in time is read from peers' directories", USAGE)
+            if not path.exists():
+                fail(f"{path} does not exist", UNREACHABLE)
+        self._at_hand = DisksAtHand(scope_of(paths))
+        self._disks = self._read_ends()
         self._group_0 = GroupDisks(0, self._of(0), question) if self._of(0) else None
         self._controllers = self._read_controllers(question.at_ms)
         counts = [self._controllers.shard_count, *(disk.shard_count for disk in self._disks.values()), question.shards]
@@ -132,28 +139,22 @@ class _Directories:
         self._question = replace(question, shards=next(filter(None, counts)))
         gids = sorted({disk.gid for disk in self._disks.values()} - {0})
         self._groups = {gid: GroupDisks(gid, self._of(gid), self._question) for gid in gids}
-        for group in filter(None, (self._group_0, *self._groups.values())):
-            for one, other in () if group.gid in without else group.history.diverged():
+        for gid in sorted(set(self._at_hand.gids) - without):
+            for pair in self._at_hand.forks(gid):
+                one, other = (self._at_hand.group(gid).places[name] for name in pair)
                 fail(f"{one} and {other} have different committed entries: give the disks of one history", UNREACHABLE)
 
     def _of(self, gid: int) -> dict[Path, DiskEnd]:
         return {place: disk for place, disk in self._disks.items() if disk.gid == gid}
 
-    def _read_ends(self, paths: Sequence[Path]) -> dict[Path, DiskEnd]:
+    def _read_ends(self) -> dict[Path, DiskEnd]:
         """Ask each directory where it ends, and note those left unread. Raise `Failure` unless they show one cluster."""
-        for path in paths:
-            if is_address(path):
-                fail(f"{path} is an address, but a point in time is read from peers' directories", USAGE)
-            if not path.exists():
-                fail(f"{path} does not exist", UNREACHABLE)
-        scope = scope_of(paths)
+        scope = self._at_hand.scope
         now_ms = time.time_ns() // 1_000_000
         disks: dict[Path, DiskEnd] = {}
-        for place in scope.places:
-            try:
-                (row,) = ask("disk_end", place)
-            except Unreadable as error:
-                self._unread.append(error.message)
+        for place, row in ask_each("disk_end", scope.places).items():
+            if isinstance(row, Unreadable):
+                self._unread.append(row.message)
                 continue
             disk = typed(DiskEnd, row)
             if disk.shape.running:  # it is alive now, however long ago it last wrote
@@ -230,6 +231,18 @@ class _Directories:
             if gid in involved:
                 cluster.limits += group.limits()
                 cluster.notes += group.notes(cluster.header.began_ms)
+                self._add_doubts(cluster, group)
+
+    def _add_doubts(self, cluster: ClusterAt, group: GroupDisks) -> None:
+        if group.found is None or group.gid not in self._at_hand.gids:
+            return
+        for doubt in self._at_hand.faults(group.gid):
+            # A group that has gone on after a loss has really had this state. So has one with a later commit.
+            is_its_state = doubt.kind == "loss" or (doubt.kind == "old" and group.found.passed)
+            if is_its_state:
+                cluster.notes.append(doubt.sentence)
+            else:
+                cluster.limits.append(doubt.text)
 
     def _mass_write_notes(self, at_ms: int) -> Iterator[str]:
         histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}

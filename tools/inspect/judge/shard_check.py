@@ -63,7 +63,7 @@ def _stored(group: Group) -> Mapping[int, Shard]:
     return max(states, key=lambda facts: facts.applied or (0, 0)).shards or {}
 
 
-def _reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
+def reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
     """Return the last change in which the group may have done a step for a shard, and whether that is more than copying."""
     # `shards` are from the stored state, and `moves` from the entries after it. A "staging" shard is still being copied.
     records = [record for facts in peers if (record := (facts.shards or {}).get(shard))]
@@ -94,11 +94,11 @@ def _missed_steps(group: Group, required: Mapping[int, RequiredStep]) -> list[tu
     return [
         (shard, step)
         for shard, step in sorted(required.items())
-        if step.is_missed(_reached(peers, shard), _knows_shard(peers, shard))
+        if step.is_missed(reached(peers, shard), knows_shard(peers, shard))
     ]
 
 
-def _knows_shard(peers: list[Facts], shard: int) -> bool:
+def knows_shard(peers: list[Facts], shard: int) -> bool:
     """Tell whether a peer has a trace of a shard. A migrated group has none of those that it gave away before."""
     return any(shard in (facts.shards or {}) or shard in facts.moves for facts in peers)
 
@@ -175,7 +175,7 @@ def has_a_stray_copy(group: Group, known: InForce) -> bool:
     for shard, owner in enumerate(known.stage.owners):
         if group.gid in (0, owner):  # the controllers have no shards, and the owner's copy is the right one
             continue
-        num, is_past_copying = _reached(peers, shard)
+        num, is_past_copying = reached(peers, shard)
         record = _stored(group).get(shard)
         is_only_in_log = record is None or record.num < num  # so no stored state shows what the step has left
         is_serving = record is not None and record.state == "serving"

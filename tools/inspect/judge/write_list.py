@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from heapq import nlargest, nsmallest
 from itertools import pairwise
 from math import inf
@@ -12,17 +12,14 @@ from os.path import commonprefix
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE, fail
-from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
-from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.mass_writes import mass_runs_of_key
-from shardkv.tools.inspect.ask.reader import Unreadable, maybe, read_each
+from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.runs import PAUSE_MS, Groups, RunList, Watcher, WriteRun, list_runs
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import one_cluster, readable_traces
+from shardkv.tools.inspect.ask.traces import one_cluster
 from shardkv.tools.inspect.configs import Configuration
-from shardkv.tools.inspect.judge.timeline import configurations
+from shardkv.tools.inspect.judge.doubts import DisksAtHand, Doubt, doubts_of_peer
 from shardkv.tools.inspect.progress import Progress, unwatched
-from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import has_no_log
 
 SHOWN = 2
@@ -38,9 +35,8 @@ def write_list(
     `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of
     shards, or None to find it on the disk. Raises `Failure` if no group that stores keys can be read there.
     """
-    scope = scope_of([path])
-    errors: list[Unreadable] = []
-    heads = dict(read_each(lambda place: (place, heading_of(place)), scope.places, errors.append)[0])
+    disks = DisksAtHand(scope_of([path]))
+    heads, errors = disks.heads, list(disks.errors.values())
     one_cluster(list(heads.values()), UNREACHABLE)
     # Group 0 is the controllers, or the kvsrv that stands in for them.
     if not any(head.gid for head in heads.values()):
@@ -50,13 +46,9 @@ def write_list(
         # A peer that could not be read may be of a shard group, so its error comes first.
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
 
-    known = configurations(groups_of(readable_traces(place for place, head in heads.items() if head.gid == 0)))
-    unread = [error.message for error in errors] + [f"{lost.name} is missing or empty" for lost in scope.lost]
+    listing = runs_of_peers(disks, shards, prefix=prefix, progress=progress, watcher=watcher)
     # `aside` are old disks, and `beside` are folders with more peers inside the cluster's directory.
-    unread += [f"what {other} has: it was not read" for other in (*scope.aside, *scope.beside)]
-    listing = runs_of_peers(heads, known, shards, prefix=prefix, unread=unread, progress=progress, watcher=watcher)
-    # A peer that is only out of reach may be intact. Any other error is damage.
-    listing.damaged |= any(error.exit_code != UNREACHABLE for error in errors)
+    listing.limits += [f"what {other} has: it was not read" for other in (*disks.scope.aside, *disks.scope.beside)]
     # A group has None if there is no time after which all its writes are known.
     some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
     if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
@@ -65,84 +57,58 @@ def write_list(
 
 
 def runs_of_peers(
-    heads: Mapping[Path, PeerSummary],
-    known: Sequence[Configuration],
+    disks: DisksAtHand,
     shards: int | None,
     *,
     prefix: bytes = b"",
     key: bytes | None = None,
-    unread: Sequence[str] = (),
     progress: Progress = unwatched,
     watcher: Watcher | None = None,
 ) -> RunList:
-    """Return the recent runs of writes that some peers of one cluster hold.
-
-    `known` are the cluster's configurations, oldest first; the last one shows which groups should be there. `unread`
-    are limits that name the peers which are not among `heads`. The other arguments are those of `list_runs`.
-    """
-    # This peer is asked for the number of shards. Only a shard group has that in its state, and not each peer can tell it.
-    place, head = max(heads.items(), key=lambda item: (bool(item[1].gid), bool(item[1].shard_count)))
-    groups = _shard_groups(head.cluster, heads, known)
-    # The controllers store the names of tokens. If none was given, `AtHand` looks beside the peer's directory.
-    controllers = [path for path, peer in heads.items() if peer.gid == 0]
-    names = token_names_of(controllers, head.cluster) if controllers else AtHand(place).token_names
-    shards = shards or head.shard_count or AtHand(place).shards
-    listing = list_runs(groups, shards, prefix=prefix, key=key, names=names, progress=progress, watcher=watcher)
-    _note_forks(listing, groups)
-    _note_former_groups(listing, groups, known)
-    listing.limits += unread
-    # A run is `whole` only if it cannot have begun earlier, as it may have in an unknown group.
-    if why := _why_groups_may_be_missing(known, heads):
-        listing.limits.append(f"the writes of other groups: {why}, so the cluster may have more groups")
-        for run in listing.runs:
-            run.whole = False
+    """Return the recent runs of writes on the disks of one cluster. The other arguments are those of `list_runs`."""
+    groups = shard_groups(disks)
+    listing = list_runs(
+        groups,
+        shards or disks.shards,
+        prefix=prefix,
+        key=key,
+        names=disks.token_names,
+        progress=progress,
+        watcher=watcher,
+    )
+    doubts = disks.of_writes()
+    if not disks.scope.folders:
+        doubts += doubts_of_peer(disks.peer(disks.scope.places[0]))
+    for doubt in doubts:
+        _weaken(listing, doubt, disks.configurations)
     return listing
 
 
-def _shard_groups(cluster: str, heads: Mapping[Path, PeerSummary], known: Sequence[Configuration]) -> Groups:
+def shard_groups(disks: DisksAtHand) -> Groups:
     """Return the history of each shard group at hand, and None for the other owners in the last configuration."""
-    owners = known[-1].shards if known else ()
+    owners = disks.configurations[-1].shards if disks.configurations else ()
     # As an owner, 0 means that no group has the shard. As a peer's group, it is the controllers.
-    groups: dict[int, GroupHistory | None] = {gid: None for gid in owners if gid}
-    for gid in {head.gid for head in heads.values()} - {0}:
-        places = {str(place): place for place, head in heads.items() if head.gid == gid}
-        groups[gid] = GroupHistory(cluster, gid, places)
-    return groups
+    return {gid: disks.group(gid) if gid in disks.gids else None for gid in (*owners, *disks.gids) if gid}
 
 
-def _note_forks(listing: RunList, groups: Groups) -> None:
-    """Mark the list as incomplete if a group is forked: each index was read on only one side."""
-    for group in filter(None, groups.values()):
-        for peer, other in group.diverged():
-            listing.limits.append(f"which history counts: {peer} and {other} have committed different entries")
-            listing.complete_after[group.gid] = None
-            listing.damaged = True
-            for run in listing.runs:
-                run.whole = False
-
-
-def _note_former_groups(listing: RunList, groups: Groups, known: Sequence[Configuration]) -> None:
-    """Add a limit for each group that had shards earlier, and is not at hand."""
-    # A group left when the successor of its last configuration came into force. If that time is unknown, it may be any.
-    left_ms = {gid: after.in_force_ms for config, after in pairwise(known) for gid in config.shards}
-    for gid in sorted(left_ms.keys() - {0, *groups}):  # as an owner, 0 is no group
-        listing.limits.append(
-            f"the writes of group {gid}: it had shards earlier, and none of its peers can be read here"
-        )
-        for run in listing.runs:  # it may have begun there, unless the group had left a whole pause before
-            run.whole &= (left_ms[gid] or inf) <= run.first_ms - PAUSE_MS
-
-
-def _why_groups_may_be_missing(known: Sequence[Configuration], heads: Mapping[Path, PeerSummary]) -> str:
-    """Return why the configurations may not name all groups, or ""."""
-    if not known:
-        return "no controller was read"
-    # A group that has done a step of an unknown change shows that these controllers are behind. `nums` has the last
-    # change of each shard. Of each shard group, only the peer with the newest log is asked.
-    newest = {head.gid: place for place, head in sorted(heads.items(), key=lambda item: item[1].last) if head.gid}
-    changes = (num for place in newest.values() for _, num in maybe("disk_end", place).get("nums", ()))
-    latest = max(changes, default=0)
-    return f"the controllers that were read do not know change {latest}" if latest > known[-1].num else ""
+def _weaken(listing: RunList, doubt: Doubt, known: Sequence[Configuration]) -> None:
+    """Add a doubt to the limits, and withdraw the claims of completeness that it refutes."""
+    if doubt.text not in listing.limits:
+        listing.limits.append(doubt.text)
+    listing.damaged |= doubt.is_damage
+    # A run is `whole` only if it cannot have begun earlier. Writes that were not read may be as late as this.
+    unknown_until_ms = -inf
+    if doubt.kind in ("fork", "old") and doubt.gid:  # of a fork, each index was read on only one side
+        listing.complete_after[doubt.gid] = None
+        unknown_until_ms = inf
+    elif doubt.kind == "other-groups":
+        unknown_until_ms = inf
+    elif doubt.kind == "no-group" and doubt.gid:
+        # A group left when the successor of its last configuration came into force. An unknown time may be any.
+        left_ms = {gid: after.in_force_ms for config, after in pairwise(known) for gid in config.shards}
+        unknown_until_ms = left_ms.get(doubt.gid) or inf
+    for run in listing.runs:
+        run.whole &= unknown_until_ms <= run.first_ms - PAUSE_MS
 
 
 def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
