@@ -34,11 +34,12 @@ SECTIONS = {
         "verdict": ("verdict_commands:verdict", "Say what is wrong, why, and what to do. DIR alone does the same."),
         "log": ("peer_commands:log", "Show the log of a cluster or of a peer in words."),
         "history": ("history_commands:history", "Show who changed a key, or list all recent writes to undo some."),
+        "undo": ("undo_commands:undo", "Save the values that some writes have destroyed, for `shardkv load`."),
         "timeline": ("group_commands:timeline", "Show what the peers did, and when."),
         "lost": ("lost_commands:lost", "List the committed writes that the cluster has lost."),
     },
     "One peer": {
-        "info": ("peer_commands:info", "Show who a peer is and where it stands."),
+        "info": ("peer_commands:info", "Show who a peer is and where it stands, or what a backup has."),
         "follow": ("peer_commands:follow", "Show new entries of a running peer's log."),
         "get": ("state_commands:get", "Show a key of a peer, of a cluster --at a time, or of a backup."),
         "scan": ("state_commands:scan", "List the keys of a peer, of a cluster --at a time, or of a backup."),
@@ -47,7 +48,7 @@ SECTIONS = {
     },
     "All peers": {
         "verify": ("verdict_commands:verify", "List the damage and the losses that the verdict finds, by place."),
-        "diff": ("group_commands:diff", "Compare the logs of a group's peers."),
+        "diff": ("group_commands:diff", "Compare the logs of a group's peers, or two backups."),
         "config-history": ("group_commands:config_history", "Show each configuration and how it came into force."),
         "shiviz": ("group_commands:causality", "Write what happened before what, for the viewer ShiViz."),
     },
