@@ -304,7 +304,7 @@ class Disks:
         return tuple(shard_config_of(one) for one in configurations(groups_of(traces)) if one.finished)
 
     def _warn_of_doubts(self, gid: int | None) -> None:
-        for remark in remarks(DisksAtHand(scope_of([self.directory])).of_entries(gid)):
+        for remark in remarks(DisksAtHand(scope_of([self.directory])).of_given(gid)):
             logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, remark)
 
     def timeline(

@@ -134,23 +134,24 @@ class DisksAtHand(Peers):
             doubts.append(Doubt("no-group", gid, f"{who} to group {gid}, and none of its peers can be read here"))
         return doubts
 
-    def of_entries(self, gid: int | None = None) -> list[Doubt]:
-        """Return the doubts about the entries of all groups, or of group `gid`.
+    def of_cluster(self, gid: int | None = None) -> list[Doubt]:
+        """Return the doubts about the entries of all groups, or of group `gid`."""
+        doubts = [doubt for one in self.gids if gid in (None, one) for doubt in self.of_group(one)]
+        doubts += [*self.unread(), *self.of_writes()] if gid is None and self.gids else []
+        return list(dict.fromkeys(doubts))
 
-        Who names single peers does not ask about the others, and is told only what the disks show to be wrong.
-        """
-        gids = [one for one in self.gids if gid in (None, one)]
-        if not self.scope.folders:
-            if len(self.scope.places) == 1 and gids:
-                return doubts_of_peer(self.peer(self.scope.places[0]))
-            return [doubt for one in gids for doubt in self.faults(one)]
-        doubts = [doubt for one in gids for doubt in self.of_group(one)]
-        return list(dict.fromkeys(doubts + (self.of_writes() if gid is None and gids else [])))
+    def of_given(self, gid: int | None = None) -> list[Doubt]:
+        """Return those of `of_cluster`. But who names single peers is not told that the others are absent."""
+        if self.scope.folders:
+            return self.of_cluster(gid)
+        if len(self.scope.places) == len(self.heads) == 1:
+            return doubts_of_peer(AtHand(self.scope.places[0]))
+        return [doubt for one in self.gids if gid in (None, one) for doubt in self.faults(one)]
 
     def of_log(self, gid: int | None, wanted: Row) -> list[Doubt]:
         """Return the doubts about the entries of a cluster that meet `wanted`, the conditions of `listing.Wanted`."""
         if gid is not None or not any(self.gids) or all(wanted[name] is None for name in ("key", "prefix", "shard")):
-            doubts = self.of_entries(gid)
+            doubts = self.of_cluster(gid)
         elif (shard := self._shard_in(wanted)) is not None:
             doubts = self.of_shard(shard)
         else:

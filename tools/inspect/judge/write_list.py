@@ -28,14 +28,20 @@ largest neighbours."""
 
 
 def write_list(
-    path: Path, prefix: bytes, shards: int | None, progress: Progress = unwatched, watcher: Watcher | None = None
+    path: Path,
+    prefix: bytes,
+    shards: int | None,
+    progress: Progress = unwatched,
+    watcher: Watcher | None = None,
+    disks: DisksAtHand | None = None,
 ) -> RunList:
     """Return the recent runs of writes to keys that begin with `prefix`, and what is missing.
 
     `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of
-    shards, or None to find it on the disk. Raises `Failure` if no group that stores keys can be read there.
+    shards, or None to find it on the disk. `disks` are those of `path`, if the caller has them. Raises `Failure` if no
+    group that stores keys can be read there.
     """
-    disks = DisksAtHand(scope_of([path]))
+    disks = disks or DisksAtHand(scope_of([path]))
     heads, errors = disks.heads, list(disks.errors.values())
     one_cluster(list(heads.values()), UNREACHABLE)
     # Group 0 is the controllers, or the kvsrv that stands in for them.
