@@ -28,6 +28,7 @@ from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
+    from shardkv.tools.inspect.ask.beside import AtHand
 
 SECTIONS = {
     "What happened": {
@@ -188,6 +189,15 @@ def warn_of_unread(unread: Sequence[Path]) -> None:
     """Name the directories below the given ones that an answer leaves out."""
     if unread:
         warn(f"not read, unless you name them: {', '.join(map(str, unread))}")
+
+
+def remarks_on_peer(peer: AtHand, last: int | None = None) -> list[str]:
+    """Return the sentences of `doubts.doubts_of_peer`."""
+    if not peer.others:
+        return []
+    from shardkv.tools.inspect.judge.doubts import doubts_of_peer, remarks  # which takes long to load
+
+    return remarks(doubts_of_peer(peer, last))
 
 
 def write_page(file: Path, html: str) -> None:
