@@ -126,6 +126,8 @@ class Facts:
     """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
     own_machine: bool = False
     """Whether it runs a user's state machine, whose state was checked only by checksums."""
+    last_ms: int = 0
+    """The time of the last entry in its log that has one. 0 if that is unknown, as in the answer of an older peer."""
 
     def has_removed(self, peer: int) -> bool:
         """Return whether the removal of this peer is committed here."""
