@@ -92,6 +92,7 @@ QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it c
     "sessions": ("sessions {}/server-1-1 --through-log", "client replies", None),
     "info": ("info {}", "name last config_committed", None),
     "diff": ("diff {} --group 1", "lasts findings first_difference", "are compacted"),
+    "undo": ("undo {0} {2}", "key outcome saved", "no longer keeps"),
     "lost": ("lost {}", "count", None),
     "verdict": ("verdict {}", "result configuration", "are compacted"),
     "verify": ("verify {}", "", "are compacted"),
@@ -133,9 +134,12 @@ def test_follow_names_the_compacted_entries(played) -> None:
 @pytest.mark.parametrize("question", QUESTIONS)
 def test_each_answer_is_equal_or_names_the_gap(played, question: str) -> None:
     (folder, at), (words, keys, gap) = played, QUESTIONS[question]
+    deletes = (
+        json.loads(run("history", folder / "before", "--json")[1].splitlines()[-2])["run"] if question == "undo" else ""
+    )
 
     def answer(name: str) -> tuple[object, str]:
-        code, out, said = run(*(word.format(folder / name, at) for word in words.split()), "--json")
+        code, out, said = run(*(word.format(folder / name, at, deletes) for word in words.split()), "--json")
         rows = [json.loads(line) for line in out.splitlines()]
         if question in ("timeline", "shiviz"):  # the compaction is an event of its own, and the only new one
             assert ("compacts its log" in out) == (name != "before")

@@ -211,6 +211,15 @@ def test_the_printed_command_keeps_the_prefix_of_its_list(tmp_path) -> None:
     assert parse_row(FILE.read_text().strip()) == (ODD, b"good", None)
 
 
+def test_a_prefix_finds_the_key_that_a_load_has_sent_as_a_single_put(tmp_path) -> None:
+    async def load(kv) -> None:
+        for batch in (KEYS[8:], KEYS[:1]):
+            await kv.put_many(dict.fromkeys(batch, b"bad"))
+
+    folder = played_steps(tmp_path / "data", load)
+    assert undone(folder, names(folder)[-1], "--prefix", "a").values == {"a0": b"good"}
+
+
 def test_an_old_expiry_is_kept_and_an_expired_value_is_named(tmp_path) -> None:
     folder = played_steps(
         tmp_path / "data",

@@ -12,8 +12,9 @@ from pathlib import Path
 import click
 
 from shardkv.places import peer_name
+from shardkv.tools.backup.file import is_backup
 from shardkv.tools.cli.common import json_option, put_out
-from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, places, progress_bar, show, write_page
+from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, progress_bar, show, write_page
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import heading_of
@@ -23,6 +24,7 @@ from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, read_traces
 from shardkv.tools.inspect.configs import Configuration, ShardMove
 from shardkv.tools.inspect.judge.diff import DiffSummary, Range, compare
+from shardkv.tools.inspect.judge.doubts import DisksAtHand, remarks
 from shardkv.tools.inspect.judge.event import end_of, selected
 from shardkv.tools.inspect.judge.timeline import configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
@@ -36,13 +38,14 @@ from shardkv.tools.legacy.names import with_old_keys
 
 
 @click.command()
-@places
+@paths
 @click.option("--group", "gid", type=click.IntRange(0), help="Only the peers of this group.")
 @click.option("--merge", is_flag=True, help="Also show the log that a majority of the peers has.")
 @json_option
-def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: bool) -> None:
-    """Compare the logs of a group's peers: where they agree, lack entries, or have different ones.
+def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -> None:
+    """Compare the logs of a group's peers, or the keys of two backups.
 
+    For peers, it shows where they agree, lack entries, or have different ones.
     It is normal that a peer is behind, or has different entries which are not committed (exit code 0). A difference
     is fatal (exit code 1) if no crash can explain it: two committed entries at one index, two entries of one term, a
     committed entry that a later leader lacked or that no majority has, or a peer that went back in time.
@@ -50,13 +53,29 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     --merge: an entry that a majority has need not be committed. Its state is "committed" if a peer has stored that it is.
     `committed` (yes, no, unknown) is what all these peers prove together.
 
+    For two backup files, it lists each key whose value or expiry differs. The exit code is 1 if there is one, and otherwise
+    3 if a file is corrupt or lacks shards.
+
     \b
     Example: shardkv inspect diff --group 1 shardkv-data
+             shardkv inspect diff monday.backup tuesday.backup
     --json: one object per range: first last state terms missing compacted committed fatal why diverged; with --merge
     also: first last term state by voters committed merge; last: entries copies fatal first_difference lasts findings
     not_compared.
+    For backups, one object per key: key change (added removed expired changed expiry) before after (each {value version
+    expires_ms} or null; binary data is in key_base64 and value_base64); last: the count of each change, same not_compared
+    limits [text].
     """
-    history, worst = _logs(directories, gid)
+    if any(map(is_backup, directories)):
+        from shardkv.tools.cli.inspect.backup_commands import diff_backups
+
+        for path in directories:
+            if not is_backup(path):
+                fail(f"{path} is no readable backup file, and a backup is compared only with another one", UNREACHABLE)
+        if len(directories) != 2 or gid is not None or merge:
+            fail("give exactly two backups, and neither --group nor --merge", USAGE)
+        sys.exit(diff_backups(directories[0], directories[1], as_json))
+    history, worst = _logs(peer_places(directories), gid)
     group, faults = compare_group(list(history.places.values()))
     found, merged, done = compare(history, group.commitment)
     lines = map(_range_line, found)
@@ -155,9 +174,11 @@ def _summary(done: DiffSummary, history: GroupHistory) -> Iterator[str]:
 # --- config-history --------------------------------------------------------------------------------------------------
 
 
-def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], dict[int, GroupHistory], int]:
+def _traces(
+    given: Sequence[Path], gid: int | None = None, *, reads_old: bool = False
+) -> tuple[list[PeerTrace], dict[int, GroupHistory], int]:
     """As `read_traces`, with the history of each group. Ends the program if no peer can be read."""
-    traces, worst = read_traces(directories)
+    traces, worst = read_traces(peer_places(list(given), reads_old=reads_old))
     if not traces:
         sys.exit(worst)
     for trace in traces:
@@ -167,11 +188,13 @@ def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], dict[int, Gro
     groups = groups_of(traces)
     for gap in (gap for group in groups.values() for gap in group.gaps(damaged=False)):
         warn(f"may be incomplete: {gap}")
+    for remark in remarks(DisksAtHand(scope_of(given)).of_given(gid)):
+        warn(remark)
     return traces, groups, worst
 
 
 @click.command(name="config-history")
-@places
+@paths
 @json_option
 def config_history(directories: Sequence[Path], as_json: bool) -> None:
     """Show each configuration: when it was posted, by which request, which shards moved where, and how long each step
@@ -286,7 +309,7 @@ def timeline(
         raise click.UsageError("--redact-values needs --html")
     if html_file is not None and (since, until, gid) != (None, None, None):
         raise click.UsageError("the page has its own filters: give --since, --until and --group without --html")
-    traces, _, worst = _traces(peer_places(directories, reads_old=True))
+    traces, _, worst = _traces(directories, gid, reads_old=True)
     old = old_traces(read_each(read_trace, scope_of(directories).aside)[0], traces)
     if gid is not None and all(trace.gid != gid for trace in (*traces, *old)):
         fail(f"no peer of group {gid} was read", USAGE)
@@ -316,7 +339,7 @@ def _event_line(event: Row) -> str:
 
 
 @click.command(name="shiviz")
-@places
+@paths
 @json_option
 def causality(directories: Sequence[Path], as_json: bool) -> None:
     """Write a log for the viewer ShiViz, which shows what happened before what without using clocks.

@@ -299,6 +299,7 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
     from shardkv.tools.inspect.judge.write_list import runs_around
 
     runs, left_out, prefix = runs_around(writes.runs, question.key)
+    is_complete = all(run.whole for run in runs)
     # The operations above have said who created the key, and there is nothing to restore from before that.
     mass = set(mass_runs_of_key(runs))
     runs = [run for run in runs if run.destroyed or run in mass]
@@ -313,8 +314,8 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
                 yield saving
         if left_out:
             yield f"-- not shown: {counted(left_out, 'more such run')}"
-        if not all(run.whole for run in runs):
-            yield from _completeness(writes)
+    if not is_complete:
+        yield from _completeness(writes)
     text, in_hex = key_argument(prefix)
     yield "-- This lists the writes to this key's range, with the commands that undo them:"
     yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)

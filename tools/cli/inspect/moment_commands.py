@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
@@ -54,6 +54,18 @@ def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None
             click.echo(_json(row) if as_json else f"{when}\n{_described(row, in_hex)}\n{_text(row.value, in_hex)}")
     if row is None:
         sys.exit(NEGATIVE)
+
+
+def sizes_at(
+    paths: Sequence[Path],
+    at: str | None,
+    keys: KeyRange,
+    shards: int | None,
+    show: Callable[[Iterator[tuple[bytes, int]]], None],
+) -> None:
+    """Pass each key of a range to `show`, with the length of its value."""
+    with _answer(paths, at, keys, shards) as found:
+        show((row.key, len(row.value)) for row in found.rows())
 
 
 def scan_at(

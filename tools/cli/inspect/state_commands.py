@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,8 @@ import click
 from shardkv.config import MAX_SHARDS
 from shardkv.places import PEER_PREFIX, example_peer, peer_directories
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, remarks_on_peer, show
+from shardkv.tools.cli.inspect.size_commands import peer_lengths, show_sizes
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand
@@ -23,7 +25,7 @@ from shardkv.tools.inspect.ask.scope import is_folder
 from shardkv.tools.inspect.configs import shard_config_in
 from shardkv.tools.inspect.phrases import STORED_STATE
 from shardkv.tools.inspect.records import owner_lines, record_words
-from shardkv.tools.inspect.times import FORMS
+from shardkv.tools.inspect.times import END, FORMS
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -73,8 +75,11 @@ def as_shown(session: str) -> tuple[str, str]:
 
 def _asked(verb: str, directory: Path, shards: int | None, **options: Any) -> Iterable[Row]:
     """The answer about a state, with what the peers beside it know."""
-    known = AtHand(directory).options(shards, through_log=options.get("through_log", True))
-    return ask(verb, directory, **options, **known)
+    peer = AtHand(directory)
+    yield from ask(verb, directory, **options, **peer.options(shards, through_log=options.get("through_log", True)))
+    if verb != "replay":  # which shows the index that was asked for, whatever came later
+        for remark in remarks_on_peer(peer):
+            warn(remark)
 
 
 def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
@@ -83,9 +88,13 @@ def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) ->
     for row in rows:
         show([row], as_json, text)
         if wrong := row.get("unreadable"):
-            warn(f"{counted(len(wrong), 'damaged record')} left out, the first is a {wrong[0]}")
+            warn(_left_out(wrong))
     if wrong:  # only now: the end of the answer may name the cause
         sys.exit(NEGATIVE)
+
+
+def _left_out(wrong: list[str]) -> str:
+    return f"{counted(len(wrong), 'damaged record')} left out, the first is a {wrong[0]}"
 
 
 def at_line(row: Row) -> str:
@@ -110,6 +119,11 @@ def _short(value: Any) -> str:
 # --- get and scan ----------------------------------------------------------------------------------------------------
 
 
+def _peers_in(path: Path) -> list[Path]:
+    """The peers in a cluster's directory. Any other place has none."""
+    return peer_directories(path) if is_folder(path) and not is_folder(path / "state") else []
+
+
 def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
     """Otherwise the question is for one peer. Raises `Failure` if it is for neither."""
     if at is not None:
@@ -120,7 +134,7 @@ def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
         from shardkv.tools.backup.file import is_backup
 
         return is_backup(paths[0])
-    if not is_folder(paths[0] / "state") and (peers := peer_directories(paths[0])):
+    if peers := _peers_in(paths[0]):
         way = f"add --at end or --at TIME, or give that of one peer, such as {example_peer(peers)}"
         fail(f"{paths[0]} is the directory of a cluster: {way}", UNREACHABLE)
     return False
@@ -192,6 +206,7 @@ def key_text(row: Row) -> str:
 @click.option("--prefix", default="", help="Only keys that begin with this.")
 @click.option("--start", default="", help="Only this key and those after it.")
 @click.option("--stop", help="Only keys before this one.")
+@click.option("--sizes", is_flag=True, help="Show which prefixes take the most space, in place of the keys.")
 @LIMIT
 @SHARD
 @HEX
@@ -205,6 +220,7 @@ def scan(
     prefix: str,
     start: str,
     stop: str | None,
+    sizes: bool,
     in_hex: bool,
     as_json: bool,
     **options: Any,
@@ -217,26 +233,56 @@ def scan(
     Otherwise DIR is one peer. Rows of shards that are frozen or just arriving are marked: clients get no answers from them.
     Exit code 1 if damaged rows were left out.
 
+    --sizes adds up the bytes of keys and values by the next part of the key after --prefix. A part ends with punctuation, or
+    where a number follows a word. For a cluster, --at is then `end` by default.
+
     \b
     Example: shardkv inspect scan shardkv-data/server-1-0 --prefix user/ --limit 20
     --json: one object per line: first peer at through_log stored, as of `get`; then the rows: key shard state version
     bytes value; last shown next: the first key (hex) that the limit left out, or null; and unreadable if
-    damaged rows were left out.
+    damaged rows were left out. A text key that looks like a binary one in hex also has key_is_text.
+    With --sizes, the largest first: prefix (or prefix_base64) followed_by (anything digit nothing) keys bytes; last:
+    total_keys total_bytes.
     """
     options |= {"prefix": key_hex(prefix, in_hex), "start": key_hex(start, in_hex)}
     options["stop"] = None if stop is None else key_hex(stop, in_hex)
+    add_up = partial(
+        show_sizes, prefix=bytes.fromhex(options["prefix"]), limit=options["limit"], in_hex=in_hex, as_json=as_json
+    )
+    if sizes and at is None and (others or _peers_in(directory)):
+        at = END
     if _is_for_a_cluster(paths := (directory, *others), at):
-        from shardkv.tools.cli.inspect.moment_commands import scan_at
+        from shardkv.tools.cli.inspect.moment_commands import scan_at, sizes_at
         from shardkv.tools.inspect.moments import KeyRange
 
         last = None if stop is None else bytes.fromhex(options["stop"])
         keys = KeyRange(bytes.fromhex(options["start"]), last, options["shard"]).within(
             bytes.fromhex(options["prefix"])
         )
+        if sizes:
+            sizes_at(paths, at, keys, options["shards"], add_up)
+            return
         limited = click.get_current_context().get_parameter_source("limit") is not click.core.ParameterSource.DEFAULT
         scan_at(paths, at, keys, options["shards"], options["limit"] if limited else None, in_hex, as_json)
         return
+    if sizes:
+        _sizes_of_peer(directory, add_up, as_json, **options)
+        return
     _show_all(_asked("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
+
+
+def _sizes_of_peer(
+    directory: Path, add_up: Callable[..., None], as_json: bool, shards: int | None, **options: Any
+) -> None:
+    peer = AtHand(directory)
+    options |= peer.options(shards, through_log=options["through_log"])
+    others: list[Row] = []
+    add_up(peer_lengths(partial(ask, "scan", directory, in_hex=True, **options), options["start"], others))
+    click.echo(at_line(others[0]), err=as_json)
+    for remark in remarks_on_peer(peer):
+        warn(remark)
+    if wrong := [record for row in others for record in row.get("unreadable", ())]:
+        fail(_left_out(wrong), NEGATIVE)
 
 
 def row_line(row: Row, complete: bool) -> str:
@@ -249,7 +295,8 @@ def row_line(row: Row, complete: bool) -> str:
     value = legible(row["value"], row["bytes"]) if isinstance(row["value"], str) else row["value"]
     value = value if complete else record_words(row["key"], value) or _short(value)
     held = f"version {row['version']}, {row['bytes']} bytes{_expiry(row)}"
-    return f"{row['key']}  shard {row['shard']}{state}, {held}  {value}"
+    key = f"'{row['key']}'" if row.get("key_is_text") else row["key"]
+    return f"{key}  shard {row['shard']}{state}, {held}  {value}"
 
 
 # --- sessions --------------------------------------------------------------------------------------------------------

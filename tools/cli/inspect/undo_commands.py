@@ -149,7 +149,8 @@ def _report(found: Undo, file: Path | None, in_hex: bool) -> Iterator[str]:
     yield from (f"-- MAY BE INCOMPLETE: {gap}" for gap in found.gaps)
     saved = counted(found.counts["saved"], "key")
     yield f"-- saved {saved} in {file}" if file else f"-- {saved} can be restored: add --output FILE to save them"
-    yield f"-- later writes were seen until {clock(found.seen_until_ms)} UTC; the load overwrites newer ones"
+    where = ", except for the gaps above," if found.gaps else ""
+    yield f"-- later writes{where} were seen until {clock(found.seen_until_ms)} UTC; the load overwrites newer ones"
     if file and found.counts["saved"]:
         yield f"-- next: `{command('shardkv load', file)}`, with your cluster's --dir or --connect; --dry-run previews it"
 

@@ -44,7 +44,9 @@ class RunName(NamedTuple):
 
     def covers(self, run: WriteRun, time_ms: int) -> bool:
         """Return whether the name includes what `run` wrote at this time."""
-        return (run.kind, run.client) == (self.kind, self.client) and self.first_ms <= time_ms <= self.last_ms
+        # A put during a load of its client is part of that load, even if a prefix hides the batches around it.
+        has_kind = run.kind == self.kind or (run.kind, self.kind) == ("put", "load")
+        return has_kind and run.client == self.client and self.first_ms <= time_ms <= self.last_ms
 
 
 def key_argument(key: bytes) -> tuple[str, bool]:

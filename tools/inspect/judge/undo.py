@@ -10,20 +10,19 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import dropwhile, zip_longest
+from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.machine.versioned import StoredRow
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
-from shardkv.tools.inspect.ask.group_history import groups_of
 from shardkv.tools.inspect.ask.key_writes import KeyWrite, KeyWrites
 from shardkv.tools.inspect.ask.reader import maybe
 from shardkv.tools.inspect.ask.run_names import RunName
 from shardkv.tools.inspect.ask.runs import RunList
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import readable_traces
 from shardkv.tools.inspect.configs import Configuration
-from shardkv.tools.inspect.judge.timeline import configurations
+from shardkv.tools.inspect.judge.doubts import DisksAtHand
 from shardkv.tools.inspect.judge.write_list import write_list
 from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.progress import Progress
@@ -58,9 +57,9 @@ def undo_of(directory: Path, request: Request, shards: int | None, progress: Pro
     """Read the disks in a directory, and open the undo. Raises `Failure`."""
     try:
         with closing(KeyWrites(request.names, request.since_ms)) as writes:
-            listing = write_list(directory, request.prefix, shards, progress, watcher=writes)
-            controllers = [place for place in scope_of([directory]).places if maybe("heading", place).get("gid") == 0]
-            yield Undo(request, writes, listing, configurations(groups_of(readable_traces(controllers))))
+            disks = DisksAtHand(scope_of([directory]))
+            listing = write_list(directory, request.prefix, shards, progress, watcher=writes, disks=disks)
+            yield Undo(request, writes, listing, disks)
     except sqlite3.OperationalError as error:
         fail(f"the temporary file cannot be written ({error}): set TMPDIR", UNREACHABLE)
 
@@ -72,11 +71,12 @@ class Undo:
     up to `seen_until_ms`.
     """
 
-    def __init__(self, request: Request, writes: KeyWrites, listing: RunList, known: Sequence[Configuration]) -> None:
+    def __init__(self, request: Request, writes: KeyWrites, listing: RunList, disks: DisksAtHand) -> None:
         self._request, self._writes, self._listing = request, writes, listing
         self._start_ms = max(request.since_ms, min(name.first_ms for name in request.names))
-        self._configs = _in_force_since(known, self._start_ms)
-        self._forked = {gid for gid, group in writes.groups.items() if any(group.diverged())}
+        self._configs = _in_force_since(disks.configurations, self._start_ms)
+        self._doubts = disks.of_writes()
+        self._forked = {doubt.gid for doubt in self._doubts if doubt.kind in ("fork", "diverged")}
         # As an owner, 0 is no group.
         self._gids = ({gid for config in self._configs for gid in config.shards} or {*writes.groups}) - {0}
         self._gids |= {gid for runs in writes.runs_of.values() for run in runs for gid in run.groups}
@@ -86,7 +86,9 @@ class Undo:
         self.counts = Counter(key.outcome for key in self.outcomes())
         self._refuse_if_useless()
         self.gaps += self._gaps_of_runs()
-        self.seen_until_ms = min(map(self._seen_until_ms, self._gids & writes.groups.keys()))
+        # A group that has left takes no writes, however early its disks end.
+        owners = {gid for config in _in_force_since(self._configs, inf) for gid in config.shards}
+        self.seen_until_ms = min(map(self._seen_until_ms, owners & writes.groups.keys() or writes.groups))
 
     def outcomes(self) -> Iterator[KeyUndo]:
         """Yield each key that the runs have changed, in order."""
@@ -136,8 +138,8 @@ class Undo:
 
     def _gaps_of_runs(self) -> Iterator[str]:
         names, since_ms = self._request.names, self._request.since_ms
-        if not self._configs:
-            yield "no controller was read, so the runs may have writes in other groups"
+        if any(doubt.kind == "other-groups" for doubt in self._doubts):
+            yield "the runs may have writes in other groups: add the directory of a controller that is up to date"
         for run in self.runs:
             ends = (min(max(run.first_ms, since_ms), run.last_ms), run.last_ms)
             if not all(any(name.covers(run, time_ms) for name in names) for time_ms in ends):
@@ -166,7 +168,7 @@ class Undo:
         group = self._writes.groups[gid]
         last_write_ms = self._writes.last_write_ms.get(gid, 0)
         # Peers that are behind may run for long without learning of a write.
-        if self._listing.complete_after[gid] is None or any(group.unread_majority()):
+        if self._listing.complete_after[gid] is None or any(doubt[:2] == ("minority", gid) for doubt in self._doubts):
             return last_write_ms or self._start_ms
         if any(shape.running for shape in group.shapes.values()):
             return self._request.now_ms  # their logs were read after that
@@ -175,7 +177,7 @@ class Undo:
         )
 
 
-def _in_force_since(known: Sequence[Configuration], time_ms: int) -> list[Configuration]:
+def _in_force_since(known: Sequence[Configuration], time_ms: float) -> list[Configuration]:
     """Return the configurations whose groups may have served shards at or after a time."""
     return [
         config
