@@ -42,11 +42,12 @@ def seed_range(text: str) -> range:
 def crash_points(text: str) -> str:
     """Check a choice of crash points. The losses and faults are those of `testkit.world`, which must not be imported yet."""
     cut = "[1-9][0-9]*:(lost|kept|torn[123]|state[1-9][0-9]*)"
-    fault = "f?[1-9][0-9]*:(reset|silent-links|clogged-links|unreachable|dns-error|cancel|kill|pause)"
-    if not re.fullmatch(f"all|none|{cut}(,{cut})?|{fault}", text):
+    fault = "f?[1-9][0-9]*:(reset|silent-links|clogged-links|unreachable|dns-error|cancel)"
+    stop = "[fk]?[1-9][0-9]*:(kill|pause)"
+    if not re.fullmatch(f"all|none|({cut}|{stop})(,{cut})?|{fault}", text):
         raise ArgumentTypeError(
             f"{text!r} is not all, none, or a point with lost, kept, stateN or torn1 to torn3, like 17:lost, "
-            "or with a kind of fault, like 17:reset or f3:reset"
+            "or with a kind of fault, like 17:reset, f3:reset or k2:kill,1:lost"
         )
     return text
 

@@ -25,6 +25,11 @@ if TYPE_CHECKING:
 MARKER = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
 """The attribute of a report that says what was tried. Workers send it along."""
+OF_CHECK_CRASHES = "shardkv_check_crashes"
+"""The attribute of a report whose summary comes from `check_crashes`."""
+NEVER_TRIED = (
+    'check_crashes has left out: a kill and a restart, and then a power cut (sim_sweep tries that with "kill")'
+)
 OWN_WORLD = (
     "sim_sweep has tried no point: it cannot crash a `World()` that the test makes itself. "
     "Use the fixture `world`, or remove the marker and call `check_crashes`."
@@ -188,6 +193,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     # Any test may call `check_crashes`, also one without the marker. Of its three reports, only one gets the summary.
     if call.when == "call" and (summary := _of_check_crashes()):
         setattr(report, SUMMARY, summary)
+        setattr(report, OF_CHECK_CRASHES, True)
     # There is no verdict for an ordinary test, nor for the plays before the last one.
     if (state := state_if_any(item)) is None or (verdict := state.verdict) is None:
         return
@@ -241,3 +247,5 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         terminalreporter.section("crash points")
     for report in sorted(reports, key=lambda report: report.nodeid):
         terminalreporter.line(f"{report.nodeid}: {getattr(report, SUMMARY)}")
+    if any(hasattr(report, OF_CHECK_CRASHES) for report in reports):  # true of every call, so it is said once
+        terminalreporter.line(NEVER_TRIED)

@@ -18,6 +18,7 @@ KINDS: dict[str, tuple[type[Sweep], str]] = {
     "disk-full": (FaultSweep, "a full disk"),
 }
 """For each kind of fault: the class of its sweep, and its name in reports."""
+NOT_COMBINED = "left out: a kill and a restart, and then a power cut"
 
 
 def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
@@ -35,6 +36,8 @@ def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
     failed = [sweep for sweep in sweeps.values() if sweep.failures]
     remarks = trial.remarks(has_failed=bool(failed))
     lines = [("" if kinds == ("crash",) else f"{kind}: ") + sweep.summary(remarks) for kind, sweep in sweeps.items()]
+    if "crash" in kinds and "kill" in kinds:  # two lines with "all" could be taken for all their combinations
+        lines[kinds.index("crash")] += f"; {NOT_COMBINED}"
     summary = "\n".join(lines)
     playing.summaries.append((summary, not failed and all(sweep.is_whole for sweep in sweeps.values())))
     if not failed:

@@ -77,6 +77,8 @@ class Host:
         self._ready = trio.Event()
         self._runs: dict[trio.Event, None] = {}
         """What the callers of `run` wait for."""
+        self._callers = 0
+        """How many calls of `run` are under way, including those that wait for the host's start."""
 
     def __repr__(self) -> str:
         return f"<host {self.name}>"
@@ -145,6 +147,14 @@ class Host:
     async def run(self, program: Callable[..., Awaitable[T] | T], *args: Any) -> T:
         """Run a function once, to its end, whether it is async or not; return what it returns and raise what it raises.
         Raises `HostCrashed` if the host goes down before that."""
+        __tracebackhide__ = True
+        self._callers += 1
+        try:
+            return await self._run(program, *args)
+        finally:
+            self._callers -= 1
+
+    async def _run(self, program: Callable[..., Awaitable[T] | T], *args: Any) -> T:
         __tracebackhide__ = True
         result: Outcome[T] | None = None
         scope, over = trio.CancelScope(), trio.Event()
@@ -261,7 +271,7 @@ class Host:
         play = self._world._sweep
         self._files.handles.remove_scratch()
         self._files.disk.before_a_crash(self.name, swept=play is not None)
-        if play is not None and play.sweeps(self._files):
+        if play is not None and play.decides_loss(self._files):
             lost = play.lose_files(self._files, self._files.disk, self._life)
         else:
             lost = self._files.disk.crash(self._world.rng("disk", self.name, self._life, self._world.now()))

@@ -45,8 +45,9 @@ from shardkv.tools.testkit.world.net.socket_calls import SocketFactory
 from shardkv.tools.testkit.world.network import Network
 from shardkv.tools.testkit.world.report import PACKETS, Packet, picture
 from shardkv.tools.testkit.world.sweeps.cancellable import Cancellable, MarkedCalls
+from shardkv.tools.testkit.world.sweeps.file_points import FilePoints
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
-from shardkv.tools.testkit.world.sweeps.play import Play
+from shardkv.tools.testkit.world.sweeps.play import FINE, Play
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Host)
@@ -380,7 +381,11 @@ class World:
         self._sweep = play
         play.attach(self._simulation)
         marked = MarkedCalls(play)
-        PacketPoints(play, self.net, self.net.hosts, marked).watch()
+        packets = PacketPoints(play, self.net, self.net.hosts, marked)
+        packets.watch()
+        self._disks.stopper = files = FilePoints(play, self.net.hosts, packets)
+        if "pause" in play.kinds:
+            self._simulation.holds_thread_s = files.holds_thread_s
         if "cancel" in play.kinds:
             self._marked = marked
         if "crash" in play.kinds:
@@ -409,7 +414,7 @@ class World:
         tasks.watch()
         if self._sweep is not None:
             trio.lowlevel.add_instrument(self._sweep)
-        if self._marked is not None and self._marked.play.counts(is_fine=True):
+        if self._marked is not None and self._marked.play.counts(series=FINE):
             trio.lowlevel.add_instrument(self._marked)
         trio.socket.set_custom_socket_factory(SocketFactory())
         trio.socket.set_custom_hostname_resolver(Names(self.net))
@@ -429,7 +434,8 @@ class World:
                         self._sweep.end(self._disks)
                     elif self._made:
                         playing.unswept += 1
-                    self._sweep = self._disks.sweep = None  # nobody would check what a later crash does
+                    # Nobody would check what a later crash does.
+                    self._sweep = self._disks.sweep = self._disks.stopper = None
                     for host in self.net.hosts.values():
                         host.resume()
                     self._clock.later(GRACE_S, partial(self._end_hosts, clockwork))

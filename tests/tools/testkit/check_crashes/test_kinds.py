@@ -55,7 +55,7 @@ def rename_in_finally(text):
 
 def test_a_correct_save_survives_all_kinds_and_each_has_its_line_in_the_summary(sweep):
     assert sweep(*usual(partial(put, "f")), kinds=ALL).splitlines() == [
-        "crash: all 10 disk states",
+        "crash: all 10 disk states; left out: a kill and a restart, and then a power cut",
         "kill: all 5 disk states",
         "interrupt: all 12 runs",
         "disk-full: all 11 runs",

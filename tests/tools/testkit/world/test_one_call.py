@@ -295,6 +295,7 @@ def test_it_works_under_hypothesis_and_xdist(tmp_path, temporary) -> None:
     said = suite(tmp_path, NOTE + WITH_HYPOTHESIS, "-n", "1", others=True)
     assert "1 failed, 2 passed" in said and "size=1," in said, said
     assert "test_save: 6 of 6 points of program, all 13 disk states\n" in said
+    assert said.count("check_crashes has left out: a kill and a restart, and then a power cut") == 1
     assert "test_right: 3 sweeps, each of all points and disk states\n" in said
     assert [f"that folder: {kept}/" in said for kept in temporary.glob("world-*")] == [True]
 

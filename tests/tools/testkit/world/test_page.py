@@ -30,7 +30,7 @@ def changed(program: str, diff: str) -> str:
     ("name", "count"),
     [
         pytest.param("testing/crash-sweeps.md", 5, marks=NEEDS_STRACE),
-        ("testing/simulated-network.md", 8),
+        ("testing/simulated-network.md", 10),
         ("testing/testing-asyncio.md", 2),
         ("testing/testing-libraries.md", 3),
         ("reference/world.md", 1),

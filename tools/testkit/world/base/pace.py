@@ -72,11 +72,13 @@ class Pace:
 
     def thread_waits_s(self, function: Any) -> float:
         """How long it takes until a thread begins. For one that syncs, other tasks must be able to come first."""
-        return self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if _name(function) in self._syncing else 0.0
+        return (
+            self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if function_name(function) in self._syncing else 0.0
+        )
 
     def thread_begins(self, function: Any) -> None:
         """Note that `function` runs in a thread now."""
-        self._thread_function = _name(function)
+        self._thread_function = function_name(function)
 
     def wait_until(self, end_s: float) -> None:
         """The running code blocks until then: its thread, or else the whole host."""
@@ -108,8 +110,9 @@ class Pace:
             trio.lowlevel.reschedule(task, told)
 
 
-def _name(function: Any) -> str:
+def function_name(function: Any) -> str:
+    """Return the name of the function that a thread was given, without its wrappers."""
     while isinstance(function, partial):
-        is_wrapper = function.args and _name(function.func) == "Context.run"  # as in `asyncio.to_thread`
+        is_wrapper = function.args and function_name(function.func) == "Context.run"  # as in `asyncio.to_thread`
         function = function.args[0] if is_wrapper else function.func
     return str(getattr(function, "__qualname__", type(function).__qualname__))

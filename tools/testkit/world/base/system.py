@@ -38,6 +38,8 @@ class Simulation:
     """The test's own host."""
     nursery: trio.Nursery | None = None
     errors: list[BaseException] = field(default_factory=list)
+    holds_thread_s: Callable[[System, str, bool], float] | None = None
+    """In a sweep of pauses: how long a host's thread waits before the function of that name, if it can wait."""
 
     @property
     def is_ending(self) -> bool:
@@ -59,6 +61,9 @@ class Power(Protocol):
 
     def crash(self) -> None:
         """Cut the power."""
+
+    def kill(self) -> None:
+        """End its programs."""
 
     def start(self) -> None:
         """Switch it on, and start its programs."""

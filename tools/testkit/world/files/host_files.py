@@ -52,6 +52,19 @@ class Sweeper(Protocol):
         """Whether the host is to crash at this point."""
 
 
+class Stopper(Protocol):
+    """What kills a host at a file call, and tries the power cuts after that: `sweeps.file_points.FilePoints`."""
+
+    def logs(self, host: HostFiles) -> bool:
+        """Return whether the report of this run needs the host's file calls."""
+
+    def kills(self, host: HostFiles, what: str) -> str:
+        """Offer the moment named `what`. Return its description if the caller must restart the host, and otherwise ""."""
+
+    def before_own_cut(self, host: HostFiles) -> None:
+        """Offer the test's own power cut of a host that has unsynced changes."""
+
+
 @dataclass
 class Disks:
     """Of one world."""
@@ -61,6 +74,9 @@ class Disks:
     folder: str | None = None
     """Where the hosts' folders are."""
     sweep: Sweeper | None = None
+    """Only in a sweep of crashes."""
+    stopper: Stopper | None = None
+    """In every sweep."""
 
 
 class HostFiles:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
@@ -28,7 +29,8 @@ WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
 """There is most to lose just before a sync is done."""
 AFTER_A_SEND = "after a send"
 AFTER_A_CALL = "after its file call"
-AROUND_A_SYNC = ("in fsync", "in fdatasync", "in sync", AFTER_A_CALL)
+IN_A_SYNC = ("in fsync", "in fdatasync", "in sync")
+AROUND_A_SYNC = (*IN_A_SYNC, AFTER_A_CALL)
 """The names of the moments at which the sync of a rename may still be under way, or come next."""
 AFTER_A_RUN = " after `host.run` has returned without any sync"
 
@@ -87,10 +89,13 @@ class Moments:
 
     def log(self, call: str, *paths: str) -> None:
         """A program makes this call now. A sweep reports it, and has a point after it."""
-        host, play = self._host, self._host.disks.sweep
-        if play is not None and host.disk is not None and play.sweeps(host):
-            line, host.disk.log = calling_line(sys._getframe(1)), host.disk.log or CallLog()
-            host.disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
+        host, play, stopper = self._host, self._host.disks.sweep, self._host.disks.stopper
+        is_swept = play is not None and play.sweeps(host)
+        if host.disk is None or not (is_swept or (stopper is not None and stopper.logs(host))):
+            return
+        line, host.disk.log = calling_line(sys._getframe(1)), host.disk.log or CallLog()
+        host.disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
+        if play is not None:
             self._uncut = line, host.system.pace.in_thread
             play.relative_paths.changed(host, *paths)
 
@@ -131,6 +136,8 @@ class Moments:
             self.no_point("calls inside callbacks of SQLite")
         elif where := self.is_cut(what):
             self.cut(where)
+        if (stopper := self._host.disks.stopper) is not None and (where := stopper.kills(self._host, what)):
+            self._strike(partial(self._restart, self._host.system.power.kill), where)
 
     def is_cut(self, what: str) -> str:
         """The same, but the caller has to call `cut` with the result, unless that is empty."""
@@ -140,11 +147,11 @@ class Moments:
             self.no_point("calls in tasks that outlive their host")
             return ""
         self._uncut = None
-        return where if play.reach(self._host, where := _where(what), what) else ""
+        return where if play.reach(self._host, where := with_line(what), what) else ""
 
     def cut(self, where: str) -> NoReturn:
         """The sweep cuts the power."""
-        self._strike(self._cut_power, where)
+        self._strike(partial(self._restart, self._host.system.power.crash), where)
 
     def after_a_turn(self, task: trio.lowlevel.Task) -> None:
         """A task of the host waits, or has ended. The call that it has just made may be the last before the test's checks.
@@ -178,15 +185,15 @@ class Moments:
 
     def before_a_crash(self) -> None:
         """The test cuts the power. That is a point, too, if something is not synced."""
-        play, disk = self._sweep(), self._host.disk
-        if play is not None and disk is not None and not self.where and not disk.is_synced():
-            play.reach(self._host, " at the test's own power cut")
+        stopper, disk = self._host.disks.stopper, self._host.disk
+        if stopper is not None and disk is not None and not self.where and not disk.is_synced():
+            stopper.before_own_cut(self._host)
 
-    def _cut_power(self) -> None:
+    def _restart(self, end: Callable[[], None]) -> None:
         """The host starts again at once, so the test never finds it off, and can switch it off itself."""
         assert self._host.system.root is not None
         context = self._host.system.root.context.copy()  # not that of the dying task
-        self._host.system.power.crash()
+        end()
         context.run(self._host.system.power.start)
 
     def reach(self, what: str, weight: float = 1.0) -> None:
@@ -197,7 +204,7 @@ class Moments:
             and tasks.runs_below(self._host.system.root)
             and trap.rng.random() < trap.chance(what, weight)
         ):
-            self._strike(trap.strike, _where(what))
+            self._strike(trap.strike, with_line(what))
 
     def no_point(self, calls: str) -> None:
         """No crash can strike at such calls. A sweep has to say so."""
@@ -228,6 +235,7 @@ class Moments:
             self._pace.sent()
 
 
-def _where(what: str) -> str:
+def with_line(what: str) -> str:
+    """Describe the present moment for people, by its name and the program's line."""
     line = calling_line(sys._getframe(1))
     return f" {what}" if line is None else f" {what}, at {line}"

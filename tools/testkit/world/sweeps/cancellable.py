@@ -11,7 +11,7 @@ import trio
 from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.current import HOST, playing, this_host
 from shardkv.tools.testkit.world.base.own_code import calling_line
-from shardkv.tools.testkit.world.sweeps.play import Play
+from shardkv.tools.testkit.world.sweeps.play import FINE, Play
 
 
 class MarkedCalls(trio.abc.Instrument):
@@ -45,7 +45,7 @@ class MarkedCalls(trio.abc.Instrument):
             if call._is_pending and isinstance(getattr(task._next_send, "error", None), trio.Cancelled):
                 call.cancelled |= call._has_task(task)
             # Without a wake-up since the host's last step, this point would equal the one after that step.
-            if call._has_new_wake_up and call._is_chosen("when a task is woken but has not run", is_fine=True):
+            if call._has_new_wake_up and call._is_chosen("when a task is woken but has not run", series=FINE):
                 call._cancel_if_it_awaits()
 
 
@@ -93,15 +93,15 @@ class Cancellable:
         if self._is_chosen():
             self._cancel()
 
-    def _is_chosen(self, when: str = "", *, is_fine: bool = False) -> bool:
+    def _is_chosen(self, when: str = "", *, series: str = "") -> bool:
         """Offer a point at which the block waits. Return whether the caller must cancel it."""
-        if not self._play.counts(is_fine=is_fine):  # walking the stack is expensive
+        if not self._play.counts(series=series):  # walking the stack is expensive
             return False
         where = hangs.awaiting(self._task, self._outer_nurseries)
-        return self._offer(f"{where}, {when}" if when else where, is_fine=is_fine)
+        return self._offer(f"{where}, {when}" if when else where, series=series)
 
-    def _offer(self, where: str, *, is_fine: bool = False) -> bool:
-        if is_chosen := bool(self._play.offer(self._host.name, f" {where}", ("cancel",), is_fine=is_fine)):
+    def _offer(self, where: str, *, series: str = "") -> bool:
+        if is_chosen := bool(self._play.offer(self._host.name, f" {where}", ("cancel",), series=series)):
             self._play.tell(f"a marked call on {self._host.name} is cancelled {where}")
         return is_chosen
 

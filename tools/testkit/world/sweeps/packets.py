@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from math import inf
 from typing import Protocol
 
 from shardkv.tools.testkit.world.net import breaking
@@ -14,7 +15,7 @@ from shardkv.tools.testkit.world.net.links import Links
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import End
 from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
-from shardkv.tools.testkit.world.sweeps.play import ONLY_BY_NAME, PAUSE_S, Play
+from shardkv.tools.testkit.world.sweeps.play import FINE, ONLY_BY_NAME, PAUSE_S, Play
 
 IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
 UNWRITTEN = "The sweep dropped data that the host had written. What the host did after that write is not undone."
@@ -26,6 +27,8 @@ class Processes(Protocol):
     """The methods of `Host` with which a sweep stops its programs."""
 
     _running: bool
+    _life: int
+    _callers: int
     paused: bool
 
     def restart(self) -> None:
@@ -45,6 +48,12 @@ class PacketPoints:
         self._play, self._net, self._hosts, self._marked = play, net, hosts, marked
         self._breaks = tuple(kind for kind in breaking.EFFECTS if kind in play.kinds)
         self._stops = tuple(kind for kind in ONLY_BY_NAME if kind in play.kinds)
+        self._last_stop_s: dict[tuple[str, int], float] = {}
+        """For each host and each of its starts: the time of the latest point for a kill or a pause."""
+
+    def quiet_s(self, host: str) -> float:
+        """Return the time since the running host had a point for a kill or a pause at a packet, or infinity."""
+        return self._net._clock.now - self._last_stop_s.get((host, self._hosts[host]._life), -inf)
 
     def watch(self) -> None:
         """Attach to the network."""
@@ -66,7 +75,7 @@ class PacketPoints:
         return fails
 
     def _before_accept(self, end: End) -> None:
-        if kind := self._offer_break(end, ("reset",), "before it is accepted", is_fine=True):
+        if kind := self._offer_break(end, ("reset",), "before it is accepted", series=FINE):
             breaking.break_connection(end, kind)
 
     def _between_packets(self, end: End, when: str, is_arriving: bool) -> None:
@@ -102,17 +111,17 @@ class PacketPoints:
 
     # --- broken connections and cancellations --------------------------------------------------------------------------
 
-    def _offer_break(self, end: End, kinds: tuple[str, ...], when: str, *, is_fine: bool = False) -> str:
+    def _offer_break(self, end: End, kinds: tuple[str, ...], when: str, *, series: str = "") -> str:
         """Return how the caller must break the connection now, or ""."""
         kinds = tuple(kind for kind in kinds if breaking.can_break_at_a_packet(end, kind))
         if not kinds or not (host := self._swept_one(end.host, end.far_host)):
             return ""
-        if kind := self._play.offer(host, f" {when}", kinds, is_fine=is_fine):
+        if kind := self._play.offer(host, f" {when}", kinds, series=series):
             self._play.tell(f"{breaking.describe(end, kind)}, {when}")
         return kind
 
     def _breaks_inside(self, sender: End, size: int, when: str) -> bool:
-        if kind := self._offer_break(sender, self._breaks, when, is_fine=True):
+        if kind := self._offer_break(sender, self._breaks, when, series=FINE):
             sender.stall_after(size)
             breaking.break_connection(sender, kind)
             sender.send_stalled()  # on a silent connection it gets lost, and TCP begins to wait
@@ -120,7 +129,7 @@ class PacketPoints:
 
     def _cancels_reader(self, sender: End, size: int, when: str) -> bool:
         for call in self._marked.on(sender.far_host.name):
-            if call._is_chosen(when, is_fine=True):
+            if call._is_chosen(when, series=FINE):
                 sender.stall_after(size)
                 self._net._clock.later(READ_S, call._cancel_if_it_awaits)
                 self._net._clock.later(READ_S, sender.send_stalled)
@@ -129,14 +138,15 @@ class PacketPoints:
 
     # --- kills and pauses ----------------------------------------------------------------------------------------------
 
-    def _offer_stop(self, host: Ports, end: End, when: str, *, is_fine: bool = False) -> str:
+    def _offer_stop(self, host: Ports, end: End, when: str, *, series: str = "") -> str:
         """Return how the caller must stop the programs of `host` now, or ""."""
         if not self._stops or end.host is end.far_host or host.name not in self._play.made:
             return ""
         processes = self._hosts[host.name]
         if not processes._running or processes.paused or not self._swept_one(host):
             return ""
-        if kind := self._play.offer(host.name, f" {when}", self._stops, is_fine=is_fine):
+        self._last_stop_s[host.name, processes._life] = self._net._clock.now
+        if kind := self._play.offer(host.name, f" {when}", self._stops, series=series):
             effect = "is killed and restarted" if kind == "kill" else f"is paused for {PAUSE_S:g} s"
             other = end.far_host if host is end.host else end.host
             self._play.tell(f"{host.name} {effect}, at its connection with {other.name}, {when}")
@@ -144,7 +154,7 @@ class PacketPoints:
 
     def _stops_sender(self, sender: End, size: int, when: str) -> bool:
         """Offer to stop the sender as if it had written only `size` bytes of the data that is on its way."""
-        if not (kind := self._offer_stop(sender.host, sender, when, is_fine=size != 0)):
+        if not (kind := self._offer_stop(sender.host, sender, when, series=FINE if size else "")):
             return False
         sender.stall_after(size)
         if kind == "kill":

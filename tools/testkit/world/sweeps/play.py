@@ -5,7 +5,10 @@ The same seed leads there again, so it needs no name but its number. `Play` chec
 The recovery from a crash has points of its own, which are numbered anew.
 
 *Fine* points lie between the others: inside a packet, before an accept, and between a task's wake-up and its step. They
-have numbers of their own and are tried last, so under a limit they displace no other point.
+are a *series* with numbers of its own, and so are the kills and pauses at file calls. Each series is tried after those
+before it, so under a limit it displaces none of their points.
+
+After a kill or a pause, the test's own power cuts are points, which are numbered anew like those of a recovery.
 """
 
 from __future__ import annotations
@@ -39,7 +42,11 @@ KINDS = (*ALL, *ONLY_BY_NAME)
 PAUSE_S = 65.0
 """The length of a pause. It outlasts the usual timeouts, which go up to a minute."""
 OTHER_CUTS = "all combinations with the test's own power cuts"
+ONLY_OWN_CUTS = "power cuts at every point after a kill (only a `host.crash()` of the test is sure to be tried)"
+OWN_CUT = " at the test's own power cut"
 MOST_COPIES = 3
+FINE, AT_FILES = "f", "k"
+"""The letters before the numbers of a series of points. The ordinary points have none."""
 
 
 def swept_kinds(named: Sequence[str]) -> tuple[str, ...]:
@@ -69,18 +76,24 @@ class Cut(NamedTuple):
     loss: str
     known: tuple[int, DiskState] | None = None
     """The shape of the disk there and the state of that name, if an earlier run has found them."""
-    is_fine: bool = False
+    series: str = ""
 
     @classmethod
     def parse(cls, text: str) -> Cut:
         """Read what `str` has written, such as "13:kept" or "f2:reset"."""
         point, loss = text.split(":")
-        return cls(int(point.removeprefix("f")), loss, is_fine=point.startswith("f"))
+        number = point.lstrip(FINE + AT_FILES)
+        return cls(int(number), loss, series=point.removesuffix(number))
+
+    @property
+    def is_power_cut(self) -> bool:
+        """Whether `loss` names a disk state, and not a kind of fault."""
+        return self.loss not in KINDS
 
     @property
     def point(self) -> str:
         """The name of its point."""
-        return f"f{self.number}" if self.is_fine else str(self.number)
+        return f"{self.series}{self.number}"
 
     def __str__(self) -> str:
         return f"{self.point}:{self.loss}"
@@ -97,7 +110,7 @@ class Crash(NamedTuple):
 
 
 class Play(trio.abc.Instrument):
-    """A second one of its `cuts` is in the recovery from the first.
+    """A second one of its `cuts` is a power cut: in the recovery from the first, or the test's own after it.
 
     `hosts` are those whose points count; if empty, all that the test makes. For each cut, `expected` has the points that an
     earlier run has found there.
@@ -117,8 +130,8 @@ class Play(trio.abc.Instrument):
         """No sweep follows. So the seed decides what the test's own power cuts leave."""
         self.owns_last_cut = False
         """The test makes the point after a program's last call itself."""
-        self.is_fine = any(cut.is_fine for cut in cuts)
-        """It strikes at a fine point, and so counts only those."""
+        self.series = cuts[0].series if cuts else ""
+        """That of its first cut. Until then it counts no other points."""
         self.begin(0, [])
 
     def __str__(self) -> str:
@@ -133,8 +146,12 @@ class Play(trio.abc.Instrument):
         self.seed, self.made = seed, made
         self.found: list[Point] = []
         """The points since the last cut. After a cut, only those of that host up to its first send."""
-        self.fine: list[Point] = []
-        """The fine points, in a run without a cut."""
+        self._in_series: dict[str, list[Point]] = {FINE: [], AT_FILES: []}
+        """The points of each series, in a run without a cut."""
+        self.idle_threads: set[int] = set()
+        """The points of `AT_FILES` whose thread has then made no file call. They are not tried."""
+        self.left_unsynced: Folder | None = None
+        """The disk on which its kill has left unsynced changes, until it is seen without any."""
         self.struck: list[Point] = []
         self.states: DiskStates | None = None
         """All that its last cut could have left, if that is the one that loses everything."""
@@ -168,15 +185,33 @@ class Play(trio.abc.Instrument):
         self.marked_lines: dict[str, bool] = {}
         """For each line that has begun a marked block: whether such a block has ever waited."""
 
+    def points(self, series: str) -> list[Point]:
+        """Return the points of a series that it has found."""
+        return self._in_series[series] if series else self.found
+
+    def selects(self, host: str) -> bool:
+        """Return whether the sweep is about this host."""
+        return host in self.made and (not self.hosts or host in self.hosts)
+
+    def follows_up(self, host: HostFiles) -> bool:
+        """Return whether a kill or a pause has struck, so that the test's own power cut of this host is a point."""
+        has_stopped = len(self.struck) == 1 and self.cuts[0].loss in ONLY_BY_NAME
+        return has_stopped and not self._difference and self.selects(host.name)
+
+    def decides_loss(self, host: HostFiles) -> bool:
+        """Return whether a power cut of this host must go through `lose_files` now."""
+        is_reported = len(self.struck) > 1 or (bool(self.struck) and self.series == AT_FILES)
+        return self.sweeps(host) or (is_reported and self.selects(host.name))
+
     def sweeps(self, host: HostFiles) -> bool:
         """Whether this host is one of those that the sweep crashes."""
-        return "crash" in self.kinds and host.name in self.made and (not self.hosts or host.name in self.hosts)
+        return "crash" in self.kinds and self.selects(host.name)
 
     def watches(self, host: HostFiles) -> bool:
         """Whether what this host does now has points."""
         if self._difference or self._recovered or self.paused:
             return False
-        return host.name == self.struck[0].host if self.struck else self.sweeps(host)
+        return self.sweeps(host) and (not self.struck or host.name == self.struck[0].host)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
@@ -190,7 +225,7 @@ class Play(trio.abc.Instrument):
         Returns whether it is to crash there."""
         if what not in AROUND_A_SYNC:
             self._check_renames(host)
-        if self.is_fine:  # it still watches them, since that decides where an asyncio loop yields
+        if self.series and not self.struck:  # it still watches them, since that decides where an asyncio loop yields
             return False
         if cut := self._count(host.name, where):
             self._due = cut
@@ -208,9 +243,7 @@ class Play(trio.abc.Instrument):
             self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
         elif stage < len(self.cuts) and number == self.cuts[stage].number:
             cut = self.cuts[stage]
-            # A point without `kinds` is for power cuts, whose `loss` names a disk state and not a kind of fault.
-            is_power_cut = cut.loss not in KINDS
-            fits_point = (cut.loss in kinds) if kinds else is_power_cut
+            fits_point = (cut.loss in kinds) if kinds else cut.is_power_cut
             if not fits_point:
                 self._no_state = f"Point {cut.point} has no {cut.loss}: it is for {', '.join(kinds) or 'crashes'}."
                 return None
@@ -225,19 +258,19 @@ class Play(trio.abc.Instrument):
 
     # --- other faults than power cuts ----------------------------------------------------------------------------------
 
-    def counts(self, *, is_fine: bool) -> bool:
+    def counts(self, *, series: str) -> bool:
         """Return whether this run still looks for such points."""
         if self.struck or self._difference or self.has_ended:
             return False
-        return not self.cuts or is_fine == self.is_fine
+        return not self.cuts or series == self.series
 
-    def offer(self, host: str, where: str, kinds: tuple[str, ...], *, is_fine: bool = False) -> str:
+    def offer(self, host: str, where: str, kinds: tuple[str, ...], *, series: str = "") -> str:
         """Tell the sweep that one of these `kinds` of fault could be injected now, on `host` at the place `where`. Return
         the kind that the caller must inject, or ""."""
-        if not self.counts(is_fine=is_fine):
+        if not self.counts(series=series):
             return ""
-        if is_fine and not self.cuts:
-            self.fine.append(self._point(host, where, kinds))
+        if series and not self.cuts:
+            self._in_series[series].append(self._point(host, where, kinds))
             return ""
         if (cut := self._count(host, where, kinds)) is None:
             return ""
@@ -249,6 +282,12 @@ class Play(trio.abc.Instrument):
         self.fault = fault
         self._world.note(fault)
 
+    def watch_restart(self, disk: Folder) -> None:
+        """Note that the kill leaves unsynced changes on this disk. The restart has crash points, as a recovery has."""
+        self.left_unsynced, self._recovered = disk, False
+        disk.log = disk.log or CallLog()
+        disk.log.add("-- killed and restarted --", None)
+
     # --- power cuts ----------------------------------------------------------------------------------------------------
 
     def _check_renames(self, host: HostFiles) -> None:
@@ -256,10 +295,11 @@ class Play(trio.abc.Instrument):
         if not self.cuts and host.disk is not None and host.disk.has_one_sided_rename:
             self.gaps.add(ONE_SIDED)
 
-    def numbers(self, *, is_fine: bool = False) -> list[int]:
+    def numbers(self, *, series: str = "") -> list[int]:
         """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
-        if is_fine:
-            return list(range(1, len(self.fine) + 1))
+        if series:
+            idle = self.idle_threads if series == AT_FILES else ()
+            return [at for at in range(1, len(self.points(series)) + 1) if at not in idle]
         last = {point.host: point for point in self.found if not point.kinds}
         return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
 
@@ -273,7 +313,8 @@ class Play(trio.abc.Instrument):
             state, where, self.loses_later = self._state_of(cut, host, disk), self.struck[-1].where, False
         elif not disk.is_synced():
             self.loses_later = True
-            if self.cuts:
+            is_point = not where and self.follows_up(host)  # other runs try its states
+            if self.cuts and not is_point:
                 self.gaps.add(OTHER_CUTS)
         if cut is None and not where:
             self.before_checks = len(self.found)
@@ -290,12 +331,12 @@ class Play(trio.abc.Instrument):
 
     def _loss_of(self, host: HostFiles) -> str:
         """What a power cut leaves now. Empty if the seed decides."""
-        if self.fault:
+        if self.fault and len(self.struck) == 1:
             return ""
         if not self.struck:  # the test's own power cut is a point, so other runs try its other states
             return "" if host.moments.where or self.alone else "kept"
         loss = self.cuts[len(self.struck) - 1].loss
-        return loss if loss == "lost" or host.name == self.struck[0].host else ""
+        return loss if loss == "lost" or host.name == self.struck[-1].host else ""
 
     def _state_of(self, cut: Cut, host: HostFiles, disk: Folder) -> DiskState | None:
         """None if the name of the loss says it all."""
@@ -316,6 +357,8 @@ class Play(trio.abc.Instrument):
     def end(self, disks: Disks) -> None:
         """The test has ended."""
         self.folder, self.has_ended = str(disks.folder), True
+        if self.left_unsynced is not None and not self.left_unsynced.is_synced():
+            self.gaps.add(ONLY_OWN_CUTS)
         for line, has_waited in self.marked_lines.items():
             if not has_waited and not self.cuts:
                 self.gaps.add(f"cancelling the work of the marked block at {line} (the block awaits nothing)")
@@ -345,7 +388,7 @@ class Play(trio.abc.Instrument):
     def size(self) -> tuple[int, ...]:
         """Of two failures, the smaller one is easier to understand."""
         lost_calls = sum(crash.lost_calls for crash in self.crashes)
-        return self.is_fine, len(self.crashes), lost_calls, *(cut.number for cut in self.cuts)
+        return self.series, len(self.crashes), lost_calls, *(cut.number for cut in self.cuts)
 
     def explanation(self) -> Iterator[str]:
         """Its fault, and its power cuts with the file calls before each."""

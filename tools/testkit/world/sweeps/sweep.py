@@ -1,7 +1,8 @@
 """A fault at every point: a test runs once to find its points, and then again for each point and disk state or kind of fault.
 
 The points take turns, each with its next state. So if the runs are used up, all points have had their first states.
-The fine points get the runs that are left after that.
+The fine points get the runs that are left after that. Then come the kills and pauses at file calls, and last the
+states of the power cuts that follow a kill or a pause.
 """
 
 from __future__ import annotations
@@ -17,7 +18,18 @@ from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.own_code import is_installed, is_tool
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.disk.model import LOSSES
-from shardkv.tools.testkit.world.sweeps.play import KINDS, ONLY_BY_NAME, PAUSE_S, Cut, Play, Point, swept_kinds
+from shardkv.tools.testkit.world.sweeps.play import (
+    AT_FILES,
+    FINE,
+    KINDS,
+    ONLY_BY_NAME,
+    OWN_CUT,
+    PAUSE_S,
+    Cut,
+    Play,
+    Point,
+    swept_kinds,
+)
 
 MOST_POINTS = 500
 MOST_FAILURES = 20
@@ -85,10 +97,6 @@ class Cause(NamedTuple):
             yield f"  the same failure in {_some(self.others, 'more run')}"
 
 
-def _points_of(play: Play, is_fine: bool) -> list[Point]:
-    return play.fine if is_fine else play.found
-
-
 @dataclass(eq=False)
 class _Point:
     """The point with this number in the run `before`, and how far its states are tried."""
@@ -105,36 +113,39 @@ class _Point:
     skipped: bool = False
 
     @classmethod
-    def of(cls, before: Play, number: int, is_fine: bool) -> _Point:
+    def of(cls, before: Play, number: int, series: str) -> _Point:
         """Create the point numbered `number` of the run `before`, with the faults to try there. Neighbouring points begin
         with different kinds of fault, so that each kind is tried early."""
-        kinds = deque(_points_of(before, is_fine)[number - 1].kinds)
+        kinds = deque(before.points(series)[number - 1].kinds)
         kinds.rotate(-number)
-        cuts = iter([Cut(number, kind, is_fine=is_fine) for kind in kinds or ["lost"]])
+        cuts = iter([Cut(number, kind, series=series) for kind in kinds or ["lost"]])
         return cls(before, number, next(cuts), cuts)
 
 
 @dataclass
 class _Stage:
-    """The points of a test, or those of its recoveries."""
+    """The points of a test, of its recoveries or of its file calls, or the power cuts after its kills and pauses."""
 
+    title: str
     found: int = 0
     chosen: list[_Point] = field(default_factory=list)
     waiting: deque[_Point] = field(default_factory=deque)
 
-    def add(self, plays: Sequence[Play], most: int | None, *, is_fine: bool = False) -> None:
-        points = [(play, number) for play in plays for number in play.numbers(is_fine=is_fine)]
+    def add(self, plays: Sequence[Play], most: int | None, *, series: str = "") -> None:
+        self.choose([(play, number) for play in plays for number in play.numbers(series=series)], most, series)
+
+    def choose(self, points: list[tuple[Play, int]], most: int | None, series: str = "") -> None:
         self.found += len(points)
         if most is not None and len(points) > (room := most - len(self.chosen)):
-            points = _sample(points, room, is_fine)
-        new = [_Point.of(play, number, is_fine) for play, number in points]
+            points = _sample(points, room, series)
+        new = [_Point.of(play, number, series) for play, number in points]
         self.chosen += new
         self.waiting.extendleft(reversed(new))
 
-    def text(self, of: str) -> str:
+    def text(self) -> str:
         tried = sum(bool(point.tried) and not point.skipped for point in self.chosen)
         sample = f" (a sample of {len(self.chosen)}, by the seed)" if len(self.chosen) < self.found else ""
-        return f"{tried} of {self.found} points of {of}{sample}"
+        return f"{tried} of {self.found} {self.title}{sample}"
 
 
 @dataclass
@@ -160,7 +171,9 @@ class Sweep:
     """For the summary."""
     gaps: set[str] = field(default_factory=set)
     _stages: list[_Stage] = field(default_factory=list)
-    _names: Sequence[str] = ()
+    _later_cuts: list[tuple[Play, int]] = field(default_factory=list)
+    """The points for a power cut in the runs that have passed with a kill or a pause."""
+    _least_bound: int = 0
     _runs: int = 0
     _states: int = 0
     _faults: Counter[str] = field(default_factory=Counter)
@@ -177,15 +190,23 @@ class Sweep:
         if self.first != Ending():
             return
         self.gaps |= first.gaps
-        self._names = list(dict.fromkeys(self.hosts or [point.host for point in first.found]))
         self.problem = _without_points(first) or self._kinds_without_points(first)
         if self.problem:
             return
-        self._stages = [_Stage() for _ in range(1 + self.recovery)]
+        names = dict.fromkeys(self.hosts or [point.host for point in _main_points(first)])
+        self._stages = [_Stage(f"points of {', '.join(names)}")]
+        if self.recovery:
+            self._stages.append(_Stage("points of the recoveries, each up to its first send"))
         most = min(filter(None, (self.most, self.runs)), default=None)
-        for is_fine in (False, True):
-            self._stages[0].add([first], most, is_fine=is_fine)
+        for series in ("", FINE):
+            self._stages[0].add([first], most, series=series)
             self._try_waiting(most, play)
+        at_files = _Stage("points for a kill or pause at a file call")
+        at_files.add([first], most and most - len(self._stages[0].chosen), series=AT_FILES)
+        self._try_last(at_files, play)
+        later_cuts = _Stage("power cuts after a kill or pause")
+        later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first
+        self._try_last(later_cuts, play)
         if self._faults["pause"] and not self._outlasts_a_pause and not self.failures:
             self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
 
@@ -199,8 +220,17 @@ class Sweep:
                 stage.add(passed, most)
                 self._take_turns(stage, self._bound() - self._runs, play)
 
+    def _try_last(self, stage: _Stage, play: Callable[[Play], Ending]) -> None:
+        """Try a stage that comes after the test's points and their recoveries."""
+        __tracebackhide__ = True
+        if stage.found:
+            self._stages.append(stage)
+            # The states of one large write can use up all runs before this stage begins.
+            self._least_bound = max(self._least_bound, self._runs + RUNS_PER_POINT * len(stage.chosen))
+            self._take_turns(stage, self._bound() - self._runs, play)
+
     def _kinds_without_points(self, first: Play) -> str:
-        found = {kind for point in first.found for kind in point.kinds or ["crash"]}
+        found = {kind for point in _main_points(first) for kind in point.kinds or ["crash"]}
         for kind in (kind for kind in first.kinds if kind not in found):
             why = NO_POINT.get(kind, "no connection between two hosts has a point for it")
             if kind == "cancel" or kind in self.kinds:
@@ -212,8 +242,10 @@ class Sweep:
         # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most` asks
         # for a short sweep.
         least = RUNS if self.most is None else min(RUNS, RUNS_PER_POINT * self.most)
-        points = max(len(stage.chosen) for stage in self._stages)
-        return self.runs or len(self._stages) * max(least, RUNS_PER_POINT * points)
+        shares = 1 + self.recovery
+        points = max(len(stage.chosen) for stage in self._stages[:shares])
+        bound = max(shares * least, shares * RUNS_PER_POINT * points, self._least_bound)
+        return self.runs or (bound if self.most is None else min(bound, shares * RUNS_PER_POINT * self.most))
 
     def _take_turns(self, stage: _Stage, runs: int, play: Callable[[Play], Ending]) -> list[Play]:
         """Returns the runs that have passed, if their recoveries are to be swept."""
@@ -223,7 +255,7 @@ class Sweep:
             point = stage.waiting.popleft()
             before = point.before
             assert point.next is not None
-            expected = (*before.expected, _points_of(before, point.next.is_fine))
+            expected = (*before.expected, before.points(point.next.series))
             this = Play(self.hosts, (*before.cuts, point.next), expected, before.kinds)
             ending = play(this)
             if ending.stops:
@@ -235,6 +267,10 @@ class Sweep:
                 return []
             if self.recovery and not before.cuts and ending == Ending() and not point.repeats and not this.fault:
                 passed.append(this)
+            if this.cuts[-1].loss in ONLY_BY_NAME and ending == Ending():
+                # Without `recovery`, a test need not survive a second fault that it does not cause itself.
+                found = enumerate(this.found, 1)
+                self._later_cuts += [(this, at) for at, later in found if self.recovery or later.where == OWN_CUT]
             self._count(point, this, ending)
             if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
                 stage.waiting.append(point)
@@ -245,12 +281,12 @@ class Sweep:
         """Take the result of a run, and choose the point's next one."""
         self._runs += 1
         self._outlasts_a_pause |= this.outlasts_pause
-        is_in_checks = not this.is_fine and 0 < point.before.before_checks < point.number
+        is_in_checks = not this.series and len(this.cuts) == 1 and 0 < point.before.before_checks < point.number
         if ending.is_uncaught_crash and not self.recovery and is_in_checks:
             self.gaps.add("crashes in `host.run` after the test's last power cut (it does not catch `HostCrashed`)")
             point.next = None
             return
-        if this.fault:
+        if not this.cuts[-1].is_power_cut:
             self._faults[this.cuts[-1].loss] += not ending.skipped
         else:
             self._states += not point.repeats and not ending.skipped
@@ -265,7 +301,7 @@ class Sweep:
             self.failures.append((this, ending._replace(error=ending.error.replace(f"{this.folder}/", ""))))
             self._failed_points += not point.failed_at
             point.failed_at = point.failed_at or len(point.tried)
-        if len(point.tried) == 1 and not this.fault:
+        if len(point.tried) == 1 and this.cuts[-1].is_power_cut:
             point.states = self._other_cuts(point, this)
         point.next = next(point.states, None)
 
@@ -294,7 +330,8 @@ class Sweep:
     @property
     def is_sample(self) -> bool:
         """Whether `most` has left points out."""
-        return any(self.most == len(stage.chosen) < stage.found for stage in self._stages)
+        is_lower_limit = self.most is not None and self.most <= (self.runs or self.most)
+        return is_lower_limit and any(len(stage.chosen) < stage.found for stage in self._stages)
 
     @property
     def is_whole(self) -> bool:
@@ -311,9 +348,7 @@ class Sweep:
             if self.first.skipped:
                 return f"no point was tried: the test is skipped before any {fault} of the sweep"
             return "no point was tried"  # `problem` says why
-        # The second stage exists only if the recoveries are swept too.
-        names = (", ".join(self._names), "the recoveries, each up to its first send")
-        points = ", and ".join(stage.text(of) for stage, of in zip(self._stages, names, strict=False))
+        points = ", and ".join(stage.text() for stage in self._stages)
         has_untried = any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
         # More runs help only if the bound was reached, and the last one did not happen to finish the sweep.
         is_out_of_runs = self._runs == self._bound() and has_untried
@@ -360,6 +395,11 @@ def _some(count: int, thing: str) -> str:
     return f"{count} {thing}{'' if count == 1 else 's'}"
 
 
+def _main_points(first: Play) -> list[Point]:
+    """Return the points of the first run without the fine ones, which add no host and no kind of fault."""
+    return [*first.found, *first.points(AT_FILES)]
+
+
 def _without_points(first: Play) -> str:
     """What is wrong if a host that was named has no point, or none has."""
     for name in first.hosts:
@@ -380,7 +420,7 @@ def _without_traffic(first: Play) -> str:
     A call that is marked for cancellation counts on any host."""
     if set(first.kinds) == {"cancel"}:
         return ""
-    busy = first.active | {point.host for point in first.found if point.kinds != ("cancel",)}
+    busy = first.active | {point.host for point in _main_points(first) if point.kinds != ("cancel",)}
     idle = [name for name in first.hosts if name not in busy]
     if busy and not idle:
         return ""
@@ -389,7 +429,7 @@ def _without_traffic(first: Play) -> str:
     return f"{who} point for {kinds}. Only connections and lookups between two hosts count."
 
 
-def _sample(points: list[tuple[Play, int]], most: int, is_fine: bool) -> list[tuple[Play, int]]:
+def _sample(points: list[tuple[Play, int]], most: int, series: str) -> list[tuple[Play, int]]:
     """Some of them, in their order. The program's lines take turns, so one that is rarely reached is not left out."""
     order = list(range(len(points)))
     sub_rng(points[0][0].seed, "sweep").shuffle(order)
@@ -397,6 +437,6 @@ def _sample(points: list[tuple[Play, int]], most: int, is_fine: bool) -> list[tu
     turn = {}
     for at in order:
         play, number = points[at]
-        seen[place := _points_of(play, is_fine)[number - 1][:2]] += 1
+        seen[place := play.points(series)[number - 1][:2]] += 1
         turn[at] = seen[place]
     return [points[at] for at in sorted(sorted(order, key=turn.__getitem__)[:most])]

@@ -1,0 +1,156 @@
+"""A sweep's kills and pauses at file calls, and the power cuts after them."""
+
+import asyncio
+import re
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+
+from shardkv.tools.testkit.world.sweeps import sweep as sweeps
+from shardkv.tools.testkit.world.sweeps.file_points import IN_A_RUN, IN_A_THREAD, NO_KILLS
+from shardkv.tools.testkit.world.sweeps.play import AT_FILES, ONLY_OWN_CUTS, Play
+from tests.support.inner_pytest import played, run_pytest, suite, swept
+from tests.support.pages import ROOT
+from tests.tools.testkit.world import record_servers
+from tests.tools.testkit.world.record_servers import BUGS, EARLY_RETRY, TRUSTS_ITS_FILES, keeps_records, send, sync
+
+pytestmark = pytest.mark.medium
+
+
+def last_kinds_in(page):
+    kinds = re.findall(r'sim_sweep\("\w+", kinds=\[(.*)\]', (ROOT / "docs" / page).read_text())[-1]
+    return re.findall(r"[\w-]+", kinds)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", ["", *BUGS])
+@pytest.mark.parametrize(("backend", "layout"), [("trio", "file"), ("asyncio", "directory")])
+def test_the_marker_of_the_chapter_fails_exactly_the_wrong_servers(bug, backend, layout) -> None:
+    kinds = last_kinds_in("testing/simulated-network.md")
+    assert kinds == last_kinds_in("reference/world.md")
+    sweep = swept(keeps_records, bug, backend, layout, kinds=kinds, most_failures=1)
+    assert sweep.failures if bug else (sweep.is_whole and not sweep.failures), sweep.summary()
+
+
+@pytest.mark.parametrize("kind", ["crash", "reset"])
+def test_a_sweep_without_kills_names_the_gap(kind) -> None:
+    sweep = swept(keeps_records, TRUSTS_ITS_FILES, kinds=[kind])
+    assert not sweep.failures and sweep.gaps == {NO_KILLS}
+
+
+def test_the_report_names_the_paused_thread() -> None:
+    (cause,) = swept(keeps_records, EARLY_RETRY, kinds=["pause"]).causes()
+    assert "a thread of server is paused for 65 s before it calls sync, at record_servers.py" in cause.play.fault
+
+
+def test_only_a_sweep_of_recoveries_adds_a_power_cut_of_its_own_after_a_kill() -> None:
+    test = partial(keeps_records, bug=TRUSTS_ITS_FILES, crashes=False)
+    sweep = swept(test, kinds=["crash", "kill"])
+    assert not sweep.failures and ONLY_OWN_CUTS in sweep.gaps
+    ((play, _),) = swept(test, kinds=["crash", "kill"], recovery=True, most_failures=1).failures
+    assert re.fullmatch(r"k\d:kill,\d:lost", str(play))
+
+
+async def save_once(size=1):
+    if not Path("a").exists():
+        Path("a").write_bytes(b"x" * size)
+        sync("a", ".")
+
+
+async def note_what_is_left(world, left, size=1):
+    host = world.host("server", save_once, size)
+    await trio.sleep(1)
+    host.crash()
+    left[str(world._sweep)] = tuple(path.read_bytes() for path in host.folder.iterdir())
+
+
+@pytest.mark.parametrize("kinds", [["kill"], ["crash", "kill"]])
+def test_each_state_of_the_power_cut_after_a_kill_is_tried(kinds) -> None:
+    sweep = swept(note_what_is_left, left := {}, kinds=kinds)
+    assert sweep.is_whole and "3 of 3 power cuts after a kill" in sweep.summary()
+    states = [sorted(files for run, files in left.items() if run.startswith(f"k{at}:kill,")) for at in (1, 2, 3)]
+    assert states == [[(), (b"",)], [(), (b"",), (b"\0",), (b"x",)], [(), (b"x",)]]
+
+
+def test_kills_at_file_calls_come_last_and_a_limit_only_leaves_them_out() -> None:
+    swept(note_what_is_left, older := {})
+    points = {run.partition(":")[0] for run in older if run}
+    for limit in ({"runs": len(older) - 1}, {"most": len(points)}):
+        sweep = swept(note_what_is_left, limited := {}, kinds=["crash", "kill"], **limit)
+        assert list(limited.items()) == list(older.items())
+        assert not sweep.problem and not sweep.is_whole and "0 of 3 points for a kill" in sweep.summary()
+        assert sweep.is_sample == ("most" in limit)
+
+
+def test_the_states_of_a_large_write_do_not_crowd_out_the_kills(monkeypatch) -> None:
+    monkeypatch.setattr(sweeps, "RUNS", 20)
+    summary = swept(note_what_is_left, {}, 8000, kinds=["crash", "kill"]).summary()
+    assert "3 of 3 power cuts after a kill or pause, a sample of" in summary
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("seed", range(4))
+def test_no_kill_strikes_at_a_file_call_while_the_test_runs_something_there(backend, seed) -> None:
+    async def test(world):
+        await world.host("server", save_once, backend=backend).run((trio if backend == "trio" else asyncio).sleep, 1)
+
+    played(play := Play((), kinds=["kill"]), test, seed=seed)
+    assert not play.points(AT_FILES) and play.gaps == {IN_A_RUN}
+
+
+def test_only_a_thread_that_makes_file_calls_for_a_request_is_paused() -> None:
+    def save():
+        Path("a").write_text("x")
+        sync("a", ".")
+
+    async def answer(stream):
+        await stream.receive_some()
+        await trio.to_thread.run_sync(int)
+        await trio.to_thread.run_sync(save)
+        await trio.to_thread.run_sync(sync, ".", abandon_on_cancel=True)
+        await stream.send_all(b"+")
+
+    async def serve():
+        await trio.to_thread.run_sync(sync, ".")
+        await trio.serve_tcp(answer, 7)
+
+    async def test(world):
+        host = world.host("server", serve)
+        await trio.sleep(0.1)
+        await send(b"a")
+        host.restart()
+        await trio.sleep(0.1)
+
+    played(play := Play((), kinds=["pause"]), test)
+    (number,) = play.numbers(series=AT_FILES)
+    assert ".save, at" in play.points(AT_FILES)[number - 1].where and IN_A_THREAD in play.gaps
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_test_can_end_while_a_thread_is_paused(backend) -> None:
+    async def test(world):
+        with trio.move_on_after(1):
+            await keeps_records(world, "", backend)
+
+    sweep = swept(test, kinds=["pause"])
+    assert not sweep.failures and "1 of 1 points for a kill or pause" in sweep.summary()
+
+
+SWEPT = """
+import pytest
+
+@pytest.mark.sim_sweep("server", kinds=["kill"])
+async def test_it(world):
+    await keeps_records(world, TRUSTS_ITS_FILES)
+"""
+
+
+@pytest.mark.slow
+def test_a_kill_and_its_power_cut_are_reported_and_can_be_repeated(tmp_path) -> None:
+    report = suite(tmp_path, Path(record_servers.__file__).read_text() + SWEPT)
+    for points in (re.findall(r"--sim-points (k\S+)", report)[0], "k2:kill,1:lost"):
+        again = run_pytest(tmp_path, "--sim-points", points).stdout
+        assert "1 failed" in again and "server is killed and restarted in fsync, at test_suite.py" in again
+        assert re.search(r"(?s)LOST +\w+ log.*-- killed and restarted --", again)
