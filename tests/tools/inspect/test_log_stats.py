@@ -77,6 +77,7 @@ def test_damage_is_named_beside_the_sums(folder: Path, place: str) -> None:
     flip_bit(peer / "log", "entries", *contents(peer)["log", "entries"][1])
     found = stats(folder / place, code=1)
     assert "entry 2 cannot be read" in found["limits"][0] and found["operations"] == (5 if place == "." else 2)
+    assert "entries that were not read may raise that peak" in run("log", folder / place, "--stats")[1]
 
 
 def test_an_estimate_is_called_one(folder: Path, monkeypatch) -> None:
@@ -106,3 +107,19 @@ def test_both_sides_of_a_fork_count_and_it_is_named(tmp_path: Path) -> None:
         Made(peer, [command(2, 2, put)], 2).write(tmp_path)
     with in_this_process():
         assert "the logs fork, and all sides count: 2 of the entries" in run("log", tmp_path, "--stats")[1]
+
+
+@pytest.mark.parametrize("place", [".", "server-1-0"])
+def test_the_busiest_second_and_the_longest_gap_are_found_also_if_time_goes_back(tmp_path: Path, place: str) -> None:
+    read = Transact((), (GetStep(b"read"),))
+    told = [(0, PUTS[:1]), (1900, PUTS), (2900, PUTS[:1]), (2100, [BATCH]), (5000, [read]), (7400, PUTS[:1])]
+    entries = [command(index, 2, *some, time_ms=NOON_MS + ms) for index, (ms, some) in enumerate(told, 2)]
+    Made(0, entries, 7).write(tmp_path)
+    with in_this_process():
+        found, one, none = (stats(tmp_path / place, "--to", last) for last in (7, 2, 1))
+        text = run("log", tmp_path / place, "--stats")[1]
+    assert found["peak"] == {"writes": 5, "from_ms": NOON_MS + 1900}
+    assert found["longest_gap"] == {"from_ms": NOON_MS + 2900, "to_ms": NOON_MS + 7400}
+    assert (one["peak"]["writes"], one["longest_gap"], none["peak"], none["longest_gap"]) == (1, None, None, None)
+    assert "peak rate: 5 writes in the second from 2023-11-14 22:13:21.900 UTC" in text
+    assert "longest gap between writes: 4.5 s, from 2023-11-14 22:13:22.900 UTC" in text

@@ -32,8 +32,9 @@ def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) 
         else:
             code, limits = _add_peer(stats, AtHand(directory), wanted)
     summary = stats.summary(bytes.hex if wanted["in_hex"] else partial(_key_text, as_json=as_json))
+    summary["limits"] = limits
     if as_json:
-        put_out(summary | {"limits": limits})
+        put_out(summary)
     else:
         for line in (*stats_lines(summary), *(f"-- {limit}" for limit in limits)):
             click.echo(safe(line))

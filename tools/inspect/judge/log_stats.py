@@ -1,4 +1,4 @@
-"""Sum up who and what fills a log, in bounded memory (`inspect log --stats`)."""
+"""Sum up who and what fills a log (`inspect log --stats`)."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from heapq import heappush, heappushpop
 from operator import attrgetter
 from typing import Generic, TypeVar
 
+from shardkv.tools.inspect.judge.write_rate import WriteRate
 from shardkv.tools.inspect.words import Row, key_meant
 
 TOP = 10
@@ -75,6 +76,7 @@ class LogStats:
         self._totals = {"entries": 0, "bytes": 0, "operations": 0, "uncommitted": 0, "forked": 0}
         self._kinds, self._authors = Tally[str]("bytes"), Tally[str]("bytes")
         self._prefixes, self._keys = Tally[bytes]("bytes"), Tally[bytes]("operations")
+        self._rate = WriteRate()
         self._largest: list[tuple[int, int, Row]] = []  # a heap; of equal entries, the earlier ones stay
 
     def add(self, entry: Row) -> None:
@@ -92,6 +94,7 @@ class LogStats:
                 key = bytes.fromhex(in_hex)
                 self._keys.add(key, size)
                 self._prefixes.add(self._prefix_of(key), size)
+        self._rate.add(entry["time_ms"], sum(len(operation["writes"]) for operation in operations))
         listed = {name: entry[name] for name in ("gid", "index", "term", "time_ms", "bytes")}
         ranked = entry["bytes"], -totals["entries"], listed | {"operations": len(operations)}
         if len(self._largest) < TOP:
@@ -108,6 +111,8 @@ class LogStats:
     def summary(self, show_key: Callable[[bytes], str]) -> Row:
         """Return the object of `inspect log --stats --json`, without its limits."""
         return self._totals | {
+            "peak": self._rate.peak(),
+            "longest_gap": self._rate.longest_gap(),
             "kinds": self._kinds.table(str, None),
             "authors": self._authors.table(str),
             "prefixes": self._prefixes.table(show_key),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from shardkv.tools.inspect.words import Row, clock, counted
+from shardkv.tools.inspect.words import Row, clock, counted, span
 
 _TABLES = (  # the key in the summary, the title, what is counted, and what ranks the rows
     ("kinds", "kind", "operations", "bytes"),
@@ -15,7 +15,7 @@ _TABLES = (  # the key in the summary, the title, what is counted, and what rank
 
 
 def stats_lines(summary: Row) -> Iterator[str]:
-    """Yield the lines of a `LogStats.summary`."""
+    """Yield the lines of a `LogStats.summary` with its `limits`."""
     entries = counted(summary["entries"], "entry", "entries")
     yield f"-- {counted(summary['operations'], 'operation')} in {entries} of {summary['bytes']:,} bytes"
     if not summary["entries"]:
@@ -25,6 +25,7 @@ def stats_lines(summary: Row) -> Iterator[str]:
         yield f"-- not known to be committed: {summary['uncommitted']:,} of the entries"
     if summary["forked"]:
         yield f"-- the logs fork, and all sides count: {summary['forked']:,} of the entries"
+    yield from _rates(summary)
     for name, *words in _TABLES:
         if summary[name]["rows"]:
             yield from _table(summary[name], *words)
@@ -33,6 +34,15 @@ def stats_lines(summary: Row) -> Iterator[str]:
     for entry in summary["largest"]:
         when = f", {clock(entry['time_ms'])} UTC" if entry["time_ms"] else ""
         yield _line(entry, f"group {entry['gid']}, index {entry['index']}{when}")
+
+
+def _rates(summary: Row) -> Iterator[str]:
+    if peak := summary["peak"]:
+        yield f"-- peak rate: {counted(peak['writes'], 'write')} in the second from {clock(peak['from_ms'])} UTC"
+    if gap := summary["longest_gap"]:
+        yield f"-- longest gap between writes: {span(gap['to_ms'] - gap['from_ms'])}, from {clock(gap['from_ms'])} UTC"
+        if summary["limits"]:
+            yield "-- entries that were not read may raise that peak, or lie in that gap"
 
 
 def _table(table: Row, title: str, unit: str, weight: str) -> Iterator[str]:
