@@ -34,8 +34,10 @@ def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, comp
     past = make_past(1)
     peers = [past.write(tmp_path, base or 5, past.last, base, peer) for peer, base in enumerate(compacted)]
     _, *expected, _ = asked("history", peers[compacted.index(0)], "a")[1]
-    replayed, played = [], history._Subject.played
-    monkeypatch.setattr(history._Subject, "played", lambda *args: replayed.append(args[-1].index) or played(*args))
+    replayed, concerns = [], history._Subject.may_concern
+    monkeypatch.setattr(
+        history._Subject, "may_concern", lambda *args: replayed.append(args[-1].index) or concerns(*args)
+    )
     code, (_, *found, end) = asked("history", tmp_path, "a")
     assert sorted(replayed) == list(range(1, past.last + 1))
     assert [(one["index"], one["outcome"]) for one in found] == [(one["index"], one["outcome"]) for one in expected]

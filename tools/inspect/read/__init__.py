@@ -17,6 +17,7 @@ These modules give access to the files. Each builds on those above it:
     effects          applies one operation, and tells what it did: its reply, and its rows before and after
     window           restores the state at any index of the window
     spilling_window  does the same in bounded memory, with temporary files
+    lazy_replay      computes only the states that are asked for, and skips to them where that is faster
     entry_source     joins the entries of the log with the compacted ones of the recent past
     past             replays all that the log, the window and the kept exports reach, with each operation's outcome
 

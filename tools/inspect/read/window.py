@@ -55,6 +55,7 @@ class Window:
         self._log: ReadTxn = view.log
         self._tables = ("meta", *view.machine.tables)
         self._stored = Checkpoint(read_applied(view.meta)[0], read_time(view.meta), b"")
+        self.stored_index = self._stored.at.index
         self._base = read_base(view.log)[0]
         self._pieces: list[Piece] = []  # the newest first
         self._older = self._read_pieces({*kinds})
@@ -146,7 +147,7 @@ class Window:
         if not kept and self._base != ZERO:
             raise self._outside(index)
         with closing(self._undone(self._back_to(index)) if kept else self._empty()) as player:
-            entries = self.kept_entries if kept and index <= self._stored.at.index else self.entries
+            entries = self.kept_entries if kept and index <= self.stored_index else self.entries
             for entry in entries(player.at.index + 1, index):
                 need_shards(self._peer, self._shards, entry)
                 player.play(entry)
