@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
-from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, get_args
@@ -30,8 +28,8 @@ from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.configs import shard_config_in
-from shardkv.tools.inspect.phrases import OWN_MACHINE, is_token_or_operator
-from shardkv.tools.inspect.read.table import HEADER, Screen, Table
+from shardkv.tools.inspect.phrases import OWN_MACHINE
+from shardkv.tools.inspect.read.table import HEADER, Screen, Table, cluster_line
 from shardkv.tools.inspect.records import owner_lines
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, safe
 
@@ -203,7 +201,11 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 @click.option("--raw", is_flag=True, help="Show the data of the entries in hex, not decoded.")
 @click.option("--redact", is_flag=True, help="Show a salted hash instead of each key and value.")
 @click.option("--count", is_flag=True, help="Only count the entries, by kind.")
-@click.option("--stats", is_flag=True, help="Only sum up: by kind, author, prefix and key, and the largest entries.")
+@click.option(
+    "--stats",
+    is_flag=True,
+    help="Only sum up: by kind, author, prefix and key; peak write rate, longest gap and largest entries.",
+)
 @click.option("--format", "form", type=click.Choice(FORMS), default="table", help="The output.  [default: table]")
 @click.option("--json", "as_json", is_flag=True, help="The same as --format jsonl.")
 def log(
@@ -232,7 +234,8 @@ def log(
     Of a cluster also: gid peers (that have it) forked fate (committed: yes no unknown) operations [{by}].
     With --count: one object {kind: number}.
     With --stats: one object: entries bytes operations uncommitted forked limits [text] largest [{gid index term time_ms
-    bytes operations}], and kinds authors prefixes keys, each {rows [{name operations bytes}] more error (0 if exact)}.
+    bytes operations}] peak {writes (in one second) from_ms} longest_gap {from_ms to_ms} (both may be null),
+    and kinds authors prefixes keys, each {rows [{name operations bytes}] more error (0 if exact)}.
     --format diag: each record in CBOR's diagnostic notation: [term, index, kind, version, time_ms, data].
     """
     _check_options(directory, form, rest, redact=redact, count=count, stats=stats)
@@ -365,35 +368,25 @@ def _cluster_log(
         raise click.UsageError("--format diag needs the directory of a peer")
     whole, screen = ClusterLog(found, gid), Screen(whole=wanted["in_hex"] or wanted["raw"])
     read_as = "jsonl" if "json" in form else "brief"
+
+    def as_line(row: Row) -> Row:
+        return row if "line" in row else cluster_line(form, row)
+
     # --last and --limit count the entries of all groups together, so they are applied after the merge.
-    rows: Iterable[Row] = whole.entries(read_as, wanted | {"limit": None}, partial(_as_text, form))
+    rows: Iterable[Row] = whole.entries(read_as, wanted | {"limit": None, "line_form": form}, as_line)
 
     def lines() -> Iterator[str]:
         for row in islice(rows if wanted["tail"] is None else deque(rows, wanted["tail"]), wanted["limit"]):
             if form == "table" and not counts:
                 yield f"group{HEADER}"
             counts[row["kind"]] += 1
-            yield screen.text(row["text"]) if form == "table" else row["text"]
+            yield screen.text(row["line"]) if form == "table" else row["line"]
 
     _write(lines(), form)
     for limit in whole.limits:
         # A remark on standard output would break the forms that programs read.
         click.echo(screen.text(safe(f"-- {limit}")), err=form != "table")
     return whole.worst, whole.limits
-
-
-def _as_text(form: str, row: Row) -> Row:
-    """Reduce an entry of a cluster's log to {kind, time_ms, text}."""
-    text = ""
-    if form == "table":
-        for operation in row.get("operations", ()):
-            if not is_token_or_operator(operation["by"]):
-                del operation["by"]  # it would be the same on most lines
-        # The line before it is not known yet. So each gets its date, and the screen drops the repeated ones.
-        text = Table().lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}")
-    elif form != "count":
-        text = json.dumps(row)
-    return {"kind": row["kind"], "time_ms": row["time_ms"], "text": text}
 
 
 def _counted(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:

@@ -7,7 +7,7 @@ entries wait in a temporary file, so only the readers of one group run at a time
 from __future__ import annotations
 
 import json
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -62,6 +62,7 @@ class ClusterLog:
 
         `wanted` are its options, without `limit`. With `tail`, each group gives at least its last so many entries.
         `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
+        With `line_form` among the options, the readers turn most entries into objects of `table.cluster_line` at once.
         """
         groups = self._groups_to_read(wanted)
         # `_completed` needs a readable peer, and there may be none.
@@ -125,11 +126,15 @@ class ClusterLog:
         self.limits += history.gaps()
         # The controllers, group 0, have no shards.
         options = wanted | ({} if gid else {"shards": None})
+        line_form = options.pop("line_form", None)
         shares: list[Iterable[tuple[Row, Run]]] = []
         tail_indexes: list[int] = []
         for name, share in _shares(history):
             if wanted["tail"] is None:
-                shares.append(self._read(logs[name], share, form, options, problems))
+                # A running peer may be too old to make the lines.
+                makes_lines = line_form and not is_address(logs[name])
+                lines = {"lines": _settled(history, share) | {"form": line_form}} if makes_lines else {}
+                shares.append(self._read(logs[name], share, form, options | lines, problems))
                 continue
             # The shares of a fork overlap, so only entries after this share's end count against the tail.
             still_needed = wanted["tail"] - sum(index > share[-1].last for index in tail_indexes)
@@ -138,7 +143,7 @@ class ClusterLog:
                 shares.append(entries)
                 tail_indexes += (row["index"] for row, _ in entries for _ in range(_weight(row)))
         for row, run in merge(*shares, key=lambda entry: (entry[0]["index"], entry[1].names)):
-            yield row | {"gid": gid, "peers": run.names, **history.fate(run, row["index"])}
+            yield row if "line" in row else row | {"gid": gid, "peers": run.names, **history.fate(run, row["index"])}
         for problem in problems.values():
             self._report(problem.message)
             self.worst = max(self.worst, problem.exit_code)
@@ -218,6 +223,28 @@ def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
             found.append((name, latest[name]))
         latest[name].append(run)
     return sorted(found, key=lambda share: -share[1][-1].last)
+
+
+def _settled(history: GroupHistory, share: Sequence[Run]) -> Row:
+    """Return {gid, runs}: [first, last, peers] for the entries of a share that are committed and before any fork."""
+    runs: list[tuple[int, int, tuple[str, ...]]] = []
+    for run in share:
+        first, last = run.first, _last_settled(history, run)
+        # The option must stay short, also after thousands of terms.
+        if runs and runs[-1][1:] == (first - 1, run.names):
+            first = runs.pop()[0]
+        runs.append((first, last, run.names))
+        if last < run.last:
+            break
+    return {"gid": history.gid, "runs": runs}
+
+
+def _last_settled(history: GroupHistory, run: Run) -> int:
+    def is_in_doubt(index: int) -> bool:
+        return history.fate(run, index) != {"fate": "yes", "forked": False}
+
+    # Within a run, a doubt about one entry holds for all later ones.
+    return run.first + bisect_left(range(run.first, run.last + 1), True, key=is_in_doubt) - 1
 
 
 def _weight(row: Row) -> int:

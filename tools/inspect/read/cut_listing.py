@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from functools import partial
@@ -13,10 +12,9 @@ from shardkv.peer.cut_entries import read_cut_entries
 from shardkv.places import peer_name
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import DamagedFile
-from shardkv.tools.inspect.read.describe import Style, decoded, describe, diagnostic, showable
-from shardkv.tools.inspect.read.listing import Wanted
+from shardkv.tools.inspect.read.describe import KIND_NAMES, Style
+from shardkv.tools.inspect.read.listing import Wanted, Writer
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown
-from shardkv.tools.inspect.read.table import Table
 from shardkv.tools.inspect.read.token_names import token_name
 from shardkv.tools.inspect.words import Row, counted
 
@@ -35,23 +33,9 @@ def cut_log(file: Path, form: str, **options: Any) -> Iterator[Row]:
     if wanted.shard is not None and style.shards is None and not style.controller:
         raise ShardsUnknown
 
-    narrator = style.narrator()
-    table = Table()
+    writer = Writer(peer_name(saved.gid, saved.peer), wanted, style, form, is_cut=True)
     for entry in _chosen(saved.entries, wanted, style):
-        # The file does not say which of its entries were committed.
-        row = {"peer": peer_name(saved.gid, saved.peer), **describe(entry, style, narrator), "fate": "unknown"}
-        # With a condition on operations, such as a key, an entry matches if one of them fits. The others are not shown.
-        # Only a decoded command entry has "operations".
-        if wanted.of_operations and "operations" in row:
-            both = zip(row["operations"], decoded(entry), strict=True)
-            row["operations"] = [operation for operation, one in both if wanted.fits(one, style)]
-        if form == "diag":
-            text = diagnostic(showable(entry, style), in_hex=style.in_hex or style.raw)
-        elif form == "table":
-            text = table.lines(row)
-        else:
-            text = json.dumps(row)
-        yield {"kind": row["kind"], "text": text}
+        yield {"kind": KIND_NAMES[entry.kind], "text": writer.text(entry, None)}
 
     if saved.unreadable:
         raise DamagedFile(f"it is damaged: {counted(saved.unreadable, 'entry', 'entries')} cannot be read")

@@ -38,7 +38,7 @@ from shardkv.tools.inspect.read.entry_source import EntrySource
 from shardkv.tools.inspect.read.readable import Gap, members_before
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.sizes import operation_sizes
-from shardkv.tools.inspect.read.table import HEADER, Table
+from shardkv.tools.inspect.read.table import HEADER, Table, cluster_line
 from shardkv.tools.inspect.read.token_names import token_name
 from shardkv.tools.inspect.read.wording import Narrator, change_of_members, outcome_for_keys
 from shardkv.tools.inspect.words import DAY_MS, Row, is_text, key_meant, quoted
@@ -239,6 +239,7 @@ def log(
     alone: int = 0,
     outcomes: bool = False,
     kept: bool = False,
+    lines: Row | None = None,
     **options: Any,
 ) -> Iterator[Row]:
     """Yield the wanted entries as text.
@@ -246,7 +247,8 @@ def log(
     `options` are the fields of `Wanted` and the arguments of `style_of`. `form` is table, jsonl, json (the same as jsonl),
     diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the outcomes), sizes
     (JSON with `operation_sizes`), or count for no text. With `outcomes`, each operation has its outcome. With `kept`,
-    compacted entries come from the kept past.
+    compacted entries come from the kept past. `lines` is {form, gid, runs [[first, last, peers]]}: the entries of these
+    runs are committed and not forked, and come as objects of `cluster_line`.
 
     First comes {first, last, readers, heading}: the indexes to look at, how many processes should share them, and the
     lines above a table. Then, for each block: {text, counts (by kind), shown (the last index in the text), through (the
@@ -280,7 +282,7 @@ def log(
         heading = _heading(peer, style, wanted, source.low, source.high)
         yield {"first": first, "last": last, "readers": readers, "heading": heading, **peer.warning()}
 
-        writer = _Writer(peer.name, wanted, style, form)
+        writer = Writer(peer.name, wanted, style, form, lines)
         # A controller's record is worded by what is new in it, so the narrator needs the earlier ones.
         if style.controller:
             # One block bounds the cost. Without an older record, it says what the new one holds instead of what has
@@ -299,7 +301,7 @@ def _wanted_range(wanted: Wanted, source: EntrySource) -> tuple[int, int]:
     return max(source.low, wanted.first), last
 
 
-def _blocks(writer: _Writer, source: EntrySource, starts: range, last: int) -> Iterator[Row]:
+def _blocks(writer: Writer, source: EntrySource, starts: range, last: int) -> Iterator[Row]:
     """Yield the blocks that begin at `starts`, without outcomes, until the writer's limit is reached."""
     for start in starts:
         end = min(start + BLOCK - 1, last)
@@ -343,9 +345,6 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: st
             return
         elif step.entry.id.index >= first:
             yield step.entry, outcomes_with_values(step, style) if form == "page" else outcomes_of(step)
-        elif step.player is not None:
-            # The entry is not shown, but later outcomes depend on it. Without a player, its state is not known anyway.
-            step.player.play(step.entry)
 
 
 def _key_name(key: bytes) -> str:
@@ -353,13 +352,17 @@ def _key_name(key: bytes) -> str:
     return key.decode() if key and is_text(key) and key_meant(key) == key else quoted(key, len(key))
 
 
-class _Writer:
+class Writer:
     """A formatter of the wanted entries as blocks of text.
 
-    `left` is how many more are wanted, `gaps` what could not be read.
+    `left` is how many more are wanted, `gaps` what could not be read. For `lines`, see `log`. `is_cut` means that a
+    repair has cut the entries from their log.
     """
 
-    def __init__(self, peer: str, wanted: Wanted, style: Style, form: str) -> None:
+    def __init__(
+        self, peer: str, wanted: Wanted, style: Style, form: str, lines: Row | None = None, *, is_cut: bool = False
+    ) -> None:
+        self._lines, self._is_cut = lines, is_cut
         self._peer, self._wanted, self._style, self._form = peer, wanted, style, form
         self._narrator = style.narrator()
         self._table = Table()
@@ -392,7 +395,7 @@ class _Writer:
             counts[KIND_NAMES[entry.kind]] += 1
             self.left, shown = self.left - 1, entry.id.index
             if self._form != "count":
-                lines.append(self._text(entry, outcomes))
+                lines.append(self.text(entry, outcomes))
                 size += len(lines[-1])
             if not self.left:
                 break
@@ -409,7 +412,7 @@ class _Writer:
         sizes = [operation_sizes(one, style, wanted.wants) for one in operations if wanted.fits(one, style)]
         return entry_heading(entry) | {"sizes": sizes}
 
-    def _text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
+    def text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
         """Format one entry in the writer's form."""
         if self._form == "sizes":
             return self._encode(self._sizes(entry))
@@ -437,6 +440,17 @@ class _Writer:
                     operation_row["text"] = text
                 if outcomes is not None:
                     operation_row["outcome"] = outcome_for_keys(command, operation_row["outcome"], wanted.wants)
-            if self._style.brief:  # the full JSON keeps all operations of a matching entry
+            if self._style.brief or self._is_cut:  # a log's full JSON keeps all operations of a matching entry
                 row["operations"] = fitting
-        return self._table.lines(row) if self._form == "table" else self._encode({"peer": self._peer, **row})
+        if self._is_cut:  # the file does not say which of its entries were committed
+            row["fate"] = "unknown"
+        return self._table.lines(row) if self._form == "table" else self._encode(self._finished(row))
+
+    def _finished(self, row: Row) -> Row:
+        row = {"peer": self._peer, **row}
+        if lines := self._lines:
+            for first, last, peers in lines["runs"]:
+                if first <= row["index"] <= last:
+                    row |= {"gid": lines["gid"], "peers": peers, "fate": "yes", "forked": False}
+                    return cluster_line(lines["form"], row)
+        return row

@@ -6,11 +6,13 @@ them. The process that prints replaces it, and makes the lines fit its terminal 
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import sys
 from textwrap import wrap
 
+from shardkv.tools.inspect.phrases import is_token_or_operator
 from shardkv.tools.inspect.words import Row, clock, safe
 
 HEADER = "  index term time (UTC)   operation"
@@ -44,6 +46,20 @@ class Table:
             self._day = day
             return f"-- {day}\n{text}"
         return text
+
+
+def cluster_line(form: str, row: Row) -> Row:
+    """Reduce an entry of a cluster's log to {index, term, kind, time_ms, line}. `form` is table, count or a JSON form."""
+    line = ""
+    if form == "table":
+        for operation in row.get("operations", ()):
+            if not is_token_or_operator(operation["by"]):
+                del operation["by"]  # it would be the same on most lines
+        # The line before it is not known yet. So each gets its date, and the screen drops the repeated ones.
+        line = Table().lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}")
+    elif form != "count":
+        line = json.dumps(row)
+    return {"index": row["index"], "term": row["term"], "kind": row["kind"], "time_ms": row["time_ms"], "line": line}
 
 
 def _note(row: Row) -> str:
