@@ -74,6 +74,7 @@ VERBS = {
     "sessions": Verb("read.state:sessions", complete=True),
     "history": Verb("read.history:history", complete=True),
     "write_counts": Verb("read.write_counts:write_counts", complete=True),
+    "activity": Verb("read.activity:activity"),
     "batches": Verb("read.write_counts:batches", over_network=False),
     "counts": Verb("read.writes:counts", over_network=False),
     "outline": Verb("read.outline:outline", over_network=False),

@@ -39,6 +39,7 @@ These modules answer the questions in `verbs.VERBS`, as do `state`, `entry_sourc
     follow           shows new entries as the log grows (`inspect follow`)
     history          finds the operations on one key (`inspect history DIR KEY`)
     write_counts     counts the keys that each operation changed (`inspect history DIR`)
+    activity         counts the write requests over time, without a replay (`inspect --html`)
     replay           computes the state at an index, and compares it with the stored state (`inspect replay`)
     moment           reads a group's rows as of a time (`--at`)
     verify           checks everything that can be checked in one directory

@@ -184,6 +184,7 @@ def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], 
         "last_learners": latest.learners,
         "members_at": max(unapplied.members, default=0),
         "level": agreed.level if agreed.voters else 0,
+        "last_ms": _last_time(log, found),
         "leaders": list(_leaders(log, found)),
         "moves": [[shard, *reached] for shard, reached in unapplied.moves.items()],
         "journal": [[line.time_ms, line.boot, line.name, line.term, line.peer] for line in read_journal(log)],
@@ -253,6 +254,16 @@ def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
         first = base.index if oldest is None else min(base.index, int.from_bytes(oldest[0], "big"))
         return LogId(term_at(first), first), tuple(ends(first, last))
     return base, tuple(ends(base.index, last))
+
+
+def _last_time(log: ReadTxn, found: LogShape) -> int:
+    """Return the time of the last entry that has one, or 0. Only elections and changes of members have none."""
+    with suppress(CodecError, StoreError):
+        for index in range(found.last.index, found.first.index - 1, -1):
+            for entry in read_entries(log, index, index):
+                if entry.time_ms:
+                    return entry.time_ms
+    return 0
 
 
 def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
