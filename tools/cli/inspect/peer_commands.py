@@ -18,7 +18,7 @@ from shardkv.protocol import Command
 from shardkv.raftlog.types import EntryKind
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, put_out, put_table
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, peer_places, places, progress_bar
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, paths, peer_places, progress_bar
 from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.cli.legacy import FIRST, log_options
@@ -43,10 +43,12 @@ FORMS = ("table", "jsonl", "json", "diag")
 
 
 @click.command()
-@places
+@paths
 @json_option
 def info(directories: list[Path], as_json: bool) -> None:
     """Show what a peer would recover from its disk, then term, vote, positions in its log, configuration or shards, sizes.
+
+    For a backup file, it checks the file, and shows its source, time, number of keys and access tokens.
 
     \b
     Example: shardkv inspect info shardkv-data/server-0-0
@@ -59,8 +61,18 @@ def info(directories: list[Path], as_json: bool) -> None:
     and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
     Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
     or if one of them cannot be used (without_log or without_state says why).
+    For a backup: backup cluster began_ms configuration_num controllers groups replicas shard_count missing_shards keys
+    file_bytes tokens [name].
     """
-    found, worst = read_each(lambda place: (place, peer_info(place)), directories)
+    worst = 0
+    if any(map(os.path.isfile, directories)):  # these modules take long to load
+        from shardkv.tools.backup.file import is_backup
+        from shardkv.tools.cli.inspect.backup_commands import backup_info
+
+        worst = max((backup_info(path, as_json) for path in directories if is_backup(path)), default=0)
+        directories = [path for path in directories if not is_backup(path)]
+    found, code = read_each(lambda place: (place, peer_info(place)), peer_places(directories) if directories else [])
+    worst = max(worst, code)
     for place, peer in found:
         if as_json:
             put_out(peer)
