@@ -18,6 +18,7 @@ from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
 from shardkv.tools.inspect.ask.cluster_log import ClusterLog
 from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.judge.doubts import DisksAtHand, doubts_of_peer, remarks
 from shardkv.tools.inspect.judge.log_stats import LogStats
 from shardkv.tools.inspect.show.stats_text import stats_lines
 from shardkv.tools.inspect.words import Row, quoted, safe, shown
@@ -47,9 +48,10 @@ def _key_text(key: bytes, *, as_json: bool) -> str:
 
 def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row) -> tuple[int, list[str]]:
     """Count a cluster's entries. Return the exit code, and what may be missing."""
-    scope = scope_of([directory])
-    limits = [f"{path.name} is missing or empty" for path in scope.lost]
-    log = ClusterLog([*peer_places([directory], reads_old=True), *scope.aside], gid, report=limits.append)
+    disks = DisksAtHand(scope_of([directory]))
+    limits: list[str] = []
+    places = [*peer_places([directory], reads_old=True), *disks.scope.aside]
+    log = ClusterLog(places, gid, report=limits.append, peers=disks)
     if log.worst:
         limits.append("not all peers could be read")
     entries: Iterable[Row] = log.entries("sizes", wanted | {"limit": None})
@@ -57,7 +59,7 @@ def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row)
         entries = deque(entries, wanted["tail"])
     for entry in islice(entries, wanted["limit"]):
         stats.add(entry)
-    return log.worst, limits + log.limits
+    return log.worst, limits + log.limits + [doubt.sentence for doubt in disks.of_log(gid, wanted)]
 
 
 def _add_peer(stats: LogStats, peer: AtHand, wanted: Row) -> tuple[int, list[str]]:
@@ -71,7 +73,7 @@ def _add_peer(stats: LogStats, peer: AtHand, wanted: Row) -> tuple[int, list[str
         if error.exit_code == UNREACHABLE:
             raise
         return error.exit_code, [*limits, error.message]
-    return 0, limits
+    return 0, limits + remarks(doubts_of_peer(peer, wanted["last"]))
 
 
 def _entries(peer: AtHand, wanted: Row) -> Iterator[Row]:

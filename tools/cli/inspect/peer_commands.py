@@ -18,7 +18,16 @@ from shardkv.protocol import Command
 from shardkv.raftlog.types import EntryKind
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, put_out, put_table
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, paths, peer_places, progress_bar
+from shardkv.tools.cli.inspect.commands import (
+    DIRECTORY,
+    HEX,
+    SHARD,
+    key_hex,
+    paths,
+    peer_places,
+    progress_bar,
+    remarks_on_peer,
+)
 from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.cli.legacy import FIRST, log_options
@@ -267,9 +276,7 @@ def log(
     listing_form = "count" if count else form
     exit_code = 0
     if scope.folders:
-        # `aside` has the old disks of replaced and removed peers, whose entries count too.
-        places = [*peer_places([directory], reads_old=True), *scope.aside]
-        exit_code, limits = _cluster_log(places, gid, listing_form, wanted, counts)
+        exit_code, limits = _cluster_log(directory, gid, listing_form, wanted, counts)
     elif is_cut_file(directory):
         limits = []
         _cut_log(directory, listing_form, wanted, counts)
@@ -346,6 +353,7 @@ def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> lis
     in_heading = form == "table" and counts and wanted["tail"] is None and not wanted["first"]
     # Compacted entries need no warning if the heading mentions them, or if --last has found all that it wants.
     limits += [] if in_heading or counts.total() == wanted["tail"] else gaps
+    limits += remarks_on_peer(peer, wanted["last"])
     for limit in limits:
         warn(limit)
     for file in cut_files(peer.place):
@@ -372,13 +380,17 @@ def _cut_log(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
 
 
 def _cluster_log(
-    found: list[Path], gid: int | None, form: str, wanted: Row, counts: Counter[str]
+    directory: Path, gid: int | None, form: str, wanted: Row, counts: Counter[str]
 ) -> tuple[int, list[str]]:
     from shardkv.tools.inspect.ask.cluster_log import ClusterLog  # which takes long to load
+    from shardkv.tools.inspect.judge.doubts import DisksAtHand, remarks
 
     if form == "diag":
         raise click.UsageError("--format diag needs the directory of a peer")
-    whole, screen = ClusterLog(found, gid), Screen(whole=wanted["in_hex"] or wanted["raw"])
+    disks = DisksAtHand(scope_of([directory]))
+    # `aside` has the old disks of replaced and removed peers, whose entries count too.
+    whole = ClusterLog([*peer_places([directory], reads_old=True), *disks.scope.aside], gid, peers=disks)
+    screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
     read_as = "jsonl" if "json" in form else "brief"
 
     def as_line(row: Row) -> Row:
@@ -395,6 +407,7 @@ def _cluster_log(
             yield screen.text(row["line"]) if form == "table" else row["line"]
 
     _write(lines(), form)
+    whole.limits += remarks(disks.of_log(gid, wanted))
     for limit in whole.limits:
         # A remark on standard output would break the forms that programs read.
         click.echo(screen.text(safe(f"-- {limit}")), err=form != "table")

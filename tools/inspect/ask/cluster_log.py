@@ -21,8 +21,10 @@ from shardkv.tools.common.failure import USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of, unknown_author
 from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.group_history import KEPT, GroupHistory, Run, renewals_after
+from shardkv.tools.inspect.ask.peers import Peers
 from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, read_each
 from shardkv.tools.inspect.ask.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.ask.scope import Scope
 from shardkv.tools.inspect.ask.skims import agreeing_logs
 from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_trace
 from shardkv.tools.inspect.summary import PeerSummary
@@ -35,7 +37,7 @@ ALL_ENTRIES: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key", "prefix"
 class ClusterLog:
     """The logs at these places, or those of group `gid`. What cannot be read goes to `report`, and `worst` becomes its exit
     code. `limits` fills with what the disks no longer have, and `totals` with the number of entries of each group. Raises
-    `Failure` for several clusters."""
+    `Failure` for several clusters. `peers` has the answers that the places have given already."""
 
     def __init__(
         self,
@@ -43,8 +45,10 @@ class ClusterLog:
         gid: int | None,
         labels: Mapping[Path, str] | None = None,
         report: Callable[[str], None] = warn,
+        peers: Peers | None = None,
     ) -> None:
-        heads, self.worst = read_each(lambda place: (place, heading_of(place)), places)
+        known = peers or Peers(Scope(tuple(places), (), (), ()))
+        heads, self.worst = read_each(lambda place: (place, known.heads.get(place) or heading_of(place)), places)
         self._heads = dict(heads)
         self._labels = labels or labels_of(places)
         self._gid = gid
