@@ -249,7 +249,9 @@ def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[
     held = {name: Holdings(shape.last.index, shape.last.term) for name, shape in shapes.items()}
     # How far back a peer reaches only decides the order, so a single one is not asked.
     for name, shape in shapes.items() if whole_past and len(shapes) > 1 else ():
-        first = group.pasts[name].get("first", shape.first.index + 1)
+        kept = group.pasts[name]
+        # A peer that has compacted everything, and has no recent past, answers with the empty range 1..0.
+        first = kept["first"] if kept.get("last") else shape.first.index + 1
         held[name] = held[name]._replace(first=first)
     for name in reading_order(held):
         shape = shapes[name]
