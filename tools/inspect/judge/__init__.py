@@ -16,6 +16,15 @@ A check decides what is wrong, and a module beside it has the words:
     shard_check     cluster_text    the groups against the configuration and each other
     what_is_next    cluster_text    shards without service, and what waits for the operator
 
+An *incident* is what a reader should hear of first, whether or not the disks are fine:
+
+    incident        defines and ranks incidents
+    incidents       collects those that the verdict's reading shows
+    journals        indexes the journals of a group by term and by run
+    outages         finds the times in which a group could commit nothing
+    joint_ends      finds orderly shutdowns, and peers that crashed together
+    mass_incidents  finds unusual deletes and loads in the entries
+
 The other modules serve other commands:
 
     doubts          knows the disks at hand, and why an answer from them may be wrong. All commands ask it

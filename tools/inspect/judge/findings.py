@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
+from shardkv.tools.inspect.judge.incident import Incident
+
 Severity = Literal["fault", "unchecked", "note"]
 Result = Literal["fine", "partial", "faulty"]
 Kind = Literal[
@@ -70,7 +72,7 @@ class Verdict:
     `result` is `faulty` if a finding is a fault, `partial` if there is none but not everything was seen, and `fine` only
     if every peer's log and state was checked. `cluster` is the cluster's id in hex, and `configuration` the number of the
     one in force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which entries
-    could not be compared.
+    could not be compared. `incidents` are ranked, and do not change the result.
     """
 
     result: Result
@@ -79,6 +81,7 @@ class Verdict:
     peers: tuple[SeenPeer, ...]
     findings: tuple[Finding, ...]
     gaps: tuple[str, ...] = ()
+    incidents: tuple[Incident, ...] = ()
 
     @property
     def suspects(self) -> tuple[str, ...]:

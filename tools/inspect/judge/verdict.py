@@ -21,6 +21,7 @@ from shardkv.tools.inspect.judge import cluster_text, member_check, old_check, p
 from shardkv.tools.inspect.judge.cross_check import cross_check, revise_rollback_advice
 from shardkv.tools.inspect.judge.findings import Finding, Result, SeenPeer, Severity, Verdict
 from shardkv.tools.inspect.judge.group import Group, Log
+from shardkv.tools.inspect.judge.incidents import incidents
 from shardkv.tools.inspect.judge.member_check import Members
 from shardkv.tools.inspect.judge.shard_check import InForce
 from shardkv.tools.inspect.judge.what_is_next import what_is_next
@@ -236,6 +237,7 @@ def _sum_up(reading: _Reading, findings: Sequence[Finding]) -> Verdict:
         configuration=reading.known.stage.current if reading.known else None,
         peers=tuple(_seen(disk, _group_of(disk, reading.members)) for disk in reading.all_disks),
         findings=tuple(findings),
+        incidents=incidents(reading.members, reading.known, findings),
         gaps=tuple(gap for group in reading.groups for gap in _gaps(group)),
     )
 

@@ -132,7 +132,7 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
     own = {*mass_runs_of_key(wrote), *latest}
     # Neighbours are sought around the runs that destroyed a value, or else around any of its own, or else the key.
     suspects = [run for run in own if "destroyed" in run.to_key] or own
-    ranges = {_range(run.prefix) for run in suspects} or {_range(key)}
+    ranges = {key_range(run.prefix) for run in suspects} or {key_range(key)}
     clients = {run.client for run in suspects}
 
     def is_neighbour(run: WriteRun) -> bool:
@@ -151,7 +151,7 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
     return [run for run in runs if run in chosen], len(own) + len(others) - len(chosen), prefix
 
 
-def _range(prefix: bytes) -> bytes:
+def key_range(prefix: bytes) -> bytes:
     """Cut a key prefix back to its last separator, which is any ASCII character but a letter or a digit.
 
     So two parts of one interrupted bulk command, with the prefixes `user/0` and `user/1`, have one range: `user/`.
