@@ -122,7 +122,8 @@ class GroupDirectory:
             self._proposals += 1
             random = blake2b(b"%d %d %b" % (gid, self._proposals, self._nonce), digest_size=8).digest()
             shards = (await self._records.current(newest=False))[0].shards_of(gid)
-            command = encode_command(Identify(int.from_bytes(random, "big") >> 1 | 1, b"".join(map(u16, shards))))
+            proposal = int.from_bytes(random, "big") >> 11 | 1  # 53 bits, because JavaScript and jq round more
+            command = encode_command(Identify(proposal, b"".join(map(u16, shards))))
             group = self.group_at(gid, tuple(addresses.values()))
             body = await group.command(command, deadline_s=deadline_s, attempt_s=attempt_s)
             if (reply := decode_reply(body, 1)).code is not Code.OK:

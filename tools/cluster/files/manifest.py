@@ -35,6 +35,7 @@ from shardkv.tools.cluster.files.setting_table import (
     MAX_GID,
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
+    MAX_JSON_INTEGER,
     MAX_PEER,
     MAX_PORT,
     STORES,
@@ -87,7 +88,8 @@ class GroupSpec:
     @classmethod
     def fresh(cls, addresses: tuple[str, ...]) -> GroupSpec:
         """A group that has not been created yet, with new incarnations."""
-        return cls(addresses, tuple(1 + secrets.randbelow(MAX_INCARNATION) for _ in addresses))
+        # The rest of the range is for later disks, whose incarnations must be greater.
+        return cls(addresses, tuple(1 + secrets.randbelow(MAX_JSON_INTEGER // 4) for _ in addresses))
 
 
 class Origin(NamedTuple):

@@ -30,6 +30,8 @@ MAX_EXPORTS = 10_000
 MAX_PORT = 65_535
 MAX_GID = MAX_PEER = (1 << 31) - 1
 MAX_INCARNATION = (1 << 63) - 1
+MAX_JSON_INTEGER = (1 << 53) - 1
+"""JavaScript and jq round greater numbers, so new incarnations stay below it."""
 """The largest integer of TOML."""
 
 

@@ -25,6 +25,7 @@ from shardkv.store.directory import has_owner
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.peer_directory import aside_place, own_incarnation, refuse_foreign, set_aside
+from shardkv.tools.cluster.files.setting_table import MAX_JSON_INTEGER
 from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
     GroupSpec,
@@ -104,7 +105,9 @@ def _renewed(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
     from before another renewal, which has drawn from the same one."""
     last = max((*old.incarnations, *known))
     # Take only a part of the range, because later renewals need still greater incarnations.
-    room = (MAX_INCARNATION - last) // 16
+    room = (MAX_JSON_INTEGER - last) // 4
+    if room < MARGIN << 16:  # that two renewals draw different numbers matters more than that jq can read them
+        room = (MAX_INCARNATION - last) // 16
     if room < MARGIN:
         raise ClusterError(f"the controllers have no greater incarnations than {last}")
     drawn = (last + MARGIN + secrets.randbelow(room) for _ in old.peers)
