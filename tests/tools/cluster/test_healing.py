@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import shardkv
+from shardkv import disks
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -99,6 +100,8 @@ async def test_a_peer_repairs_its_log_gets_a_new_state_and_is_replaced(tmp_path:
             at = await replace_peer(cluster, PEER)
             status = await until_whole(cluster, PEER, max(applied, at.index))
             assert status["incarnation"] > before["incarnation"]
+            requests = [event.text for event in disks.open(tmp_path).timeline(gid=1) if event.kind == "request"]
+            assert any("by the operator" in text and "replace" in text for text in requests)
             with pytest.raises(WrongCall, match="runs: end it first"):
                 await replace_peer(cluster, PEER)
             await cluster.kill(PEER)

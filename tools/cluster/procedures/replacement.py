@@ -29,6 +29,7 @@ import trio
 from shardkv.errors import Refused
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name, settings_file
+from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.refusals import NO_MAJORITY
@@ -84,7 +85,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
                 cluster.manifest.write_settings(cluster.folder, settings.gid, cluster.routes)
         listed = cluster.addresses().values() if manifest is not None and manifest.cluster == settings.cluster else ()
         fate, old = NOT_KNOWN, own_incarnation(settings)
-        async with network(settings.cluster, settings.secret) as rpc:
+        async with network(settings.cluster, _token_of_caller(manifest, settings)) as rpc:
             settings, at = await agreed_disk(
                 rpc, settings, [*settings.controllers, *listed], limit_s, cluster.tell, f"; {fate}"
             )
@@ -102,6 +103,12 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
         else:
             cluster.tell(f"start it: `{command('shardkv serve', settings_file(cluster.folder, name))}`")
     return at
+
+
+def _token_of_caller(manifest: Manifest | None, settings: PeerSettings) -> Token | None:
+    """Return the operator's token if it is at hand, so that the journal names who has asked. Else the peers' secret."""
+    token = manifest.token if manifest is not None else None
+    return token if token is not None and token.verifier == settings.admin else settings.secret
 
 
 def disk_lock(cluster: LocalCluster, name: str) -> AbstractContextManager[None]:
