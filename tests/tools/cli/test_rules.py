@@ -102,6 +102,8 @@ def test_one_key_is_not_taken_for_a_list_of_keys(notes):
     ("words", "told"),
     [
         (["stauts"], "Did you mean"),
+        (["history", "k"], "'inspect history'"),
+        (["inspect", "history", "--dir", "here", "k"], "as the first argument"),
         (["peer", "kil"], "'kill'"),
         (["get", "k", "--dir", ""], "it is empty"),
         (["get", "k", "--deadline", "nan"], "nan is not a number"),

@@ -66,6 +66,16 @@ SECTIONS = {
 class _Inspect(Commands):
     """Without a command it gives the verdict."""
 
+    def invoke(self, ctx: click.Context) -> Any:
+        """Explain --dir, which most commands outside of `inspect` have."""
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            if error.option_name != "--dir":
+                raise
+            advice = "give the directory as the first argument, such as shardkv-data"
+            raise click.UsageError(f"No such option '--dir': {advice}", error.ctx) from None
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """A first word that is no command is a place if it exists or looks like one. Otherwise it is a mistyped command."""
         verbs = self.list_commands(ctx)
