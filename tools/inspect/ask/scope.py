@@ -223,10 +223,15 @@ def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
             yield peer.data, (peer.name, peer.incarnation)
 
 
+def has_settings(place: Path) -> bool:
+    """Return whether a peer's directory lies beside its settings, and so is no mere copy."""
+    place = by_its_name(place)
+    return os.access(settings_file(place.parent, place.name), os.F_OK)
+
+
 def is_served(place: Path) -> bool:
     """Return whether a peer's directory lies beside its settings, in a cluster that `shardkv up` does not run."""
-    place = by_its_name(place)
-    return os.access(settings_file(place.parent, place.name), os.F_OK) and not _folder(place.parent, []).local
+    return has_settings(place) and not _folder(by_its_name(place).parent, []).local
 
 
 def start_command(place: Path) -> str:

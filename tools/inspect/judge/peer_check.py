@@ -13,7 +13,7 @@ from shardkv.raftlog.types import REPAIRED, ZERO
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.ask.last_words import LastWords, Relapse
-from shardkv.tools.inspect.ask.scope import by_its_name, is_folder, is_served
+from shardkv.tools.inspect.ask.scope import by_its_name, has_settings, is_folder, is_served
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge import peer_text
 from shardkv.tools.inspect.judge.advice import new_controllers, replacing, start_with_its_group, way_on
@@ -231,8 +231,13 @@ def _older_than_events(disk: Disk, words: LastWords) -> Iterator[Finding]:
 
 
 def without_logs(disks: Iterable[Disk], words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
-    """Report peers of `shardkv serve` without a log of events. They write it wherever the operator sends it."""
-    if bare := [disk for disk in disks if words[disk.place] is None and is_served(disk.place)]:
+    """Report peers without a log of events: it was deleted, or the output of `shardkv serve` goes elsewhere."""
+
+    def should_have_one(disk: Disk) -> bool:
+        has_run = disk.facts is not None and disk.facts.boot > 0
+        return is_served(disk.place) or (has_run and has_settings(disk.place))
+
+    if bare := [disk for disk in disks if words[disk.place] is None and should_have_one(disk)]:
         yield peer_text.without_logs(bare)
 
 

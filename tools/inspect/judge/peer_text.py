@@ -12,7 +12,7 @@ from shardkv.raftlog.types import ZERO, LogId
 from shardkv.shell import command
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.ask.last_words import LastWords, Relapse
-from shardkv.tools.inspect.ask.scope import by_its_name, start_command
+from shardkv.tools.inspect.ask.scope import by_its_name, is_served, start_command
 from shardkv.tools.inspect.facts import Disk, Line, Problem
 from shardkv.tools.inspect.judge import cross_text
 from shardkv.tools.inspect.judge.advice import BY_HAND, OLD_COPY, from_a_copy, new_controllers
@@ -194,6 +194,8 @@ def without_logs(bare: Sequence[Disk]) -> Finding:
     place = by_its_name(bare[0].place)
     text = f"{counted(len(bare), 'peer')} without a log of events: errors, and starts on old copies, may not show"
     advice = f"Keep all that `shardkv serve` prints, for {place.name} in {log_file(place.parent, place.name)}."
+    if not is_served(place):
+        advice = f"If you have moved {log_file(place.parent, place.name)} away, put it back."
     return Finding("note", "no-log", TOGETHER, text, advice=advice)
 
 
