@@ -31,6 +31,8 @@ What several peers say together:
     group_history  finds who has which entries of a group, which are committed, and where they fork
     cluster_log    merges the logs of a cluster (`inspect log`)
     runs           lists all recent writes as runs (`inspect history DIR`)
+    run_names      names a run, and builds the command that undoes it
+    key_writes     sorts the recent writes by key in a temporary database (`inspect undo`)
     mass_writes    finds the mass deletes and loads among the runs
 
 A point in time (`--at`, see `judge.moment`):

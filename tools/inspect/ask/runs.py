@@ -159,7 +159,7 @@ def list_runs(
     """
     listing = RunList()
     watched = None if key is None else key.hex()
-    options = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
+    options: Row = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
     if watcher:  # only then, because running peers of older releases refuse the option
         options["values_of"] = watcher.clients
     with ExitStack() as stack:

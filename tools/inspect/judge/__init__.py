@@ -40,6 +40,9 @@ The other modules serve other commands:
     diff            compares the logs of a group, range by range
     key_history     puts together the history of one key
     write_list      lists all recent writes
+    undo            decides for each key of some runs whether its old value can be restored
+    prefix_sizes    adds up the stored bytes by prefix (`inspect scan --sizes`)
+    backup_diff     compares the keys of two backups
     log_stats       sums up who and what fills a log
 
 A *place* is a directory, or the address of a running peer, and a *disk* is what was read there. Its *owner* is the peer
