@@ -101,7 +101,7 @@ def named(noun: str, numbers: Iterable[int]) -> str:
     return f"{noun}s {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else f"{noun}s {parts[0]}"
 
 
-_BARE = re.compile(r"[\w@%+:./{}#-]+")
+_BARE = re.compile(r"[\w@%+:./{}#-]++")  # without backtracking, which is slow for a value that was cut
 _ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "'": "\\'"})
 
 

@@ -65,6 +65,10 @@ class SpillingWindow(Window):
         places = self._places[piece.after]
         return piece._replace(frames=[(kind, os.pread(self._file.fileno(), size, at)) for kind, size, at in places])
 
+    def _old_rows(self, pieces: list[Piece]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
+        for piece in pieces:
+            yield from self._fetch(piece).rows()
+
     def _overlay(self, state: Readable) -> Overlay:
         self._database.close()  # that of the previous player
         self._changes = _ChangesOnDisk(state)

@@ -73,6 +73,15 @@ class Window:
     def _fetch(self, piece: Piece) -> Piece:
         return piece
 
+    def _old_rows(self, pieces: list[Piece]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
+        """Yield the rows to restore in order to undo these pieces, with their tables."""
+        # An overlay takes each key once much faster than again and again.
+        oldest: dict[str, dict[bytes, bytes | None]] = {}
+        for piece in pieces:
+            for table, rows in piece.rows():
+                oldest.setdefault(table, {}).update(rows)
+        return ((table, list(rows.items())) for table, rows in oldest.items())
+
     def _overlay(self, state: Readable) -> Overlay:
         return Overlay(state)
 
@@ -163,10 +172,9 @@ class Window:
         machine, at = self.view.machine, self._before(pieces).at
         state = self._overlay(OneView(self.view.state, self._tables))
         with _decoding():
-            for piece in pieces:
-                for table, rows in self._fetch(piece).rows():
-                    state.restore(table, rows)
-                    self.limit_memory(state)
+            for table, rows in self._old_rows(pieces):
+                state.restore(table, rows)
+                self.limit_memory(state)
         applied, _, state_hash = read_applied(state)
         can_hash = state_hash and (self._shards is not None or not self._peer.stamp.gid)
         if pieces and (applied != at or (can_hash and state_hash != machine.state_hash(state))):
