@@ -53,6 +53,7 @@ from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.node_journal import NodeJournal
 from shardkv.raftlog.node_snapshots import NodeSnapshots
 from shardkv.raftlog.node_time import NodeTime
+from shardkv.raftlog.observer import Observer
 from shardkv.raftlog.reads import NodeReads
 from shardkv.raftlog.rollback import FORKED
 from shardkv.raftlog.rsm import Backlog, Maintenance, Rsm
@@ -198,6 +199,7 @@ class Node:
         self.limits = limits or NodeLimits()
         core.state.uses_lease = lease_reads
         self.trouble = trouble
+        self._observer: Observer | None = None
         self._inbox: deque[Envelope] = deque()
         self._submitted: list[Submitted] = []
         self._submitted_bytes = 0
@@ -229,6 +231,10 @@ class Node:
     def lease_reads(self) -> bool:
         """Whether this peer answers reads by its lease when it leads. It cannot change, because followers rely on it."""
         return self.core.state.uses_lease
+
+    def observe(self, observer: Observer) -> None:
+        """Tell `observer` of each promise and write from now on."""
+        self._observer = self.maintenance.observer = self.snapshots.receiver.observer = observer
 
     def is_leader(self) -> bool:
         """Return whether this peer believes that it is the leader. A newer leader may exist without its knowledge."""
@@ -730,6 +736,8 @@ class Node:
         if self._journal.is_catching_up:
             self._journal.check_caught_up()
         if effects.send:  # first, or each write to a socket would hand the interpreter to the writer thread
+            if self._observer is not None:
+                self._observer.sending(effects.send)
             self.transport.send(effects.send)
         if effects.save is not None:
             self._save(effects.save)
@@ -782,6 +790,8 @@ class Node:
         now = self.clock()
         self.time.note_save(now)
         self.core.saved(ticket, now)
+        if self._observer is not None:
+            self._observer.committed(SAVE)
         self.wake()
 
     def _read_entries(self) -> None:

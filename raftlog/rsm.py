@@ -51,6 +51,7 @@ from shardkv.raftlog.machine import (
     Unknown,
     decode_operations,
 )
+from shardkv.raftlog.observer import Observer
 from shardkv.raftlog.sessions import SESSIONS_MAX, Sessions
 from shardkv.raftlog.storage import (
     JournalRecord,
@@ -431,6 +432,7 @@ class Maintenance:
     def __init__(self, node: _Node) -> None:
         self._node = node
         self.before_compaction: Callable[[int, Callable[[], Any]], Any] = lambda applied, go: go()
+        self.observer: Observer | None = None
         self.compacting = False
         """Whether a compaction is being written."""
         self.due: float | None = None
@@ -487,12 +489,16 @@ class Maintenance:
             return False
 
         def done() -> None:
+            if self.observer is not None:
+                self.observer.committed(FLUSH)
             self.compact()
             self._node.wake()
             on_done()
 
         if started := self._node.rsm.flush(done):
             self._flush_began = self._node.clock()
+            if self.observer is not None:
+                self.observer.flushing()
         return started
 
     async def all_flushed(self) -> None:
@@ -575,6 +581,8 @@ class Maintenance:
             # The base stays if this has only deleted kept entries, or if a snapshot has moved it further.
             if node.core.state.log.base.index < base.index:
                 node.core.compacted(base, first)
+            if self.observer is not None:
+                self.observer.committed(COMPACT)
             self.compact()  # a flush may have ended meanwhile, and an idle group has no later one
             node.wake()
 

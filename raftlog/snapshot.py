@@ -44,6 +44,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
 from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.observer import Observer
 from shardkv.raftlog.rsm import Maintenance, Rsm
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.storage import (
@@ -62,7 +63,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
 from shardkv.raftlog.window import QUEUE_S, Window
 from shardkv.store.engine import NumberedReadTxn, Writer, WriteTxn
-from shardkv.store.failpoints import durable_step, failpoint
+from shardkv.store.failpoints import DurableStep, durable_step, failpoint
 from shardkv.store.records import u64
 
 SnapshotName = tuple[int, LogId]
@@ -238,6 +239,7 @@ class SnapshotReceiver:
         self, host: SnapshotHost, machine: StateMachine, log: Writer, state: Writer, reserve_bytes: Callable[[], int]
     ) -> None:
         self.host = host
+        self.observer: Observer | None = None
         self.machine = machine
         self.log = log
         self.state = state
@@ -445,14 +447,18 @@ class SnapshotReceiver:
             self._give_up()
             return
         self.busy = True
+        if self.observer is not None:
+            self.observer.installing(at, membership, state_hash, time_ms)
 
         def acknowledge(_: Any) -> None:
             self.busy, self.name = False, None
             self.host.finish_install(at, membership)
+            self._committed(RESET)
             self.host.reply(sender, name, chunk.number + 1, installed=True)
             self.clear_spare_slot()
 
         def reset(_: Any) -> None:
+            self._committed(FLIP)
             journal = self.host.journal_with("snapshot installed")
 
             def job(txn: WriteTxn) -> None:
@@ -462,9 +468,14 @@ class SnapshotReceiver:
             self.log.submit(job, acknowledge, RESET)
 
         def flip(_: Any) -> None:
+            self._committed(INTENT)
             self.state.submit(lambda txn: write_flip(txn, slot.slot, at, membership, state_hash, time_ms), reset, FLIP)
 
         self.log.submit(lambda txn: write_intent(txn, at, membership), flip, INTENT)
+
+    def _committed(self, step: DurableStep) -> None:
+        if self.observer is not None:
+            self.observer.committed(step)
 
 
 # --- the sender ------------------------------------------------------------------------------------------------------

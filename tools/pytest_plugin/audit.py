@@ -43,6 +43,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     if report.when != "teardown":
         return
     state.restarts.update((one.extent, one.gap) for results in _results(item) for one in results.restarts)
+    for results in _results(item):
+        state.restarts.update(results.checks)
     state.audits.clear()  # they keep whole worlds in memory
     if state.reported and state.restarts:  # the runs of a sweep add up until its last one
         setattr(report, RESTARTS, [[*kind, count] for kind, count in state.restarts.items()])
@@ -50,11 +52,17 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Say how many restarts were audited, and why the others were not."""
-    gaps: dict[str, Counter[str]] = {"fully": Counter(), "partly": Counter(), "not": Counter()}
+    """Say how many checks of running peers and audits of restarts there were, and why others were left out."""
+    gaps: dict[str, Counter[str]] = {kind: Counter() for kind in ("checked", "skipped", "fully", "partly", "not")}
     for reports in terminalreporter.stats.values():
         for extent, gap, count in (row for report in reports for row in getattr(report, RESTARTS, ())):
             gaps[extent][gap] += count
+    checked, skipped = gaps.pop("checked"), gaps.pop("skipped")
+    if checked or skipped:
+        counted = f"{checked['promises']} promises, {checked['logs']} logs and {checked['states']} states"
+        terminalreporter.write_line(f"shardkv: {counted} of running peers checked against their disks")
+        for reason, count in sorted(skipped.items()):
+            terminalreporter.write_line(f"  {count} skipped: {reason}")
     if total := sum(counts.total() for counts in gaps.values()):
         terminalreporter.write_line(f"shardkv: {gaps.pop('fully').total()} of {total} restarts fully audited")
         for extent, counts in gaps.items():

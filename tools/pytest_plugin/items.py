@@ -52,7 +52,7 @@ class State:
     audits: list[Callable[[], Results | None]] = field(default_factory=list)
     """Functions that give the audited restarts of each of its clusters, or None if that was not started."""
     restarts: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The restarts of all its plays, counted by how far they were audited, and why not further."""
+    """The restarts of all its plays, counted by how far they were audited, and why not further; also `Results.checks`."""
     remarks: list[Callable[[], list[str]]] = field(default_factory=list)
     """Functions that give the remarks about each of its clusters, for pytest's summary."""
     world: World | None = None

@@ -2,7 +2,7 @@
 
     harness         `Cluster`: the faults, waits and workload of a test, and the cluster of real processes
     sim_cluster     a whole cluster in a simulation, from one seed
-    audit           compares what a restarted peer has recovered with what its disk held
+    audit           compares a peer with its disk, while it runs and when it restarts
     state_machines  users' own state machines on our Raft
     world           `World`: simulated sockets and files for any Trio or asyncio program
     check_crashes   crashes a function that writes real files, and checks each state

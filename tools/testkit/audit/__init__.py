@@ -1,11 +1,13 @@
-"""Audit each restart of a peer in a test: what the peer has recovered must be what its disk held.
+"""Audit the peers of a test on both sides of a crash: the disk must hold what the peer had, and a restart must recover that.
 
-**The rule**: the audit only reads, shares no code with `shardkv.raftlog.recovery`, and never guesses. Of a damaged disk it
-compares what must survive any repair, and says that it has left out the rest.
+**The rule**: the audit only reads, and never guesses. Of a damaged disk it compares what must survive any repair, and says
+that it has left out the rest.
 
-    facts      what is compared, and its words
-    stored     the disk's side: what a start must recover from log/ and state/
-    restart    the peer's side, and the comparison. Begin to read here
-    results    collects the results of one test
-    processes  the file through which real peers send their results to the test
+    restart      compares a restarted peer with its disk. Begin to read here
+    stored       what a start must recover from log/ and state/. It shares no code with `shardkv.raftlog.recovery`
+    running      compares a running peer with what a start would make of its disk
+    differences  the part of that which concerns log/
+    facts        what is compared, and its words
+    results      collects the results of one test
+    processes    the file through which real peers send their results to the test
 """

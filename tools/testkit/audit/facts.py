@@ -8,7 +8,8 @@ from zlib import crc32
 
 from shardkv.config import NSHARDS
 from shardkv.ctrler.service import configuration
-from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.types import Entry, HardState, LogId, Member, Membership, Mode
 from shardkv.store.engine import ReadTxn
@@ -35,10 +36,10 @@ class RaftFields(NamedTuple):
     def facts(self) -> Facts:
         """Describe all fields."""
         return vote_facts(self.hard) | {
-            "members": _membership(self.members),
+            "members": members_words(self.members),
             "last entry": position(self.last),
             "commit index": str(self.hard.commit),
-            "committed members": _membership(self.committed_members),
+            "committed members": members_words(self.committed_members),
             "entries": f"{len(self.entries)} after {position(self.base)} (checksum {_checksum(self.entries):08x})",
             "highest entry ever stored": position(self.hard.highest),
             "mode": mode_words(self.hard),
@@ -65,8 +66,25 @@ def state_facts(machine: StateMachine, view: ReadTxn, time_ms: int, members: Mem
     return {
         "state after the replay": state,
         "time after the replay": f"{time_ms} ms",
-        "members after the replay": _membership(members),
+        "members after the replay": members_words(members),
     }
+
+
+def snapshot_facts(at: LogId, members: Membership, state_hash: bytes | None, time_ms: int) -> Facts:
+    """Describe a state as state/ stores it."""
+    facts = {
+        "state's position": position(at),
+        "state's members": members_words(members),
+        "state's time": f"{time_ms} ms",
+    }
+    return facts if state_hash is None else facts | {"state's hash": state_hash.hex()}
+
+
+def same_machine(machine: StateMachine) -> VersionedMachine | None:
+    """Return a new machine of the same kind, or None for a user's own, whose `apply` may have side effects."""
+    if type(machine) is GroupMachine:
+        return GroupMachine(machine._shards)
+    return KvMachine() if type(machine) is KvMachine else None
 
 
 def _checksum(entries: Sequence[Entry]) -> int:
@@ -77,7 +95,8 @@ def _checksum(entries: Sequence[Entry]) -> int:
     return checksum
 
 
-def _membership(members: Membership) -> str:
+def members_words(members: Membership) -> str:
+    """Describe a membership."""
     details = [f"level {members.level}", f"next id {members.next_id}"]
     details += [f"peer {one.id} added at {one.address!r}" for one in members.additions]
     learners = f" and the learners {_peers(members.learners)}" if members.learners else ""

@@ -1,4 +1,4 @@
-"""The file through which a test asks its real peers to audit their restarts, and gets the results, one in each line.
+"""The file through which a test asks its real peers to audit themselves, and gets the results, one in each line.
 
 **The rule**: a peer audits its start only while a test holds the file's lock. Any other start pays one `access` call.
 """
@@ -22,7 +22,7 @@ from shardkv.store.directory import has_owner
 from shardkv.store.engine import Engine, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.processes import LockHeld, is_locked, take_lock
-from shardkv.tools.testkit.audit.results import Result, Results
+from shardkv.tools.testkit.audit.results import Check, Result, Results
 
 FILE = f"{RUN_FOLDER}/audit"
 AUDIT_MODULE = "shardkv.tools.testkit.audit.restart"
@@ -61,7 +61,8 @@ class AuditFile:
             for line in lines:
                 self._read_bytes += len(line) + 1
                 with suppress(ValueError):  # a full disk has cut the line
-                    self._results.add(Result(*json.loads(line)))
+                    fields = json.loads(line)
+                    self._results.add(Check(**fields) if isinstance(fields, dict) else Result(*fields))
         return self._results
 
     def close(self) -> None:
@@ -95,7 +96,8 @@ def _open_if_sound(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engin
     return None
 
 
-def _append(path: Path, result: Result) -> None:
+def _append(path: Path, result: Result | Check) -> None:
+    fields = result._asdict() if isinstance(result, Check) else result
     # One write, because all peers share the file. It is not created again after the test has removed it.
     with suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND), "wb", buffering=0) as file:
-        file.write(f"{json.dumps(result)}\n".encode())
+        file.write(f"{json.dumps(fields)}\n".encode())

@@ -10,11 +10,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 
-from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.peer.hardware import OnStarted, no_audit
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.node import Node
@@ -24,11 +21,10 @@ from shardkv.raftlog.storage import went_back
 from shardkv.raftlog.types import ZERO, HardState, LogId, Mode
 from shardkv.store.engine import Engine
 from shardkv.tools.inspect.words import position
-from shardkv.tools.testkit.audit.facts import Facts, RaftFields, mode_words, state_facts, vote_facts
-from shardkv.tools.testkit.audit.results import Result
+from shardkv.tools.testkit.audit.facts import Facts, RaftFields, mode_words, same_machine, state_facts, vote_facts
+from shardkv.tools.testkit.audit.results import Report, Result
+from shardkv.tools.testkit.audit.running import RunningAudit, TrialStart
 from shardkv.tools.testkit.audit.stored import UNREADABLE, Stored, in_term_of, read_stored, replay
-
-Report = Callable[[Result], None]
 
 NO_LOG, ENDED = "log/ was unreadable", "the peer ended in its start"
 DAMAGED_LOG, LOST_STATE = "log/ was damaged", "state/ was damaged or lost"
@@ -37,12 +33,29 @@ DEPEND_ON_STATE = ("snapshot", "commit index", "committed members")
 
 
 def begin_audit(
-    peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: Report
+    peer: str,
+    log: Engine | None,
+    state: Engine | None,
+    machine: StateMachine,
+    report: Report,
+    trial_start: TrialStart | None = None,
 ) -> OnStarted:
     """Read the disk of a peer that is about to start, and return the function to call with its node.
 
     A database that cannot be opened is None. The caller may close both afterwards.
     """
+    compare = _read_before_start(peer, log, state, machine, report)
+
+    def started(node: Node) -> None:
+        compare(node)
+        node.observe(RunningAudit(peer, node, report, trial_start))
+
+    return started
+
+
+def _read_before_start(
+    peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: Report
+) -> OnStarted:
     stored = None
     with suppress(*UNREADABLE):
         stored = None if log is None else read_stored(log, state)
@@ -78,7 +91,7 @@ class _Restart:
         self._compare_with_new_disk(running, after)
         if self._gap:  # the repaired disk says what there is to replay
             self._states = _expected_states(after, rsm.writer.engine, rsm.machine)
-        if _same_machine(rsm.machine) is None or rsm.sessions_max != SESSIONS_MAX:
+        if same_machine(rsm.machine) is None or rsm.sessions_max != SESSIONS_MAX:
             self._tell(OWN_MACHINE)
         elif not self._states:
             self._tell(LOST_STATE)
@@ -163,17 +176,10 @@ def _running_fields(node: Node) -> RaftFields:
 
 def _expected_states(stored: Stored, state: Engine | None, machine: StateMachine) -> dict[LogId, Facts]:
     """Return the result of `replay`, or nothing if the disk does not determine the state."""
-    own_copy = _same_machine(machine)
+    own_copy = same_machine(machine)
     if own_copy is None or state is None or stored.raft is None or stored.raft.snapshot is None:
         return {}
     try:
         return replay(stored.raft, state, own_copy)
     except Exception:  # noqa: BLE001  # tidy: the peer meets the same damage or bug, and must be the one to handle it
         return {}
-
-
-def _same_machine(machine: StateMachine) -> VersionedMachine | None:
-    """Return a new machine of the same kind, or None for a user's own, whose `apply` may have side effects."""
-    if type(machine) is GroupMachine:
-        return GroupMachine(machine._shards)
-    return KvMachine() if type(machine) is KvMachine else None

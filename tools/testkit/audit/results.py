@@ -1,11 +1,14 @@
-"""The results of the audited restarts of one test."""
+"""The results of the audits of one test."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 Extent = Literal["not", "partly", "fully"]
+Subject = Literal["promises", "logs", "states"]
+UNCHECKED = "no write before the restart was checked"
 SHOWN_MAX = 3
 """How many wrong restarts a failure describes. One bug usually spoils them all."""
 
@@ -24,27 +27,62 @@ class Result(NamedTuple):
     is_update: bool = True
 
 
+class Check(NamedTuple):
+    """One comparison of a running peer with its disk. `skipped` says why it could not be made."""
+
+    peer: str
+    subject: Subject
+    skipped: str = ""
+    difference: str = ""
+
+
+Report = Callable[[Result | Check], None]
+
+
 class Results:
-    """One result for each restart, in their order."""
+    """One result for each restart, in their order, and the counts of the checks of running peers."""
 
     def __init__(self) -> None:
         self.restarts: list[Result] = []
+        self.checks: Counter[tuple[str, str]] = Counter()
+        """By ("checked", subject) and ("skipped", reason)."""
+        self._failed_checks: list[Check] = []
         self._latest: dict[str, int] = {}
         self._reported: set[int] = set()
+        self._skipped: dict[str, str] = {}
+        """For each peer that has been checked: why a check of its present run was skipped, or ""."""
+        self._skipped_before: dict[str, str] = {}
+        """The same for the run that its latest restart has to bring back."""
 
-    def add(self, result: Result) -> None:
-        """Record a new restart, or update the latest one of its peer."""
-        if result.is_update and result.peer in self._latest:
-            self.restarts[self._latest[result.peer]] = result
+    def add(self, result: Result | Check) -> None:
+        """Record a check or a new restart, or update the latest restart of its peer."""
+        peer = result.peer
+        if isinstance(result, Check):
+            self._add_check(result)
+        elif result.is_update and peer in self._latest:
+            # Without those checks, the disk and the restarted peer may agree on something wrong.
+            if result.extent == "fully" and (gap := self._skipped_before[peer]):
+                result = result._replace(extent="partly", gap=gap)
+            self.restarts[self._latest[peer]] = result
         else:
-            self._latest[result.peer] = len(self.restarts)
+            # After a start that has ended early, the disk is still that of the run before.
+            if peer not in self._latest or peer in self._skipped:
+                self._skipped_before[peer] = self._skipped.pop(peer, UNCHECKED)
+            self._latest[peer] = len(self.restarts)
             self.restarts.append(result)
 
+    def _add_check(self, check: Check) -> None:
+        self.checks[("skipped", check.skipped) if check.skipped else ("checked", check.subject)] += 1
+        self._skipped[check.peer] = self._skipped.get(check.peer) or check.skipped
+        if check.difference:
+            self._failed_checks.append(check)
+
     def take_failure(self) -> list[str]:
-        """Describe the wrong restarts that no earlier call has described."""
+        """Describe the failed checks and wrong restarts that no earlier call has described."""
         wrong = [place for place, one in enumerate(self.restarts) if one.differences and place not in self._reported]
         self._reported.update(wrong)
-        lines = []
+        lines = [f"{one.peer} would not recover: {one.difference}" for one in self._failed_checks[:SHOWN_MAX]]
+        self._failed_checks.clear()
         for result in (self.restarts[place] for place in wrong[:SHOWN_MAX]):
             lines.append(f"different states: start {result.start} of {result.peer} did not recover what its disk held")
             lines += [f"  {difference}" for difference in result.differences]
@@ -53,7 +91,7 @@ class Results:
         return lines
 
     def check(self) -> None:
-        """Raise `AssertionError` if there is a wrong restart that has not been reported."""
+        """Raise `AssertionError` if there is a failed check or a wrong restart that has not been reported."""
         __tracebackhide__ = True
         if lines := self.take_failure():
             raise AssertionError("\n".join(lines))

@@ -23,8 +23,9 @@ from shardkv.raftlog.recovery import ConfigAfter, recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables
 from shardkv.raftlog.types import Entry, InitialState
-from shardkv.store.engine import CannotOpen, StoreError, Writer
-from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.engine import CannotOpen, Engine, StoreError, Writer
+from shardkv.store.failpoints import OBSERVERS
+from shardkv.store.memory_engine import MAP_SIZE_BYTES, MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
 from shardkv.tools.testkit.audit.restart import begin_audit
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
@@ -79,6 +80,14 @@ def _promises(log: MemoryDisk) -> Promises:
         return Promises.read(txn)
 
 
+def _roomy_copy(engine: Engine) -> MemoryEngine:
+    """Copy a database to a disk that is not full."""
+    assert isinstance(engine, MemoryEngine)
+    disk = engine.disk.copy()
+    disk.capacity_bytes = MAP_SIZE_BYTES
+    return MemoryEngine(disk)
+
+
 class SimHardware(Hardware):
     """That of one host, from its start to its end. The world's `watch` checks its core as one of the group `watched`, unless
     that is None. `died` ends the host because of an error."""
@@ -107,7 +116,16 @@ class SimHardware(Hardware):
             return no_audit
         disks = (world._disks.get((name, kind)) for kind in ("log", "state"))
         log, state = (None if disk is None else MemoryEngine(disk) for disk in disks)
-        return begin_audit(name, log, state, machine, world._audit.add)
+        return begin_audit(name, log, state, machine, world._audit.add, self._trial_start)
+
+    def _trial_start(self, log: Engine, state: Engine) -> InitialState:
+        """Run the real recovery on a copy of a running peer's disks."""
+        # A trap or a sweep would take this start for the peer's own.
+        observers, OBSERVERS[:] = OBSERVERS[:], []
+        try:
+            return recover(_roomy_copy(log), _roomy_copy(state), self.wall_ms())
+        finally:
+            OBSERVERS[:] = observers
 
     def open(
         self, settings: PeerSettings, machine: StateMachine, damage: str, config_after: ConfigAfter | None

@@ -1,0 +1,141 @@
+"""A running peer finds each kind of write that would not bring it back, without a crash, and says what it has skipped."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from shardkv.raftlog import node, recovery, rsm, snapshot, storage
+from shardkv.raftlog.state import CoreState
+from shardkv.raftlog.types import ZERO
+from shardkv.testing import Simulation, start_cluster
+from shardkv.tools.testkit.audit import running
+from shardkv.tools.testkit.audit.results import UNCHECKED, Check, Result, Results
+from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
+
+pytestmark = pytest.mark.medium
+
+
+async def install_a_snapshot(world):
+    world._watch = None  # it would find some of the bugs first
+    cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+    cluster.isolate(await cluster.leader(0))
+    await cluster.snapshot(0)
+    cluster.heal()
+    await trio.sleep(1)
+    return world._audit
+
+
+def saving(**fields):
+    def write_save(txn, save, journal):
+        storage.write_save(txn, save._replace(hard=replace(save.hard, **fields)), journal)
+
+    return node, "write_save", write_save
+
+
+def promise_at_once(state, to, message, index=0, promise=CoreState.promise):
+    return state.send(to, message) if index else promise(state, to, message)
+
+
+def one_copy(txn, save, journal):
+    storage.write_save(txn, save, journal)
+    txn.delete("journal", storage.HARD_COPY)
+
+
+def compaction_without_members(txn, base, membership, **more):
+    return storage.write_compaction(txn, base, storage.EMPTY, **more)
+
+
+def compaction_without_base(txn, base, **_):
+    return txn.delete_range("entries", b"", storage.index_key(base.index + 1)) >= 0
+
+
+def other_rows(txn, table, rows, put=storage.SlotWriteTxn._put_rows, **more):
+    put(txn, table, [row for row in rows if b"request/" not in row[0]], **more)
+
+
+@pytest.mark.parametrize("kind", ["simulated", "as a real peer"])
+@pytest.mark.parametrize(
+    ("bug", "words"),
+    [
+        (saving(vote=None), r"save.done, its vote would be none, not peer \d"),
+        (saving(highest=ZERO), "save.done, a repair would not know that it has once stored entry"),
+        (saving(log_end=ZERO), "save.done, a repair would not know that its log has reached"),
+        ((CoreState, "promise", promise_at_once), r"as it acknowledges entry \d+, it would lack that entry"),
+        ((node, "write_save", one_copy), "save.done, it would not have two equal copies"),
+        ((rsm, "write_time", lambda *_: None), "flush.done, its state's time would be 0 ms"),
+        ((storage.SlotWriteTxn, "_put_rows", other_rows), "flush.done, state/ would lack the last change of row"),
+        ((rsm, "write_compaction", compaction_without_members), r"compact.done, its members at entry \d+ would be"),
+        ((rsm, "write_compaction", compaction_without_base), "compact.done, its start would .*repair the disk"),
+        (
+            (snapshot, "write_flip", lambda *args: storage.write_flip(*args[:-1])),
+            "snapshot.flip.done, its state's time",
+        ),
+    ],
+)
+def test_a_wrong_write_is_named_with_its_difference(monkeypatch, kind, bug, words):
+    if kind != "simulated":
+        monkeypatch.setattr(SimHardware, "_trial_start", None)
+    monkeypatch.setattr(*bug)
+    with pytest.raises(AssertionError, match=f"server-... would not recover: after a crash .*{words}"):
+        Simulation(1, 60)(install_a_snapshot)
+
+
+def test_the_simulation_finds_a_wrong_start_without_a_crash(monkeypatch):
+    monkeypatch.setattr(recovery, "write_reset", lambda *_: None)
+    with pytest.raises(AssertionError, match=r"after a crash at snapshot\.flip\.done, its start would repair"):
+        Simulation(1, 60)(install_a_snapshot)
+
+
+async def test_an_election_during_an_installation_that_keeps_entries_is_no_alarm(world):
+    cluster = await start_cluster(world, ctrl_peers=1, groups=1, shards=1)
+    await cluster.snapshot(1)
+    leader = await cluster.leader(1)
+    await cluster.kill(peer := min(cluster.addresses(1).keys() - {leader}))
+    await cluster.damage(peer, part="state")
+    await cluster.slow_disk(peer, 0.8)
+    await cluster.start(peer)
+    group, number = cluster._find(peer)
+    core = group.peers[number].node.core.state
+    for _ in range(3):
+        await cluster.client().put("key", b"value")
+        await trio.sleep(0.4)
+    while core.installing is None:
+        await trio.sleep(0.01)
+    await cluster.stop(leader)
+    await cluster.start(leader)
+    await trio.sleep(4)
+    assert core.marks["snapshot installed, suffix kept"] and not cluster._world._audit.take_failure()
+
+
+def test_right_peers_pass_checks_of_each_kind():
+    results = Simulation(1, 60)(install_a_snapshot)
+    assert results.checks.keys() == {("checked", "promises"), ("checked", "logs"), ("checked", "states")}
+
+
+@pytest.mark.parametrize("reason", [running.LONG_LOG, running.DAMAGED])
+def test_what_cannot_be_checked_is_counted_as_skipped(reason):
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
+        if reason == running.DAMAGED:
+            world._disks["server-1-0", "log"].corrupt("meta", b"hard")
+            world._disks["server-1-0", "log"].corrupt("meta", b"boot")
+        else:
+            await cluster.client().put("large", bytes(running.LOG_BYTES_MAX))
+        await cluster.settle()
+        await cluster.kill("server-1-0")
+        await cluster.start("server-1-0")
+        await cluster.settle()
+        return world._audit
+
+    results = Simulation(1, 60)(body)
+    assert results.checks["skipped", reason] > 0
+    assert [(one.extent, one.gap) for one in results.restarts] == [("partly", reason)]
+
+
+def test_a_restart_is_fully_audited_only_after_a_checked_run():
+    results = Results()
+    for checks in [], [Check("a", "logs", "why"), Check("a", "logs")], [], [Check("a", "logs")]:
+        for result in *checks, Result("a", "not", is_update=False), Result("a", "fully"):
+            results.add(result)
+    assert [one.gap for one in results.restarts] == [UNCHECKED, "why", "why", ""]
