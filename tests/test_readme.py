@@ -65,10 +65,10 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "words"),
     [
-        ("vote", "vote: the disk had peer"),
-        ("tail", "last entry: the disk had"),
-        ("skip", "state after the replay: the disk had"),
-        ("resume", "a change of the configuration has not ended"),
+        ("vote", "its vote would be none"),
+        ("tail", "its log would end at"),
+        ("skip", "and a replay, its state's hash would be"),
+        ("resume", "did not end without another request"),
     ],
 )
 def test_its_crash_test_fails_after_a_wrong_recovery(name: str, words: str, tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ def test_its_public_bugs_are_in_the_lists_that_it_links() -> None:
 
 def test_the_body_of_its_crash_test_is_short() -> None:
     test = saved("test_crash.py")
-    assert len(test.splitlines()) <= 15
+    assert len(test.splitlines()) <= 10
 
 
 @pytest.mark.process

@@ -73,7 +73,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
 
             cluster = ProcessGroup(folder, machine, **layout)
         made.append(cluster)
-        cluster._ends_with_test = True
+        cluster._ends_with_test, cluster._seed = True, seeds_of(request.config)[0]
         state_of(request.node).notes.append(cluster._report)
         state_of(request.node).audits.append(cluster._audit.results)
         state_of(request.node).remarks.append(cluster._faults.remarks.copy)
@@ -98,6 +98,7 @@ def shardkv_both(
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
 
     factory = state.factory = ClusterFactory()
+    factory._seed = shardkv_seed
     factory._folder = tmp_path_factory.mktemp(f"{half_of(item).kind}-cluster-")  # `tmp_path` may go with its test
     state.notes.append(factory._report)
     state.remarks.append(factory._faults.remarks.copy)

@@ -14,10 +14,13 @@ What a test calls:
     cluster          `Cluster`: all faults and waits, for real and simulated peers. Begin to read here
     process_cluster  `ProcessCluster`: carries the faults out on real processes
     workload         clients that use the cluster during the faults, and then check what they were told
+    churn            takes one group through everything that its peers must recover from
 
 What these use:
 
     callers          clients of the controllers that need no closing, or that ask only one controller
+    change_check     checks the history and the shards that the controllers' changes have left
+    churn_group      the crashes, restarts and waits from which a churn is built
     crash_points     the named points at which a peer can crash, and the reasons why a peer is down
     damage           chooses the record in which a bit is flipped
     progress         each peer's role and log positions, and which leader a majority follows

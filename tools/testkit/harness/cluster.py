@@ -31,11 +31,12 @@ from shardkv.tools.cluster.procedures.replacement import REPLACE_S
 from shardkv.tools.common.cuts import between
 from shardkv.tools.inspect.api import Disks, Peer
 from shardkv.tools.testkit.harness.awaits import needs_trio
+from shardkv.tools.testkit.harness.churn import churn
 from shardkv.tools.testkit.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, Trap, points
 from shardkv.tools.testkit.harness.damage import Chooser, last_entry, state_position, stored_configuration
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.progress import Progress, followed_leader
-from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_S
+from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_S, Compact
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
 State = Literal["running", "paused", "down"]
@@ -61,7 +62,9 @@ class Cluster(ABC):
         self._adding: dict[int, trio.Lock] = {}
         self._service = True
         """Whether the peers of group 0 run the controllers' service. Otherwise they only store data."""
-        self._has_ended = False
+        self._has_ended = self._churns = False
+        self._seed = 0
+        """The test's seed."""
         self._removed: set[str] = set()
         """The peers that `remove_peer` has removed."""
         self._settling = 0
@@ -118,8 +121,40 @@ class Cluster(ABC):
         With `reconfigure=True`, the workload also moves shards between the groups, and repeats or abandons some of these
         requests. It then fails unless each acknowledged change is in the controllers' history exactly once, each begun
         change ends without another request, and at least one change could be checked, which needs two groups.
+
+        It also fails if a change in the block has left no history or outcome, or a shard at another member than its owner.
         """
         return self._faults.must_enter("workload", partial(checking_clients, self, limit_s, reconfigure))
+
+    async def churn(self, gid: int, *, seed: int | None = None) -> list[str]:
+        """Take a group through everything that its peers must recover from, under a `workload` of its own.
+
+        Return those of these events that really happened: "election during a change", "crash of all", "dropped entries",
+        "compaction", "snapshot installed", "lost data" and "change of members". The first needs two groups in the
+        configuration. A group of fewer than three peers gets no dropped entries, installed snapshot or lost data.
+
+        `seed` draws their order, their victims, and the points at which peers crash. By default it is the test's seed. The
+        call also moves shards, and pauses another group for a moment. Afterwards the same peers run, and have caught up.
+
+        Raises `AssertionError` if the cluster answers wrongly or does not recover, and `ClusterError` if a fault is already
+        in force. A `ProcessCluster` needs `cuts=True`. Cause no faults of your own meanwhile. A call that is cancelled may
+        leave peers down.
+        """
+        __tracebackhide__ = True
+        self._need_group(gid)
+        if seed is not None and type(seed) is not int:
+            raise WrongCall(f"seed={seed!r}: it must be a whole number")
+        if self._has_ended or not self._service:
+            raise WrongCall("a churn needs a running cluster with controllers and the key/value service")
+        if faults := ["another churn runs"] if self._churns else self._active_faults():
+            raise WrongCall(f"a churn needs a cluster without other faults, but {', '.join(faults)}")
+        self._cut(self._cuts)  # real peers that cannot be cut off refuse now, and not in the middle
+        self._churns = True
+        try:
+            with self._pausing_moves():  # another request would finish a change that a new leader has forgotten
+                return await churn(self, gid, self._seed if seed is None else seed)
+        finally:
+            self._churns = False
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
@@ -780,6 +815,18 @@ class Cluster(ABC):
 
     @abstractmethod
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None: ...
+
+    @abstractmethod
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]:
+        """Provide the `Compact` function of this group's peers for a block."""
+
+    @abstractmethod
+    def _check_audit(self) -> None:
+        """Raise `AssertionError` now if the audit has found a difference."""
+
+    def _repairs_state(self) -> bool:
+        """Return whether a running peer that finds its state damaged gets a new one, and does not exit."""
+        return True
 
 
 def cannot_return(name: str) -> ClusterError:

@@ -53,7 +53,7 @@ from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
 from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, REMOVED, STOPPED, Trap, crashed_at, down_lines
 from shardkv.tools.testkit.harness.damage import Chooser
 from shardkv.tools.testkit.harness.progress import Progress
-from shardkv.tools.testkit.harness.snapshots import snapshot_processes
+from shardkv.tools.testkit.harness.snapshots import Compact, compacting, snapshot_processes
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.harness.watchdog import KILL_S, Watchdog, kill_peers, peers_in
 
@@ -118,6 +118,9 @@ class ProcessCluster(Cluster):
 
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
         await snapshot_processes(self._local, gid, limit_s, left_out)
+
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]:
+        return compacting(self._local)
 
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run `await work(*args)` in a new event loop, and return its result. This lets a test without `async` use the
@@ -368,6 +371,10 @@ class ProcessCluster(Cluster):
         down = self._down() if self._down_at_end is None else self._down_at_end
         return [*down_lines(down), *self._log_lines()]
 
+    def _check_audit(self) -> None:
+        __tracebackhide__ = True
+        self._audit.results().check()
+
     def _log_lines(self) -> list[str]:
         return [*self._local.deaths(), f"logs of the processes: {self.folder / 'logs'}"]
 
@@ -381,7 +388,7 @@ class ProcessCluster(Cluster):
         __tracebackhide__ = True
         self.end()
         if error is None:
-            self._audit.results().check()
+            self._check_audit()
 
     def __enter__(self) -> Self:
         if trio.lowlevel.in_trio_run():
@@ -395,7 +402,7 @@ class ProcessCluster(Cluster):
         __tracebackhide__ = True
         self.end()
         if error is None:
-            self._audit.results().check()
+            self._check_audit()
 
     async def _begin(self) -> None:
         clock = trio.lowlevel.current_clock()
@@ -409,15 +416,18 @@ class ProcessCluster(Cluster):
         self._down_at_end, self._failing = None, {}
         self._ends_with_test = True
         try:
-            if (self.folder / MANIFEST_FILE).exists():  # the peers of a new cluster have nothing to recover yet
+            if (self.folder / MANIFEST_FILE).exists():
                 self._audit.open()
+            else:
+                with self._local.locked():  # which creates the directory, or refuses one with other data
+                    self._audit.open()
+            fork_server().load(AUDIT_MODULE).close()  # or each peer would import it
             if self._allows_cuts:
                 with self._local.locked():
                     self._local.prepare(self.layout)
                 self._cut_file = CutFile(self.folder)
                 self._cut(Cuts())
             await self.up(self.layout)
-            self._audit.open()
         except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
             self.end()
             raise
@@ -456,4 +466,13 @@ def _progress_in(status: PeerStatus) -> Progress:
     recovering, voters = status["mode"] == "recovering", voters or (status["name"],)
     short = ([status["peer"]] if status["no_space"] else []) + status.get("short_followers", [])
     no_space = tuple(peer_name(status["gid"], peer) for peer in short)
-    return Progress(status["role"], status["term"], *indexes, recovering, voters, no_space)
+    return Progress(
+        status["role"],
+        status["term"],
+        *indexes,
+        recovering,
+        voters,
+        no_space,
+        status["applied"][1],
+        status["snapshots"],
+    )

@@ -26,6 +26,9 @@ class Progress(NamedTuple):
     voters: tuple[str, ...] = ()
     no_space: tuple[str, ...] = ()
     """The peers that this peer knows to be short of disk space, by name: itself, and its followers if it leads."""
+    applied: int = 0
+    installed: int = 0
+    """How many snapshots it has installed since its start."""
 
     def __str__(self) -> str:
         role = f"recovering {self.role}" if self.recovering else self.role

@@ -87,34 +87,35 @@ class ShardMover:
 
     async def run(self, stopping: trio.Event) -> None:
         """Move shards until `stopping` is set. Then let the last change end, and fill `violations` and `remarks`."""
-        routing = await self._wait_until_idle()
+        routing = await self.wait_until_idle()
         while not stopping.is_set():
             if self._is_paused() or len(routing.current.groups) < 2:
                 self.under_way.set()
                 await trio.sleep(POLL_MAX_S)
             else:
                 await self._take_turn(routing.current)
-            routing = await self._wait_until_idle()
+            routing = await self.wait_until_idle()
         if not self._checkable() and len(routing.current.groups) > 1:  # as after a join on the block's last line
-            await self._send(self._plan(routing.current))
-        await self._check()
+            await self._send(self.plan(routing.current))
+        await self.check()
         self.finished.set()
 
     async def _take_turn(self, config: ShardConfig) -> None:
         # The first request is always abandoned, so that the test's first fault meets a change that nobody asks for.
         abandons = not self._moves or self._rng.random() < ABANDON_CHANCE
-        move = self._plan(config)
+        move = self.plan(config)
         if abandons:
-            await self._send_and_abandon(move)
+            await self.send_and_abandon(move)
             self.under_way.set()
-            await self._wait_until_idle()
-            await self._ask_about(move)
+            await self.wait_until_idle()
+            await self.ask_about(move)
         else:
             await self._send(move)
         if self._rng.random() < REPEAT_CHANCE and (earlier := self._checkable()):
             await self._send(self._rng.choice(earlier))
 
-    def _plan(self, config: ShardConfig) -> Move:
+    def plan(self, config: ShardConfig) -> Move:
+        """Choose a move, and remember it for `check`."""
         shard = self._rng.randrange(len(config.shards))
         gid = self._rng.choice(sorted(config.groups.keys() - {config.shards[shard]}))
         self._moves.append(move := Move(self._control.request_id(), shard, gid, self._epoch))
@@ -137,17 +138,18 @@ class ShardMover:
                 move.refusal = str(refusal)
             return
 
-    async def _send_and_abandon(self, move: Move) -> None:
+    async def send_and_abandon(self, move: Move) -> None:
         """Request the move, and hang up as soon as its change has begun."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send, move)
             pauses_s = _growing_pauses_s()
             while not (move.begun_as or move.acknowledged_as or move.refusal):
                 await trio.sleep(next(pauses_s))
-                await self._ask_about(move)
+                await self.ask_about(move)
             nursery.cancel_scope.cancel()
 
-    async def _ask_about(self, move: Move) -> None:
+    async def ask_about(self, move: Move) -> None:
+        """Note in the move what the controllers say about it now."""
         state, num, why = await self._read(partial(self._control.request_state, move.request))
         if state is RequestState.RUNS:
             move.begun_as = num
@@ -156,7 +158,8 @@ class ShardMover:
         elif state is RequestState.CANCELLED:
             move.refusal = why
 
-    async def _wait_until_idle(self) -> Routing:
+    async def wait_until_idle(self) -> Routing:
+        """Wait until no change runs."""
         pauses_s = _growing_pauses_s()
         while (routing := await self._read(self._control.routing)).next is not None:
             self.obstacle = f"change {routing.next.num} has begun, but did not end without another request"
@@ -173,7 +176,8 @@ class ShardMover:
                 self.obstacle = f"the controllers did not answer ({error})"
             await trio.sleep(POLL_MAX_S)
 
-    async def _check(self) -> None:
+    async def check(self) -> None:
+        """Compare the moves with the controllers' history, and fill `violations` and `remarks`."""
         if checkable := self._checkable():
             await self._send(checkable[0])  # its outcome had to survive the most faults
         self.obstacle = "the controllers did not return their history"

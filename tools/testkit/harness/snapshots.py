@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 
 import trio
 
@@ -64,6 +65,14 @@ async def snapshot_processes(
     def running() -> list[str]:
         return [name for name in cluster.running(gid) if name not in left_out and not cluster.process(name).is_paused()]
 
+    async with compacting(cluster) as compact:
+        await snapshot_group(gid, running, compact, limit_s)
+
+
+@asynccontextmanager
+async def compacting(cluster: LocalCluster) -> AsyncIterator[Compact]:
+    """Provide the `Compact` function of real peers for a block."""
+
     async def compact(name: str, index: int, prepare: bool) -> tuple[bool, int]:
         try:
             reply = await rpc.call(cluster.address(name), Method.PEER_COMPACT, [index, prepare])
@@ -74,4 +83,4 @@ async def snapshot_processes(
         return reply[1], reply[2]
 
     async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
-        await snapshot_group(gid, running, compact, limit_s)
+        yield compact

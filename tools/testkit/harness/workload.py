@@ -30,6 +30,7 @@ from shardkv.raftlog.net.base import CallFailed
 from shardkv.replies import decode_reply
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.inspect.words import clock, named
+from shardkv.tools.testkit.harness.change_check import ChangeCheck, Findings, Peers
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.shard_mover import ShardMover
 from shardkv.tools.testkit.history.history import FOREVER, History, Op
@@ -46,7 +47,7 @@ PAUSE_S = 0.1
 NOTHING = "no operation of the workload succeeded"
 
 
-class Target(Protocol):
+class Target(Peers, Protocol):
     """The parts of `Cluster` that `checking_clients` needs."""
 
     _faults: FaultLog
@@ -54,13 +55,9 @@ class Target(Protocol):
     _has_ended: bool
     _settling: int
 
-    def addresses(self, gid: int | None = None) -> dict[str, str]: ...
-
     def client(self, **options: Any) -> Any: ...
 
     def controller_client(self) -> ControllerClient: ...
-
-    def _active_faults(self) -> list[str]: ...
 
 
 class CheckingClients:
@@ -90,6 +87,10 @@ class CheckingClients:
         self._went_empty: tuple[Op, ...] = ()
         """Likewise, if the later read found no configuration at all. That is correct if a rebuild follows."""
         self._mover: ShardMover | None = None
+        self._change_check: ChangeCheck | None = None
+        self._findings = Findings([], [])
+        self._pace = 1.0
+        """The share of their usual rate at which the clients work."""
         self._changes_in_block = 0
         self._waits_for: set[int | None] = set()
         """The shards that have not yet answered the operations at the workload's beginning or end. None stands for the read
@@ -171,7 +172,7 @@ class CheckingClients:
         Each client does at least one operation on each key, and finishes any that it has begun. `rng` chooses the
         operations and the pauses, and `task_status` is told when the clients have been started.
         """
-        mean_pause_s = len(CLIENTS) * len(self._keys) / OPERATIONS_PER_S
+        mean_pause_s = len(CLIENTS) * len(self._keys) / (OPERATIONS_PER_S * self._pace)
 
         async def use(client: str, key: bytes) -> None:
             while True:
@@ -187,7 +188,7 @@ class CheckingClients:
                 for client in CLIENTS:
                     nursery.start_soon(use, client, key)
             task_status.started()
-            while not await self._stops_within(PAUSE_S):
+            while not await self._stops_within(PAUSE_S / self._pace):
                 await self._read_configuration()
         self._stopped.set()
 
@@ -220,7 +221,9 @@ class CheckingClients:
         the test injects faults, so that the checks can notice if even the first fault loses an acknowledged write."""
         await self._until_answered(None, self._read_configuration)
         assert self._newest is not None
-        shards, numbers = len(self._newest[0].current.shards), count()
+        routing, rpc = self._newest[0], self._clients["reader"]._router.rpc
+        self._change_check = ChangeCheck(self._cluster, rpc, routing.current.num, routing._epoch)
+        shards, numbers = len(routing.current.shards), count()
         keys: dict[int, bytes] = {}
         while len(keys) < shards:
             key = b"%s/%d" % (prefix, next(numbers))
@@ -262,11 +265,18 @@ class CheckingClients:
             await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
         return self._unanswered(limit_s)
 
+    async def _check_changes(self) -> Findings:
+        """Check what the changes of the configuration since the workload's beginning have left."""
+        assert self._change_check is not None
+        return await self._change_check.run()
+
     def _check_finished(self, unfinished: str) -> None:
         """Raise `AssertionError` if an answer was wrong, nothing succeeded, or `_finish` has left something `unfinished`.
         Add a remark about what succeeded only after the block."""
         __tracebackhide__ = True
         wrong, remarks = self._violations(), self._cluster._faults.remarks
+        wrong += [violation for violation in self._findings.violations if violation not in wrong]
+        remarks += self._findings.remarks
         if not self._answered:
             wrong.append(f"{NOTHING} in its block: give the cluster time to serve there")
         elif not self.succeeded:
@@ -366,7 +376,9 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 
 
 @asynccontextmanager
-async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -> AsyncIterator[CheckingClients]:
+async def checking_clients(
+    cluster: Target, limit_s: float, reconfigure: bool, pace: float = 1.0
+) -> AsyncIterator[CheckingClients]:
     """Run the clients of `Cluster.workload` during the `async with` block.
 
     At its end, raise `AssertionError` if their answers were wrong, for example not linearizable. The cluster has `limit_s`
@@ -388,6 +400,7 @@ async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -
             made = cluster.client(deadline_s=DEADLINE_S)  # that of `start_cluster` needs no `async with`
             clients[name] = made if isinstance(made, Client) else await stack.enter_async_context(made)
         load, error = CheckingClients(cluster, clients), None
+        load._pace = pace
         try:
             async with trio.open_nursery() as nursery:
                 await load._begin(nursery, prefix, limit_s, reconfigure)
@@ -397,6 +410,8 @@ async def checking_clients(cluster: Target, limit_s: float, reconfigure: bool) -
                 unfinished = await load._finish(limit_s)
                 # Only now, because another task of the test may end a fault while the late answers are awaited.
                 load._ended_a_fault = cluster._faults.ended > ended_before
+                if not unfinished:
+                    load._findings = await load._check_changes()
                 nursery.cancel_scope.cancel()
         except BaseExceptionGroup as group:
             error = group.exceptions[0] if len(group.exceptions) == 1 else group  # as the test has raised it

@@ -41,7 +41,7 @@ class ClusterFactory:
     """The type of the fixture `shardkv_both`."""
 
     def __init__(self) -> None:
-        self._folder = Path()
+        self._folder, self._seed = Path(), 0
         self._world: World | None = None
         """None in the real half."""
         self._runs = False
@@ -111,7 +111,7 @@ class ClusterFactory:
     async def _real(self, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
         cluster = self._cluster = _RealHalf(self._folder, cuts=True)
-        cluster.layout, cluster._faults = layout, self._faults
+        cluster.layout, cluster._faults, cluster._seed = layout, self._faults, self._seed
         async with cluster:
             await cluster.settle()
             yield cluster

@@ -140,7 +140,7 @@ class SimCluster(CrashableGroups):
     ) -> None:
         super().__init__()
         self._world, self._faults, self._copies = world, world._faults, Copies(world)
-        self._left = {}
+        self._left, self._seed = {}, world.seed
         self._lease_reads = lease_reads
         self._sessions_max = sessions_max
         self._store_sessions = store_sessions

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from functools import partial
 from itertools import permutations
 from math import inf
 from pathlib import Path
@@ -15,7 +16,6 @@ import trio
 from shardkv.config import ShardConfig
 from shardkv.peer.followers import short_followers
 from shardkv.places import split_name
-from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryEngine
@@ -27,7 +27,7 @@ from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
 from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED, Trap
 from shardkv.tools.testkit.harness.damage import Chooser
 from shardkv.tools.testkit.harness.progress import Progress
-from shardkv.tools.testkit.harness.snapshots import snapshot_group
+from shardkv.tools.testkit.harness.snapshots import Compact, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.sim_cluster.directories import Copies, cluster_id, open_copies, write_copies
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -91,7 +91,16 @@ class CrashableGroups(Cluster):
             indexes = its.commit, its.flushed.index, its.last.index
             short = ([peer] if group.peers[peer].node.no_space else []) + short_followers(group.peers[peer].node)
             recovering, no_space = its.mode is Mode.RECOVERING, tuple(group.names.get(one, "") for one in short)
-            found[name] = Progress(its.role.name.lower(), its.term, *indexes, recovering, voters, no_space)
+            found[name] = Progress(
+                its.role.name.lower(),
+                its.term,
+                *indexes,
+                recovering,
+                voters,
+                no_space,
+                its.applied.index,
+                its.snapshots,
+            )
         return found
 
     async def _kill(self, name: str) -> None:
@@ -222,14 +231,22 @@ class CrashableGroups(Cluster):
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
         group = self._group(gid)
 
-        def running() -> dict[str, Node]:
-            return {alive.host.name: alive.node for _, alive in sorted(group.peers.items()) if not alive.host.paused}
+        def running() -> list[str]:
+            hosts = (alive.host for _, alive in sorted(group.peers.items()))
+            return [host.name for host in hosts if not host.paused and host.name not in left_out]
 
-        async def compact(name: str, index: int, prepare: bool) -> tuple[bool, int]:
-            node = running().get(name)
-            return (False, 0) if node is None else node.compact_to(index, prepare)
+        await snapshot_group(gid, running, partial(_compact, group), limit_s)
 
-        await snapshot_group(gid, lambda: [name for name in running() if name not in left_out], compact, limit_s)
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]:
+        return nullcontext(partial(_compact, self._group(gid)))
+
+    def _check_audit(self) -> None:
+        __tracebackhide__ = True
+        if self._world._audit is not None:
+            self._world._audit.check()
+
+    def _repairs_state(self) -> bool:
+        return self._world.net._real
 
     @asynccontextmanager
     async def _trap(self, name: str, point: str, occurrence: int) -> AsyncIterator[Trap]:
@@ -245,3 +262,10 @@ class CrashableGroups(Cluster):
 
     def _down(self) -> dict[str, str]:
         return self._world._down
+
+
+async def _compact(group: SimGroup, name: str, index: int, prepare: bool) -> tuple[bool, int]:
+    for alive in group.peers.values():
+        if alive.host.name == name and not alive.host.paused:
+            return alive.node.compact_to(index, prepare)
+    return False, 0

@@ -1,0 +1,70 @@
+"""A workload checks what the controllers' changes have left, and only remarks where it cannot be sure."""
+
+import pytest
+
+from shardkv.ctrler.cleanup import Cleaner
+from shardkv.ctrler.records import Records
+from shardkv.testing import start_cluster
+
+SMALL = {"ctrl_peers": 1, "replicas": 1, "shards": 2}
+pytestmark = pytest.mark.medium
+
+
+async def no_tasks(cleaner, num):
+    return set()
+
+
+async def no_outcome(records, key, value, create=Records.create):
+    return key.startswith("request/") or await create(records, key, value)
+
+
+async def move_a_shard(cluster):
+    control = cluster.controller_client()
+    await control.move((await control.query()).shards.index(1), 2)
+
+
+@pytest.mark.parametrize(
+    ("bug", "words"),
+    [
+        ((Cleaner, "_cleanup_of", no_tasks), r"gives shard \d to group 2, .* frozen at group 1 \(keys: 1\)"),
+        ((Records, "create", no_outcome), "configuration 2 came into force, but its request .* has no outcome"),
+    ],
+)
+def test_what_a_change_in_the_block_has_left_undone_fails(shardkv_sim, monkeypatch, bug, words):
+    async def body(world):
+        cluster = await start_cluster(world, **SMALL)
+        with pytest.raises(AssertionError, match=words):
+            async with cluster.workload():
+                await move_a_shard(cluster)
+
+    monkeypatch.setattr(*bug)
+    shardkv_sim(body)
+
+
+def test_an_older_copy_is_a_remark(shardkv_sim, monkeypatch):
+    async def body(world):
+        cluster = await start_cluster(world, **SMALL)
+        await move_a_shard(cluster)
+        async with cluster.workload():
+            pass
+        assert "frozen at group 1" in cluster._faults.remarks[0]
+
+    monkeypatch.setattr(Cleaner, "_cleanup_of", no_tasks)
+    shardkv_sim(body)
+
+
+@pytest.mark.parametrize(("settles", "words"), [(False, "a cleanup was pending"), (True, "which shards group 1 holds")])
+def test_a_group_that_is_down_is_a_remark_and_not_waited_for(shardkv_sim, settles, words):
+    async def body(world):
+        cluster = await start_cluster(world, **SMALL)
+        async with cluster.workload() as load:
+            await move_a_shard(cluster)
+            if settles:
+                await cluster.settle()
+            await cluster.kill("server-1-0")
+        assert words in cluster._faults.remarks[0]
+        began = world.now()
+        await load._check_changes()
+        assert world.now() - began < 0.1
+
+    shardkv_sim(body)

@@ -1,0 +1,69 @@
+"""A churn does what it reports, leaves its group whole, and refuses a cluster that it could not bring back."""
+
+import pytest
+import trio
+
+from shardkv.testing import ClusterError, start_cluster
+from shardkv.tools.testkit.audit.running import RunningAudit
+from shardkv.tools.testkit.harness import churn
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual]
+
+ALWAYS = [churn.CRASH_OF_ALL, churn.COMPACTION, churn.MEMBERS]
+
+
+@pytest.mark.parametrize(
+    ("gid", "layout", "expected"),
+    [
+        (0, {}, churn.EVENTS),
+        (1, {"ctrl_peers": 1, "replicas": 3}, churn.EVENTS),
+        (0, {"ctrl_peers": 2}, [churn.ELECTION, *ALWAYS]),
+        (1, {"ctrl_peers": 1, "groups": 1}, ALWAYS),
+    ],
+)
+def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, gid, layout, expected):
+    seen, committed = set(), RunningAudit.committed
+
+    def note(audit, step):
+        seen.update([step.name, audit._live.mode.name, *audit._live.marks])
+        committed(audit, step)
+
+    async def body(world):
+        cluster = await start_cluster(world, **{"replicas": 1, "shards": 2} | layout)
+        before = cluster.addresses()
+        assert await cluster.churn(gid) == list(expected)
+        assert cluster.addresses() == before and not cluster._active_faults()
+        assert not any(one.recovering for one in (await cluster._progress(list(before))).values())
+        assert ("did not happen" in cluster._faults.remarks[-1]) == (expected != churn.EVENTS)
+
+    monkeypatch.setattr(RunningAudit, "committed", note)
+    shardkv_sim(body)
+    evidence = {
+        churn.TRUNCATION: "truncate",
+        churn.SNAPSHOT: "snapshot.flip",
+        churn.LOST_DATA: "RECOVERING",
+        churn.COMPACTION: "compact",
+    }
+    assert {evidence[event] for event in expected if event in evidence} <= seen
+
+
+def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, replicas=1, shards=1)
+        with pytest.raises(ClusterError, match="whole number"):
+            await cluster.churn(0, seed="1")
+        await cluster.kill("server-1-0")
+        with pytest.raises(ClusterError, match="but server-1-0 is down"):
+            await cluster.churn(0)
+        await cluster.start("server-1-0")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.churn, 0)
+            while "paused" not in map(cluster._state, cluster.addresses()):
+                await trio.sleep(0.005)
+            with pytest.raises(ClusterError, match="another churn runs"):
+                await cluster.churn(1)
+            nursery.cancel_scope.cancel()
+        for _ in range(2):  # the same seed must not repeat the ids of requests
+            assert churn.ELECTION in await cluster.churn(0)
+
+    shardkv_sim(body)

@@ -1,0 +1,286 @@
+"""`Cluster.churn`: take one group through everything that its peers must recover from, under a workload.
+
+A seed draws the order of the *episodes*, their victims and their crash points. The audit and the workload do the judging.
+
+**The rule**: each episode begins and ends with a whole group, and harms the data of at most one peer. It reports an event
+only if it has seen the evidence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from random import Random
+
+import trio
+
+from shardkv.errors import Refused, leaves
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.testkit.harness.churn_group import LIMIT_S, ChurnedGroup, Faults
+from shardkv.tools.testkit.harness.shard_mover import Move, ShardMover
+from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
+
+EVENTS = ELECTION, CRASH_OF_ALL, TRUNCATION, COMPACTION, SNAPSHOT, LOST_DATA, MEMBERS = (
+    "election during a change",
+    "crash of all",
+    "dropped entries",
+    "compaction",
+    "snapshot installed",
+    "lost data",
+    "change of members",
+)
+PACE = 0.1
+"""The share of their usual rate at which the clients work. At the full rate they would take most of the CPU time."""
+WRITES_OF_A_CHANGE = 5
+"""The controllers store the change, its installs, its history, its outcome, and that it is in force."""
+SHARD_WRITES_OF_A_CHANGE = 2
+
+Episode = Callable[[str], Awaitable[None]]
+"""It gets the group's leader."""
+
+
+async def churn(cluster: Faults, gid: int, seed: int) -> list[str]:
+    """Carry out `Cluster.churn`."""
+    __tracebackhide__ = True
+    cluster._faults.lines.append(title := f"churn of group {gid} with seed {seed}")
+    async with checking_clients(cluster, LIMIT_S, False, PACE) as load:
+        await (run := _Churn(cluster, gid, Random(seed), load)).run()
+    happened = [event for event in EVENTS if event in run.happened]
+    remark = f"{title}: {', '.join(happened)}; {len(run.group.crashes)} crashes at named points"
+    if left_out := [event for event in EVENTS if event not in happened]:
+        remark += f"; did not happen: {', '.join(left_out)}"
+    cluster._faults.remarks.append(remark)
+    return happened
+
+
+class _Churn:
+    def __init__(self, cluster: Faults, gid: int, rng: Random, load: CheckingClients) -> None:
+        self._cluster, self._gid, self._rng, self._load = cluster, gid, rng, load
+        self._control = cluster.controller_client()
+        self._mover = ShardMover(self._control, rng, lambda: False)
+        self._can_move = False
+        self.group = ChurnedGroup(cluster, gid, rng)
+        self.happened: set[str] = set()
+
+    async def run(self) -> None:
+        """Play all episodes. Raise `AssertionError` if the cluster does something wrong, or hangs."""
+        __tracebackhide__ = True
+        async with self._limited("its beginning"):
+            groups = (await self._mover.wait_until_idle()).current.groups
+            self._can_move = len(groups) > 1 and self._gid in (0, *groups)
+            leader = await self.group.whole()
+        for name, episode in self._episodes():
+            self._cluster._faults.lines.append(f"churn: {name}")
+            async with self._limited(name):
+                await episode(leader)
+                leader = await self.group.whole()
+        if self._can_move:
+            async with self._limited("its end"):
+                await self._mover.check()
+        _require_none(self._mover.violations)
+
+    def _episodes(self) -> list[tuple[str, Episode]]:
+        episodes: dict[str, Episode] = {"a compaction": self._compaction}
+        if self._can_move:
+            for write in range(1, 1 + (SHARD_WRITES_OF_A_CHANGE if self._gid else WRITES_OF_A_CHANGE)):
+                episodes[f"a crash after write {write} of a change"] = partial(self._interrupted_change, write)
+            if not self._gid:
+                episodes["a cancelled change"] = self._cancelled_change
+        if len(self.group.peers) >= 3:
+            episodes["a cut-off leader"] = self._truncation
+            episodes["a missed change of members"] = self._missed_members
+            episodes["a damaged log"] = self._damaged_log
+            episodes["a lost disk"] = self._lost_disk
+            if self._cluster._repairs_state():
+                episodes["a damaged state"] = self._damaged_state
+        else:  # the group cannot go on without one of its peers
+            episodes["a change of members"] = self._members
+        # What each peer has recovered must survive the next restart too.
+        return [*self._rng.sample([*episodes.items()], len(episodes)), ("a crash of all", self._crash_of_all)]
+
+    @asynccontextmanager
+    async def _limited(self, name: str) -> AsyncIterator[None]:
+        __tracebackhide__ = True
+        self._mover.obstacle = ""
+        with trio.move_on_after(LIMIT_S):
+            try:
+                yield
+            except ExceptionGroup as errors:
+                raise leaves(errors)[0] from None
+            self._cluster._check_audit()  # now, so that the report's last events are those that led to it
+            return
+        peers = [f"{peer}: {progress}" for peer, progress in self.group.progress.items()]
+        details = filter(None, [self._mover.obstacle, *self._cluster._active_faults(), *peers])
+        raise AssertionError("\n  ".join([f"the churn is stuck for {LIMIT_S:g} s at {name}", *details]))
+
+    def _point(self, *steps: str) -> str:
+        return f"{self._rng.choice(steps)}.{self._rng.choice(('commit', 'done'))}"
+
+    # --- changes of the configuration --------------------------------------------------------------------------------
+
+    async def _plan(self) -> tuple[Move, int]:
+        """Choose a move that concerns the group. Also return another group without which it cannot end."""
+        config = (await self._mover.wait_until_idle()).current
+        move = self._mover.plan(config)
+        if (source := config.shards[move.shard]) == self._gid:
+            return move, move.gid
+        move.gid = self._gid or move.gid
+        return move, source
+
+    async def _change(self) -> None:
+        """Write to the group's log, by a move if there can be one."""
+        if not self._can_move:
+            await self.group.append(await self.group.leader(), 2)
+            return
+        move, _ = await self._plan()
+        await self._mover.send_and_abandon(move)
+        await self._end_change(move)
+
+    async def _end_change(self, move: Move) -> None:
+        __tracebackhide__ = True
+        await self._mover.wait_until_idle()
+        await self._mover.ask_about(move)
+        self._mover.obstacle = ""
+        # Now, because the next move of this shard would erase the traces.
+        _require_none((await self._load._check_changes()).violations)
+
+    @asynccontextmanager
+    async def _held_change(self) -> AsyncIterator[Move]:
+        """Begin a move that cannot end before the block does, because one of its groups is paused."""
+        move, needed = await self._plan()
+        for peer in (paused := self._cluster._running(needed)):
+            self._cluster.pause(peer)
+        try:
+            await self._mover.send_and_abandon(move)
+            yield move
+        finally:
+            for peer in paused:
+                if self._cluster._state(peer) == "paused":
+                    self._cluster.resume(peer)
+        await self._end_change(move)
+
+    # --- the episodes ------------------------------------------------------------------------------------------------
+
+    async def _interrupted_change(self, write: int, leader: str) -> None:
+        await self.group.crash_during(self._change, leader, "save.done", write)
+
+    async def _cancelled_change(self, leader: str) -> None:
+        __tracebackhide__ = True
+        async with self._held_change() as move:
+            try:
+                await self._control.cancel(move.request, deadline_s=None)
+            except Refused:  # the change has not begun
+                return
+            is_held = any(self._cluster._state(peer) == "paused" for peer in self._cluster.addresses())
+            # The leader now waits for the paused source. Its successor has only the stored cancel to go by.
+            await self.group.kill(leader := await self.group.leader())
+            await self.group.start(leader)
+        if is_held and move.acknowledged_as:  # a sweep's crash can end a pause
+            raise AssertionError(f"{move} was cancelled before its shard could be read, but took place")
+
+    async def _compaction(self, leader: str) -> None:
+        async def compact_during_a_change() -> None:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._change)
+                await self._cluster.snapshot(self._gid)
+
+        # On slow disks, the peers go on applying entries while they write an older state.
+        for peer in self.group.peers:
+            await self._cluster.slow_disk(peer, self._rng.uniform(0.02, 0.06))
+        try:
+            await self.group.crash_during(
+                compact_during_a_change, self.group.follower(leader), self._point("flush", "compact")
+            )
+        finally:
+            with trio.CancelScope(shield=True):
+                for peer in self.group.peers:
+                    await self._cluster.heal_disk(peer)
+        await self.group.whole()
+        await self._cluster.snapshot(self._gid)  # the first one has left out a peer that was down
+        self.happened.add(COMPACTION)
+
+    async def _truncation(self, leader: str) -> None:
+        async with self.group.cut_off(leader, entries=20) as own:
+            await self.group.end(leader)
+            await self.group.start(leader)
+            await self.group.leader()
+            recovered = self.group.progress.get(leader)
+        await self.group.whole()
+        if own and recovered and recovered.last >= own[-1]:  # its disk had them
+            self.happened.add(TRUNCATION)
+
+    async def _missed_members(self, leader: str) -> None:
+        """Let a snapshot with other members replace a log that reaches further, in an older term."""
+        await self.group.append(leader, 1)
+        leader = await self.group.whole()
+        before = self.group.progress[leader].commit
+        async with self.group.cut_off(leader, entries=40):
+            await self.group.kill(leader)
+        added = await self._cluster.add_peer(self._gid)
+        await self.group.compact_to(before)  # the base has another term and other members than the log's end
+        await self._cluster.snapshot(self._gid)
+        await self._install(leader, "snapshot.flip.done")  # state/ has the snapshot, but log/ does not
+        follower = self.group.follower(await self.group.leader())
+        async with self.group.trap(follower, "save.done"):  # it has the new members, but not their commit
+            await self._cluster.remove_peer(added)
+        self.happened.add(MEMBERS)
+
+    async def _members(self, leader: str) -> None:
+        await self._cluster.remove_peer(await self._cluster.add_peer(self._gid))
+        self.happened.add(MEMBERS)
+
+    async def _install(self, peer: str, point: str) -> None:
+        """Start a peer that needs a snapshot, and crash it at a point of the installation."""
+        await self.group.crash_during(self.group.whole, peer, point)
+        await self.group.whole()
+        if self.group.progress[peer].installed or "snapshot.flip.done" in self.group.crashes:
+            self.happened.add(SNAPSHOT)
+
+    async def _damaged_log(self, leader: str) -> None:
+        # The damage must hit an entry that state/ does not have yet, or the repair would lose nothing.
+        await self.group.append(leader, 2)
+        await self.group.whole()
+        await self.group.kill(peer := self._rng.choice(self.group.peers))
+        with suppress(ClusterError):  # a compaction has left no entry
+            await self._cluster.damage(peer, part="log")
+            self.happened.add(LOST_DATA)
+        await self.group.crash_during(self.group.whole, peer, self._point("save"))  # while it may not vote yet
+
+    async def _damaged_state(self, leader: str) -> None:
+        await self._cluster.snapshot(self._gid)  # or the peer's own log would fill its state again
+        await self.group.end(peer := self._rng.choice(self.group.peers))
+        await self._cluster.damage(peer, part="state")
+        await self._install(peer, self._point("snapshot.stage", "snapshot.intent", "snapshot.reset"))
+        self.happened.add(LOST_DATA)
+
+    async def _lost_disk(self, leader: str) -> None:
+        await self._cluster.snapshot(self._gid)  # so that one installation runs to its end
+        await self.group.end(peer := self.group.follower(leader))
+        await self._cluster.wipe(peer)
+        await self._cluster.replace(peer)
+        self.happened.add(LOST_DATA)
+
+    async def _crash_of_all(self, leader: str) -> None:
+        await self._change()  # for the starts to replay
+        if not self._can_move:
+            await self._restart_all()
+            return
+        async with self._held_change() as move:
+            await self._restart_all()
+            await self._mover.ask_about(move)
+            if move.begun_as and not (move.acknowledged_as or move.refusal):
+                self.happened.add(ELECTION)
+
+    async def _restart_all(self) -> None:
+        if self._cluster._running(self._gid):
+            await self._cluster.crash_group(self._gid)
+        self.happened.add(CRASH_OF_ALL)
+        # One peer crashes again, with a vote in a term of which it has no entry.
+        await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
+
+
+def _require_none(violations: list[str]) -> None:
+    __tracebackhide__ = True
+    if violations:
+        raise AssertionError("\n".join(violations))

@@ -1,0 +1,161 @@
+"""The steps from which `shardkv.tools.testkit.harness.churn` builds its episodes: crashes, restarts and waits in one group.
+
+**The rule**: no step relies on a peer being up, or on a crash point being reached. An election or a sweep's own crash may
+come first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from random import Random
+from typing import Literal, Protocol
+
+import trio
+
+from shardkv.peer.admin import STATUS_S
+from shardkv.tools.testkit.harness.crash_points import LOOK_S, Trap
+from shardkv.tools.testkit.harness.progress import Progress, followed_leader
+from shardkv.tools.testkit.harness.snapshots import Compact
+from shardkv.tools.testkit.harness.workload import Target
+
+LIMIT_S = 60.0
+"""The time for one episode, which usually takes a few seconds."""
+
+
+class Faults(Target, Protocol):
+    """The parts of `Cluster` that a churn needs."""
+
+    async def kill(self, name: str) -> None: ...
+    async def stop(self, name: str) -> None: ...
+    async def power_cut(self, name: str) -> None: ...
+    async def crash_group(self, gid: int) -> list[str]: ...
+    async def start(self, name: str) -> None: ...
+    def pause(self, name: str) -> None: ...
+    def resume(self, name: str) -> None: ...
+    def isolate(self, name: str) -> None: ...
+    def heal(self) -> None: ...
+    async def slow_disk(self, name: str, delay_s: float) -> None: ...
+    async def heal_disk(self, name: str) -> None: ...
+    async def damage(self, name: str, *, part: Literal["log", "state"]) -> None: ...
+    async def wipe(self, name: str) -> None: ...
+    async def replace(self, name: str) -> None: ...
+    async def snapshot(self, gid: int) -> None: ...
+    async def add_peer(self, gid: int) -> str: ...
+    async def remove_peer(self, name: str) -> None: ...
+    def _state(self, name: str) -> str: ...
+    def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]: ...
+    def _check_audit(self) -> None: ...
+    def _repairs_state(self) -> bool: ...
+    def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]: ...
+
+
+class ChurnedGroup:
+    """One group of a cluster. `rng` chooses its victims."""
+
+    def __init__(self, cluster: Faults, gid: int, rng: Random) -> None:
+        self._cluster, self._gid, self._rng = cluster, gid, rng
+        self.peers = sorted(cluster.addresses(gid))
+        """Its peers before and after the churn."""
+        self.progress: dict[str, Progress] = {}
+        """What the running peers said in the last wait."""
+        self.crashes: list[str] = []
+        """The points at which a peer has crashed."""
+
+    async def leader(self) -> str:
+        """Wait for a leader that a majority follows."""
+        while True:
+            await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
+            self.progress = await self._cluster._progress(self._cluster._running(self._gid))
+            if leader := followed_leader(self.progress, self._cluster._reaches):
+                return leader
+
+    async def whole(self) -> str:
+        """Wait until each peer has its data, may vote, and has applied the leader's present log. Return the leader."""
+        goals: dict[int, int] = {}
+        while True:
+            leader = await self.leader()
+            goal = goals.setdefault(self.progress[leader].term, self.progress[leader].last)
+            ready = {name for name, one in self.progress.items() if one.applied >= goal and not one.recovering}
+            if ready.issuperset(self._cluster.addresses(self._gid)):
+                return leader
+
+    async def append(self, leader: str, count: int) -> range:
+        """Ask a leader to append so many empty entries. Return the new indexes: none if it no longer leads."""
+        async with self._cluster._compacting(self._gid) as compact:
+            _, before = await compact(leader, 0, True)
+            last = before
+            for _ in range(count if before else 0):  # 0: it does not answer
+                _, last = await compact(leader, before + count, True)  # each call appends one, up to this index
+        return range(before + 1, last + 1)
+
+    async def compact_to(self, index: int) -> None:
+        """Compact the logs of the running peers up to a committed entry. The later ones stay, as in ordinary use."""
+        async with self._cluster._compacting(self._gid) as compact:
+            while not all([(await compact(peer, index, False))[0] for peer in self._cluster._running(self._gid)]):
+                await trio.sleep(LOOK_S)
+
+    def follower(self, leader: str) -> str:
+        """Choose another peer, if there is one."""
+        return self._rng.choice([name for name in self.peers if name != leader] or self.peers)
+
+    async def end(self, peer: str) -> None:
+        """Take a peer down, in a random way."""
+        end = self._rng.choice([self._cluster.kill, self._cluster.power_cut, self._cluster.stop])
+        if self._cluster._state(peer) != "down":
+            await end(peer)
+
+    async def kill(self, peer: str) -> None:
+        """Kill a peer, unless it is down."""
+        if self._cluster._state(peer) != "down":
+            await self._cluster.kill(peer)
+
+    async def start(self, *peers: str) -> None:
+        """Start those of these peers that are down."""
+        for peer in peers:
+            if self._cluster._state(peer) == "down":
+                await self._cluster.start(peer)
+
+    @asynccontextmanager
+    async def trap(self, peer: str, point: str, occurrence: int = 1) -> AsyncIterator[Trap]:
+        """Crash a peer if it reaches the point during the block, and start it again afterwards."""
+        lines = self._cluster._faults.lines
+        place = len(lines)
+        lines.append(f"crash_at {peer} {point}")
+        async with self._cluster._trap(peer, point, occurrence) as trap:
+            yield trap
+        if trap.has_struck():
+            self.crashes.append(point)
+            await self.start(peer)
+        else:
+            lines[place] += " (not reached)"
+
+    async def crash_during(
+        self, work: Callable[[], Awaitable[object]], peer: str, point: str, occurrence: int = 1
+    ) -> None:
+        """Start all peers, and do the work. If the peer reaches the point meanwhile, crash and restart it at once."""
+        done = trio.Event()
+
+        async def do_work() -> None:
+            await work()
+            done.set()
+
+        async with trio.open_nursery() as nursery, self.trap(peer, point, occurrence) as trap:
+            await self.start(*self.peers)
+            nursery.start_soon(do_work)
+            while not (done.is_set() or trap.has_struck()):
+                await trio.sleep(2 * LOOK_S)
+
+    @asynccontextmanager
+    async def cut_off(self, leader: str, entries: int) -> AsyncIterator[range]:
+        """Isolate the leader for the block, give it entries that nobody else gets, and wait for its successor.
+
+        Yield their indexes.
+        """
+        self._cluster.isolate(leader)
+        try:
+            appended = await self.append(leader, entries)
+            await self.leader()
+            yield appended
+        finally:
+            self._cluster.heal()
