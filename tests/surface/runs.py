@@ -45,7 +45,7 @@ def quick(run: Runner) -> None:
     run("get k", "no cluster")
     try:
         run("up --detach --ctrl-peers 1 --groups 1 --replicas 1 --shards 2 --json", SHARDKV_FAILPOINTS="")
-        for part in (_data, _variables, _control, _backups, _live_files, _peers):
+        for part in (_data, _variables, _undo, _control, _backups, _live_files, _peers):
             part(run)
     finally:
         run("down --json")
@@ -177,6 +177,17 @@ def _backups(run: Runner) -> None:
     run("restore one.backup --folder restored-notes --json")
     Path("cut.backup").write_bytes(Path("one.backup").read_bytes()[:-1])
     run("restore cut.backup --folder cut-notes", "the file is damaged")
+
+
+def _undo(run: Runner) -> None:
+    for value in ("good", "bad"):
+        run(f"put undo/key {value}")
+        run(f"backup {value}.backup")
+    run("inspect info good.backup --json")
+    run("inspect scan good.backup --prefix undo --sizes --json")
+    run("inspect diff good.backup bad.backup --json", "the backups differ")
+    name = run("inspect history shardkv-data --prefix undo/ --json")[-2]["run"]
+    run(f"inspect undo shardkv-data {name} --output undo.jsonl --json")
 
 
 def _live_files(run: Runner) -> None:
