@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _DIGITS = re.compile("[0-9a-fA-F]{12,}")
+_PLAIN = bytes(code for code in range(128) if not _CONTROL.match(chr(code)))
 _NEW_STATUS_LINE = "\r\x1b[K"
 
 
@@ -41,6 +42,8 @@ class OutputLost(OSError):
 
 def escaped(text: str) -> str:
     """With escapes for all control characters but tab and line break. They are also valid inside a string of JSON."""
+    if text.isascii() and not text.encode().translate(None, _PLAIN):  # many times faster than the search
+        return text
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 

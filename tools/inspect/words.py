@@ -101,7 +101,7 @@ def named(noun: str, numbers: Iterable[int]) -> str:
     return f"{noun}s {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else f"{noun}s {parts[0]}"
 
 
-_BARE = re.compile(r"[\w@%+:./{}#-]++")  # without backtracking, which is slow for a value that was cut
+_BARE = re.compile(r"[\w@%+:./{}#-]+")
 _ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "'": "\\'"})
 
 
@@ -113,7 +113,8 @@ def quoted(data: bytes, longest: int = 64) -> str:
     text = shown(data, longest)
     if text.startswith("0x") and (lines := _text_with_breaks(data, longest)):
         return "$'" + lines.translate(_ESCAPES) + "'"
-    bare = _BARE.fullmatch(text) and not (data.startswith(b"0x") and key_meant(data) != data)
+    # A value that was cut has a space, and finding that is much faster than the pattern.
+    bare = " " not in text and _BARE.fullmatch(text) and not (data.startswith(b"0x") and key_meant(data) != data)
     return text if bare else "'" + text.replace("'", "'\\''") + "'"
 
 

@@ -12,10 +12,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from heapq import merge
-from io import StringIO
+from io import BytesIO
 from operator import attrgetter, itemgetter
 from pathlib import Path
 from tempfile import TemporaryFile
+from typing import IO
 
 from shardkv.tools.common.failure import USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of, unknown_author
@@ -75,18 +76,16 @@ class ClusterLog:
         with ExitStack() as stack:
             # `_group` holds a tail in memory anyway.
             in_memory = wanted["tail"] is not None
-            files = [
-                StringIO() if in_memory else stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in groups
-            ]
+            files = [BytesIO() if in_memory else stack.enter_context(TemporaryFile()) for _ in groups]
             for (gid, generation), file in zip(sorted(groups), files, strict=True):
                 heads = groups[gid, generation]
                 rows = map(condense, self._group(gid, heads, form, wanted))
-                file.writelines(json.dumps(row) + "\n" for row in rows)
+                file.writelines(map(_spooled, rows))
                 file.seek(0)
                 if generation < 0:
                     names = ", ".join(self._labels[place] for place in heads)
                     self.limits.append(f"the controllers were renewed, so the log of {names} has indexes of its own")
-            timed_logs = (_due(map(json.loads, file)) for file in files)
+            timed_logs = (_due(_unspooled(file)) for file in files)
             yield from map(itemgetter(1), merge(*timed_logs, key=itemgetter(0)))
 
     def _groups_to_read(self, wanted: Row) -> dict[tuple[int, int], dict[Path, PeerSummary]]:
@@ -175,7 +174,7 @@ class ClusterLog:
                 if block["first"] > first and wanted["tail"] is None:
                     self.limits.append(f"{place} has compacted entries {first}..{block['first'] - 1} just now")
                     first = block["first"]  # each block repeats it, and one limit is enough
-                for row in map(json.loads, block["text"].splitlines()):
+                for row in block.get("rows") or map(json.loads, block["text"].splitlines()):
                     run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
                     # A running peer may have replaced the entry since the logs were compared. A KEPT run has no term to
                     # compare, and its entries are committed.
@@ -255,6 +254,22 @@ def _weight(row: Row) -> int:
     """Return how much an entry counts for `tail`: in the form page, once for each key."""
     # The reader counts its tail in the same way, so that large batches cannot overfill the page.
     return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
+
+
+def _spooled(row: Row) -> bytes:
+    """Encode an object for the temporary file. A finished `line` follows as it is, because escaping it is slow."""
+    if "line" not in row:
+        return f"{json.dumps(row)}\n".encode()
+    line: bytes = row["line"].encode(errors="surrogatepass")
+    return f"{json.dumps(row | {'line': len(line)})}\n".encode() + line
+
+
+def _unspooled(file: IO[bytes]) -> Iterator[Row]:
+    for head in file:
+        row = json.loads(head.decode())
+        if "line" in row:
+            row["line"] = file.read(row["line"]).decode(errors="surrogatepass")
+        yield row
 
 
 def _due(rows: Iterable[Row]) -> Iterator[tuple[int, Row]]:

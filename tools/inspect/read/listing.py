@@ -119,6 +119,9 @@ class Wanted:
             return False
         if not self.of_operations:
             return True
+        # A command has its keys as plain bytes, and searching them saves decoding it.
+        if not any(key in entry.data for key in (self._prefixes if self.key is None else self._keys)):
+            return False
         # An entry that cannot be decoded has no operation that could fit.
         with suppress(CodecError):
             return entry.kind is EntryKind.COMMAND and any(self.fits(one, style) for one in decoded(entry))
@@ -248,7 +251,8 @@ def log(
     diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the outcomes), sizes
     (JSON with `operation_sizes`), or count for no text. With `outcomes`, each operation has its outcome. With `kept`,
     compacted entries come from the kept past. `lines` is {form, gid, runs [[first, last, peers]]}: the entries of these
-    runs are committed and not forked, and come as objects of `cluster_line`.
+    runs are committed and not forked, and become objects of `cluster_line`. A block then has a list `rows` of all its
+    objects, and no text.
 
     First comes {first, last, readers, heading}: the indexes to look at, how many processes should share them, and the
     lines above a table. Then, for each block: {text, counts (by kind), shown (the last index in the text), through (the
@@ -379,9 +383,14 @@ class Writer:
     def block(self, found: Iterable[Told | Gap], end: int) -> Iterator[Row]:
         """Yield the wanted ones of these entries as a block, in parts if they are long."""
         lines: list[str] = []
+        rows: list[Row] = []
         counts: Counter[str] = Counter()
         size = shown = 0
         self._table = Table()  # so a block is the same, whichever process has read the one before it
+
+        def part() -> Row:
+            return {"text": "\n".join(lines), "counts": counts, "shown": shown} | ({"rows": rows} if rows else {})
+
         for item in found:
             if isinstance(item, Gap):
                 self.gaps.append(item)
@@ -394,15 +403,18 @@ class Writer:
                 continue
             counts[KIND_NAMES[entry.kind]] += 1
             self.left, shown = self.left - 1, entry.id.index
-            if self._form != "count":
+            if self._lines:
+                rows.append(_finished(self._row(entry, outcomes), self._lines))
+                size += len(rows[-1].get("line", "")) + len(entry.data)
+            elif self._form != "count":
                 lines.append(self.text(entry, outcomes))
                 size += len(lines[-1])
             if not self.left:
                 break
             if size >= BLOCK_CHARS:
-                yield {"text": "\n".join(lines), "counts": counts, "shown": shown, "through": shown, "more": True}
-                lines, counts, size = [], Counter(), 0
-        yield {"text": "\n".join(lines), "counts": counts, "shown": shown, "through": end, "more": False}
+                yield part() | {"through": shown, "more": True}
+                lines, rows, counts, size = [], [], Counter(), 0
+        yield part() | {"through": end, "more": False}
 
     def _sizes(self, entry: Entry) -> Row:
         wanted, style = self._wanted, self._style
@@ -418,7 +430,11 @@ class Writer:
             return self._encode(self._sizes(entry))
         if self._form == "diag":
             return diagnostic(showable(entry, self._style), in_hex=self._style.in_hex or self._style.raw)
-        row = describe(entry, self._style, self._narrator)
+        row = self._row(entry, outcomes)
+        return self._table.lines(row) if self._form == "table" else self._encode(row)
+
+    def _row(self, entry: Entry, outcomes: list[Row | None] | None) -> Row:
+        row = {"peer": self._peer, **describe(entry, self._style, self._narrator)}
         # Only a command entry that was decoded has "operations". For any other entry, `outcomes` is empty too.
         if outcomes is not None:
             for operation_row, outcome in zip(row.get("operations", ()), outcomes, strict=True):
@@ -444,13 +460,13 @@ class Writer:
                 row["operations"] = fitting
         if self._is_cut:  # the file does not say which of its entries were committed
             row["fate"] = "unknown"
-        return self._table.lines(row) if self._form == "table" else self._encode(self._finished(row))
-
-    def _finished(self, row: Row) -> Row:
-        row = {"peer": self._peer, **row}
-        if lines := self._lines:
-            for first, last, peers in lines["runs"]:
-                if first <= row["index"] <= last:
-                    row |= {"gid": lines["gid"], "peers": peers, "fate": "yes", "forked": False}
-                    return cluster_line(lines["form"], row)
         return row
+
+
+def _finished(row: Row, lines: Row) -> Row:
+    """Make an entry's line if it is in one of the runs (see `log`). Only the caller knows the marks of the others."""
+    for first, last, peers in lines["runs"]:
+        if first <= row["index"] <= last:
+            row |= {"gid": lines["gid"], "peers": peers, "fate": "yes", "forked": False}
+            return cluster_line(lines["form"], row)
+    return row

@@ -15,10 +15,13 @@ from shardkv.store.engine import Engine
 from shardkv.tools.inspect.digests import DIGEST_BYTES
 from shardkv.tools.inspect.read.directory import open_log
 from shardkv.tools.inspect.read.entry_source import EntrySource
-from shardkv.tools.inspect.read.readable import BATCH, indexes
+from shardkv.tools.inspect.read.readable import indexes
 from shardkv.tools.inspect.read.survey import log_shape
 from shardkv.tools.inspect.read.traces import heading
 from shardkv.tools.inspect.words import Row
+
+_RECORDS = 2048
+"""So many records are read in one transaction. Each object of the answer costs a check of the peer's files."""
 
 
 def skim(directory: Path) -> Iterator[Row]:
@@ -30,8 +33,8 @@ def skim(directory: Path) -> Iterator[Row]:
         yield heading(peer) | {"shape": asdict(log_shape(peer))}
         with peer.log.read() as txn:
             low, high = indexes(txn)
-        for first in range(low, high + 1, BATCH):
-            yield from _runs(peer.log, first, min(first + BATCH, high + 1))
+        for first in range(low, high + 1, _RECORDS):
+            yield from _runs(peer.log, first, min(first + _RECORDS, high + 1))
         yield EntrySource(peer, to_read=False).reach()
 
 
