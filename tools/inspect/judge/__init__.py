@@ -44,6 +44,7 @@ The other modules serve other commands:
     prefix_sizes    adds up the stored bytes by prefix (`inspect scan --sizes`)
     backup_diff     compares the keys of two backups
     log_stats       sums up who and what fills a log
+    write_rate      finds its busiest second and its longest pause
 
 A *place* is a directory, or the address of a running peer, and a *disk* is what was read there. Its *owner* is the peer
 that it says it belongs to, and its *incarnation* tells it from that peer's earlier and later disks. A peer's *journal* is
