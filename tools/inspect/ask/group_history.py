@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from shardkv.tools.inspect.answers import Elected, Logged, Members
 from shardkv.tools.inspect.ask.reader import Unreadable, is_address, log_lines, maybe_each
+from shardkv.tools.inspect.ask.skims import agreeing_logs
 from shardkv.tools.inspect.ask.traces import PeerTrace, read_trace
 from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
 from shardkv.tools.inspect.digests import Digests
@@ -216,6 +217,14 @@ class GroupHistory:
             self._kept = {name: (self.pasts[name].get("first", 1), log.commit) for name, log in self.shapes.items()}
         self._compare_pasts(self._kept)
         return sorted((index, *pair) for pair in combinations(self.read, 2) if (index := self._conflict(pair)))
+
+    @cached_property
+    def all_agree(self) -> bool:
+        """Whether all logs are intact, and no two peers have different entries at an index."""
+        skimmed = agreeing_logs(self.places)
+        if skimmed and self._kept is None:  # only the compacted entries are left to compare
+            self._kept = {name: (trace.first, trace.base) for name, trace in skimmed.items()}
+        return bool(skimmed) and not self.conflicts
 
     def _conflict(self, pair: tuple[str, str]) -> int:
         (last, ours), (commit, theirs) = (self.read[name] for name in pair)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
 from heapq import merge
 from itertools import pairwise
 from operator import attrgetter, itemgetter
@@ -23,7 +22,6 @@ from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_hi
 from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.runs import RunList, may_belong_to_a_load
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.skims import agreeing_logs
 from shardkv.tools.inspect.ask.traces import one_cluster
 from shardkv.tools.inspect.configs import Configuration
 from shardkv.tools.inspect.judge.doubts import DisksAtHand, Doubt, doubts_of_peer
@@ -231,10 +229,9 @@ def _answers(
     answers: dict[Path, KeyHistory] = {}
     # A peer may borrow from an earlier answer (`twin`) only if no log is damaged or forked. That check reads all logs,
     # so it waits until there is an answer to borrow from.
-    logs_agree = cache(lambda: bool(agreeing_logs(history.places)) and not history.conflicts)
     for label, place in history.places.items():
         name = label if label != place.name else ""  # only copies with one name need a label
-        twin = _twin(history, place, disks.heads[place], answers) if answers and logs_agree() else None
+        twin = _twin(history, place, disks.heads[place], answers) if answers and history.all_agree else None
         try:
             # Only the first replay reports progress: the others mostly borrow from it.
             answer = peer_history(disks.peer(place), question, name, twin, unwatched if answers else progress)
