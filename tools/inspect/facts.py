@@ -16,6 +16,8 @@ from shardkv.tools.inspect.digests import Digests
 from shardkv.tools.inspect.words import Row
 
 NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
+CHANGES_MAX = 256
+"""The groups are compared with this many of the last configurations."""
 
 Problem = Literal["crash", "log", "state", "old-log", "old-state", "two-peers"]
 """The kind of something that `verify` finds. A mere `crash` can leave it, and the peer needs no help. `state` is damage in

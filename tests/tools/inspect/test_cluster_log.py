@@ -88,7 +88,7 @@ def test_both_sides_of_a_fork_are_marked_but_of_a_tail_only_the_tail(tmp_path: P
         *[(3, "yes"), (3, "no"), (3, "yes")],
         *[(4, "yes"), (4, "unknown"), (5, "yes")],
     ]
-    (line,) = [line for line in run("log", tmp_path)[1].splitlines() if "other" in line]
+    (line,) = [line for line in run("log", tmp_path)[1].splitlines() if "put other" in line]
     assert line.startswith("    1!") and line.endswith("[fork: on server-1-2.replaced]  [not known to be committed]")
 
 
@@ -106,7 +106,8 @@ def test_damage_is_named_and_filled_from_another_peer_and_so_is_compaction(tmp_p
     code, out, err = run("log", tmp_path)
     assert (code, err.count("\n")) == (1, 1) and "server-1-0: entry 5 cannot be read" in err
     assert [line.split()[-1] for line in out.splitlines() if "put key" in line] == ["3", "4", "5", "6"]
-    assert out.endswith("-- group 1: entries 1..2 are compacted\n")
+    gap, doubt = out.splitlines()[-2:]
+    assert gap == "-- group 1: entries 1..2 are compacted" and "no controller was read" in doubt
 
 
 def test_each_change_of_members_is_told_in_its_place_and_with_no_other_time(tmp_path: Path) -> None:

@@ -327,7 +327,7 @@ def test_a_delete_that_found_no_key_and_voters_that_are_not_at_hand(tmp_path):
     assert "not known" not in lost(folder)[1]
     shutil.copytree(folder, both := tmp_path / "both")
     put_back(both, "server-3-0", "server-3-1")
-    assert re.search("not known: group 3: .* Give its newer directories", lost(both)[1])
+    assert re.search("not known: .*group 3.*: .* Give its newer directories", lost(both)[1])
     shutil.rmtree(folder / "server-1-2")
     code, text = lost(folder)
     assert (code, "may have committed more on server-1-1 and server-1-2" in text) == (3, True)

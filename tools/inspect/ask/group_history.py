@@ -196,16 +196,18 @@ class GroupHistory:
             self._proofs[names] = Commitment(log for name, log in self.shapes.items() if not names or name in names)
         return self._proofs[names]
 
-    def diverged(self) -> Iterator[tuple[str, str]]:
+    def diverged(self, *, by_checksums: bool = True) -> Iterator[tuple[str, str]]:
         """Yield the pairs of disks whose last committed entries differ.
 
-        Terms alone do not show that: copies of a group that ran apart count the same terms.
+        Terms alone do not show that: copies of a group that ran apart count the same terms. So only a caller that has
+        compared the entries itself can do without checksums.
         """
         for pair in combinations(self.shapes, 2):
             index = min(self.commitment().through(self.shapes[name]) for name in pair)
             positions = {self.shapes[name].position(index) for name in pair}
             if len(positions - {None}) > 1 or (
-                self._differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2))
+                by_checksums
+                and self._differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2))
                 and not any(read_trace(self.places[name], compared="log").head.installing for name in pair)
             ):
                 yield pair
@@ -315,6 +317,11 @@ class GroupHistory:
                 partings.append(sorted(sides, key=attrgetter("names")))
             already_apart |= pairs
         return partings
+
+    @property
+    def is_one_line(self) -> bool:
+        """Whether traces that were read to be compared are whole, and have only one entry at each index."""
+        return not (self._partings or self._unread or any(trace.gaps for trace in self.traces.values()))
 
     def gaps(self, *, damaged: bool = True) -> list[str]:
         """Return limits for the entries that no peer has: the compacted ones and, if asked, the `damaged` ones."""

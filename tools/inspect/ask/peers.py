@@ -34,6 +34,8 @@ class Peers:
             elif cluster in (None, answer["cluster"]):
                 self.heads[place] = PeerSummary.from_row(answer)
         self.gids = sorted({head.gid for head in self.heads.values()})
+        self.agreeing: set[int] = set()
+        """The groups of which a question has compared all entries that two disks share, and found them equal."""
         self._groups: dict[int, GroupHistory] = {}
 
     def places_of(self, gid: int) -> list[Path]:

@@ -7,13 +7,13 @@ reading each record. A question adds only what it meets while it reads: compacte
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import combinations, pairwise
+from itertools import combinations
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from shardkv.config import shard_of
+from shardkv.config import NOBODY, shard_of
 from shardkv.places import split_name
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import UNREACHABLE
@@ -26,14 +26,13 @@ from shardkv.tools.inspect.ask.scope import Scope
 from shardkv.tools.inspect.ask.traces import readable_traces
 from shardkv.tools.inspect.commitment import LogShape
 from shardkv.tools.inspect.configs import Configuration
-from shardkv.tools.inspect.facts import Facts
+from shardkv.tools.inspect.facts import CHANGES_MAX, Facts
 from shardkv.tools.inspect.judge.cross_check import contradict, cross_check
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.group import Group, Log
 from shardkv.tools.inspect.judge.member_check import Members, sort_out
 from shardkv.tools.inspect.judge.peer_check import own_log, relapses
 from shardkv.tools.inspect.judge.shard_check import in_force, knows_shard, reached, shard_check
-from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.phrases import OWN_MACHINE
 from shardkv.tools.inspect.words import Row, key_meant
 
@@ -70,6 +69,17 @@ class Doubt(NamedTuple):
         return self.text if self.kind == "unread" else f"not known: {self.text}"
 
 
+class _Moves(NamedTuple):
+    """The controllers' `last` change, 0 if none is known, and the (change, shard, old group, new group) of all moves."""
+
+    last: int
+    rows: Sequence[tuple[int, int, int, int]]
+
+    def owners(self, shard: int | None = None) -> set[int]:
+        """Return the groups that were ever given this shard, or any."""
+        return {new for _, moved, _, new in self.rows if shard in (None, moved)} - {NOBODY}
+
+
 class DisksAtHand(Peers):
     """The peers of one command, their answers, and the doubts. Each method `of_...` selects those of a question."""
 
@@ -80,9 +90,32 @@ class DisksAtHand(Peers):
     @cached_property
     def configurations(self) -> list[Configuration]:
         """The configurations that the controllers at hand know, oldest first."""
+        from shardkv.tools.inspect.judge.timeline import configurations  # which takes long to load
+
         # The survey comes first, so that running controllers know each change of which it shows a step.
         controllers = [place for place in self.disks if self.heads[place].gid == 0]
         return configurations(groups_of(readable_traces(controllers)))
+
+    @cached_property
+    def _members(self) -> Members:
+        return sort_out(list(self.disks.values()), self.scope)
+
+    @cached_property
+    def _moves(self) -> _Moves:
+        known = in_force(self._members.groups.get(0))
+        # The survey usually has them all, which saves reading the controllers' logs.
+        if known and 0 < known.stage.current <= CHANGES_MAX:
+            stages = (stage for facts in self.facts_of(0) for stage in facts.stages or ())
+            if max(self._last_change(None), *(stage.posted for stage in stages)) == known.stage.current:
+                return _Moves(known.stage.current, known.changes)
+        owners: dict[int, int] = {}
+        moves = []
+        for config in self.configurations:
+            for shard, gid in enumerate(config.shards):
+                if gid != (old := owners.get(shard, NOBODY)):
+                    moves.append((config.num, shard, old, gid))
+                    owners[shard] = gid
+        return _Moves(self.configurations[-1].num if self.configurations else 0, moves)
 
     def facts_of(self, gid: int) -> list[Facts]:
         """Return the facts of a group's disks."""
@@ -97,13 +130,12 @@ class DisksAtHand(Peers):
     def of_writes(self) -> list[Doubt]:
         """Return the doubts about the writes to all keys."""
         gids = [gid for gid in self.gids if gid]
-        owners = {gid for config in self.configurations for gid in config.shards} - {0}  # as an owner, 0 is no group
-        doubts = self.unread({*gids, *owners} if self.configurations else None)
+        owners = self._moves.owners()
+        doubts = self.unread({*gids, *owners} if self._moves.last else None)
         for gid in gids:
             doubts += [*self.faults(gid), *self._minority(gid)]
         for gid in sorted(owners.difference(gids)):
-            has = "has shards" if gid in self.configurations[-1].shards else "had shards earlier"
-            text = f"the writes of group {gid}: it {has}, and none of its peers can be read here"
+            text = f"the writes of group {gid}: it has or had shards, and none of its peers can be read here"
             doubts.append(Doubt("no-group", gid, text))
         return [*doubts, *self._other_groups()]
 
@@ -112,19 +144,18 @@ class DisksAtHand(Peers):
 
         A caller that has replayed the logs adds the group that is `serving` it at their end, or that it was `given_to`.
         """
-        # The slice is empty for a configuration that lacks this shard.
-        owners = {gid for config in self.configurations for gid in config.shards[shard : shard + 1]} - {0}
+        owners = self._moves.owners(shard)
         gids = [gid for gid in self.gids if gid]
         involved = owners | {gid for gid in gids if gid in (serving, given_to) or self.may_have_had(gid, shard)}
         serving = serving or self._serving(shard)
-        doubts = self.unread(involved if self.configurations else None)
+        doubts = self.unread(involved if self._moves.last else None)
         for gid in gids:
             # If no disk serves the shard, it may have arrived in any group since that group's disks ended.
             if gid in involved or serving is None:
                 doubts += self.faults(gid)
             if serving in (gid, None) or self._lacks_a_move(gid, shard):
                 doubts += self._minority(gid)
-        if self.configurations:
+        if self._moves.last:
             doubts += self._other_groups(shard)
         else:
             text = "no controller at hand has a configuration, so other groups may have had the shard too"
@@ -184,13 +215,13 @@ class DisksAtHand(Peers):
 
     def _other_groups(self, shard: int | None = None) -> Iterator[Doubt]:
         """Yield a doubt if the configurations may not name all groups, or all that have had `shard`."""
-        if not self.configurations:
+        if not self._moves.last:
             if all(head.without_state == OWN_MACHINE for head in self.heads.values()):  # such a group has no cluster
                 return
             why = "no controller was read"
             if 0 in self.gids:
                 why = "no controller at hand has a configuration"
-        elif (latest := self._last_change(shard)) > self.configurations[-1].num:
+        elif (latest := self._last_change(shard)) > self._moves.last:
             why = f"the controllers that were read do not know change {latest}"
         else:
             return
@@ -221,8 +252,7 @@ class DisksAtHand(Peers):
 
     def _lacks_a_move(self, gid: int, shard: int) -> bool:
         """Return whether a group's disks end before it got or lost a shard that another group serves."""
-        owns = [(config.num, config.shards[shard : shard + 1] == [gid]) for config in self.configurations]
-        moves = (num for (_, before), (num, after) in pairwise([(0, False), *owns]) if before != after)
+        moves = (num for num, moved, old, new in self._moves.rows if moved == shard and gid in (old, new))
         done = reached(self.facts_of(gid), shard)
         return self._ends_serving(gid, shard) or any(done < (num, True) for num in moves)
 
@@ -251,17 +281,15 @@ class DisksAtHand(Peers):
                     logs[name] = Log(disk, disk.facts, disk.facts.shape)
             # Positions show a fork even if the two sides have no entry in common any more.
             pairs = [(one, other) for one, other in combinations(logs, 2) if contradict(logs[one], logs[other])]
-            self._forks[gid] = list(dict.fromkeys([*history.diverged(), *pairs]))
+            self._forks[gid] = list(dict.fromkeys([*history.diverged(by_checksums=gid not in self.agreeing), *pairs]))
         return self._forks[gid]
 
     @cached_property
     def _mismatches(self) -> list[Doubt]:
-        disks = list(self.disks.values())
-        members = sort_out(disks, self.scope)
-        doubts = list(mismatches(members, self.words))
+        doubts = list(mismatches(self._members, self.words))
         if doubts and any(head.running for head in self.heads.values()):
-            read_again(disks)  # a running peer may lack something only because it was read early
-            doubts = list(mismatches(members, self.words))
+            read_again(self.disks.values())  # a running peer may lack something only because it was read early
+            doubts = list(mismatches(self._members, self.words))
         return doubts
 
 

@@ -99,6 +99,8 @@ def _of_cluster(path: Path, disks: DisksAtHand, question: Question, progress: Pr
         of_group = part_of(progress, number, 2 * len(histories))  # the second half is for the runs
         if answers := _answers(history, disks, question, errors, of_group):
             group = groups[history.gid] = _joined(history, disks.heads, answers)
+            if len(answers) > 1 and history.all_agree:
+                disks.agreeing.add(history.gid)
             if group.operations and _has_read_all_sides(history, answers):
                 settled_forks.add(history.gid)
     if not groups:
