@@ -50,9 +50,9 @@ def controllers() -> list[Entry]:
     return [noop(2, 2, 0), *(command(3 + n, 2, one, time_ms=NOON_MS + 1000 * n) for n, one in enumerate(steps))]
 
 
-def history(*arguments: object) -> list[dict[str, Any]]:
+def history(*arguments: object, doubts: int = 0) -> list[dict[str, Any]]:
     code, out, err = run("config-history", "--json", *arguments)
-    assert (code, err) == (0, "")
+    assert (code, err.count("\n"), err.count("not known: ")) == (0, doubts, doubts)
     return [json.loads(line) for line in out.splitlines()]
 
 
@@ -78,7 +78,7 @@ def test_the_steps_are_in_the_groups_logs(tmp_path: Path) -> None:
     two = [command(3 + n, 2, c, time_ms=NOON_MS + 2200 + 100 * n) for n, c in enumerate(target)]
     Made(0, [noop(2, 2, 0), *one], 4, gid=1).write(tmp_path)
     Made(0, [noop(2, 2, 0), *two], 5, gid=2).write(tmp_path)
-    moves = {move["shard"]: move for move in history(tmp_path)[1]["moves"]}
+    moves = {move["shard"]: move for move in history(tmp_path, doubts=3)[1]["moves"]}
     steps = [moves[shard][name] - NOON_MS for name in ("freeze_ms", "copy_ms", "install_ms", "delete_ms")]
     assert (steps, moves[shard]["rows"]) == ([2100, 2300, 2400, 3100], 7)
     code, out, _ = run("config-history", tmp_path)
@@ -128,7 +128,7 @@ def test_a_change_that_is_cancelled_is_told_so_and_each_of_its_steps_once(tmp_pa
         "the change to configuration 2 is cancelled: by an operator",
         f"configuration 2 is in force, without moving shard {MOVED[1]}",
     ]
-    over, running = history(tmp_path / "over")[1], history(tmp_path / "running")[1]
+    over, running = (history(tmp_path / name / "server-0-0")[1] for name in ("over", "running"))
     assert (over["finished"], over["cancelled"], over["stayed"]) == (True, "by an operator", MOVED[1:])
     assert (running["finished"], running["cancelled_ms"]) == (False, NOON_MS + 3001)
     assert changes(tmp_path / "running")[-1] == "change 2 is not finished"
@@ -211,7 +211,7 @@ def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_
     state.close()
     for peer in range(2):
         Made(peer, [noop(2, 2, 0)], 2, gid=1).write(tmp_path)
-    assert [(c["num"], c["posted_ms"] - NOON_MS, c["source"]) for c in history(tmp_path)] == [
+    assert [(c["num"], c["posted_ms"] - NOON_MS, c["source"]) for c in history(tmp_path, doubts=2)] == [
         (1, 1000, "history"),
         (2, 2000, "history"),
     ]
@@ -219,8 +219,10 @@ def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_
     assert (code, err) == (0, f"shardkv: {store} belongs to a kvsrv, which has no log\n")
     assert "no difference" in out
     code, out, err = run("timeline", tmp_path)
-    assert (code, err) == (0, "") and "configuration 2 is in force" in out
-    assert run("shiviz", tmp_path)[::2] == (0, "")
+    old, absent = err.splitlines()  # these peers have never got their shards
+    assert "the later writes of group 1" in old and "the writes of group 2" in absent
+    assert code == 0 and "configuration 2 is in force" in out
+    assert run("shiviz", tmp_path)[::2] == (0, err)
     code, out, err = run("history", tmp_path, "--shards", 1)
-    assert (code, err) == (0, "") and "-- group 1: the list is complete" in out
+    assert (code, err) == (0, "") and "0 runs" in out and "the later writes of group 1" in out
     assert run("log", store) == (3, "", f"shardkv: {store} belongs to a kvsrv, which has no log\n")

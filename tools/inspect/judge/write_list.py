@@ -57,6 +57,7 @@ def write_list(
     listing.limits += [f"what {other} has: it was not read" for other in (*disks.scope.aside, *disks.scope.beside)]
     # A group has None if there is no time after which all its writes are known.
     some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
+    some_group_was_read |= any(disks.faults(gid) for gid in disks.gids if gid)  # which has withdrawn that time
     if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
         fail("; ".join(listing.limits) or f"{path}: no log can be read", UNREACHABLE)
     return listing
