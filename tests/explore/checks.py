@@ -68,6 +68,7 @@ class Past:
 past_of = cache(Past)
 
 
+@cache
 def _members_after(entries):
     return next(unpack_membership(loads(one.data)) for one in reversed(entries) if one.kind is EntryKind.MEMBERSHIP)
 
