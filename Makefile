@@ -46,10 +46,11 @@ WORKERS ?= 3
 ARGS ?=
 
 # `make test` and `test-medium` share the basic tests, and `make coverage` runs all of those.
-# `make test-processes`, `test-virtual` and `test-rest` share all others that are not `long`.
+# `make test-processes`, `test-virtual`, `test-forking` and `test-rest` share all others that are not `long`.
 BASIC_TESTS = not system and not scenario and not slow and not long
 TESTS = not medium and $(BASIC_TESTS)
 OTHER_TESTS = not long and not ($(BASIC_TESTS))
+REMAINING_TESTS = (system or not virtual) and not process and $(OTHER_TESTS)
 
 # Of `make test-changed`: the branch or commit to compare with, and which tests of the chosen files run.
 SINCE ?= main
@@ -77,7 +78,7 @@ COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-medium test-changed test-processes test-virtual test-rest test-slow test-tools \
-	test-system pins new-python test-new-python test-unpinned \
+	test-forking test-system pins new-python test-new-python test-unpinned \
 	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants explore chaos compare slowdown figures format clean
 
 help: ## Show this list
@@ -118,8 +119,12 @@ test-processes: setup ## Of the tests that `make test` and `test-medium` leave o
 test-virtual: setup ## Of the same tests, run those that wait only in virtual time
 	$(PY) -m pytest -m "virtual and not system and not process and $(OTHER_TESTS)" -n 2 --dist worksteal $(ARGS)
 
-test-rest: setup ## Run all tests that those four leave out, except the `long` ones
-	$(PY) -m pytest -m "(system or not virtual) and not process and $(OTHER_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+# A fork costs more in a worker that has grown in other tests.
+test-forking: setup ## Of the same tests, run those that fork pytest's own process many times
+	$(PY) -m pytest -m "forking and $(REMAINING_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+
+test-rest: setup ## Run all tests that those five leave out, except the `long` ones
+	$(PY) -m pytest -m "not forking and $(REMAINING_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 test-slow: setup ## Run the tests marked `slow`
 	$(PY) -m pytest -m "slow and not system and not scenario" -n $(WORKERS) --dist loadgroup $(ARGS)

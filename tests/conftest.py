@@ -48,6 +48,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="a test that is skipped fails")
     parser.addoption("--real-starts", action="store_true", help="fork no command and no peer from a preloaded process")
     parser.addoption("--cpu-times", help="a file for each test's own CPU seconds, its children's, and its real seconds")
+    parser.addoption(
+        "--known-marks", help="a file in which runs on unchanged tests share which marks each test file has"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -55,8 +58,10 @@ def pytest_configure(config: pytest.Config) -> None:
     if worker := getattr(config, "workerinput", None):
         os.environ[PORTS_VARIABLE] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
     config.pluginmanager.import_plugin("tests.support.file_times")
+    config.pluginmanager.import_plugin("tests.support.known_marks")
     config.pluginmanager.import_plugin("tests.any_speed")
     config.addinivalue_line("markers", "real_starts: its programs are not forks; see tests/support/forks.py")
+    config.addinivalue_line("markers", "forking: forks pytest's own process many times; see `make test-forking`")
     if not config.getoption("--real-starts"):
         config.pluginmanager.register(ForkedPrograms())
     gc.set_threshold(10_000)  # with Python's 700, a twentieth of the CPU time goes into looking for cycles

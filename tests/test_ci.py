@@ -25,7 +25,7 @@ if [ "$1" = "$LEAVES" ]; then setsid /bin/sleep 250 & echo $! >>pids; fi
 case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;; esac
 """
 PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
-STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke"}
+STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke", "test-forking"}
 STEPS |= {"test", "test-medium", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
 
 
@@ -64,7 +64,8 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
         said = subprocess.run(words, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=True).stdout
         for selection, options in re.findall(r'-m pytest -m "(.*)"(.*)', said):
             assert re.fullmatch(
-                r" -n \d+ --dist \w+ --no-skips( --(timeout|max-worker-restart|durations) \d+| --(basetemp |cpu-times=)\S+)*",
+                r" -n \d+ --dist \w+ --no-skips( --(timeout|max-worker-restart|durations) \d+"
+                r"| --(basetemp |cpu-times=|known-marks=)\S+)*",
                 options,
             )
             assert " --timeout " in options  # the step's own limit would find a hanging test far too late
@@ -98,7 +99,7 @@ def test_nothing_runs_without_the_set_up(tmp_path: Path) -> None:
 def test_a_named_step_runs_alone_after_what_it_needs(step: str, tmp_path: Path) -> None:
     with start(tmp_path, step) as ci:
         last_line = ci.communicate()[0].splitlines()[-1]
-    needs = ["setup", "test-tools"] if step in ("test-processes", "test-rest") else ["setup"]
+    needs = ["setup", "test-tools"] if step in ("test-processes", "test-rest", "test-forking") else ["setup"]
     assert [call.split()[0] for call in lines(tmp_path / "calls")] == list(dict.fromkeys([*needs, step]))
     assert ci.returncode == 0 and last_line.endswith(f"only these steps were asked for: {step}")
 
@@ -155,6 +156,36 @@ def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
     done = with_our_conftest(tmp_path, "--no-skips", "--continue-on-collection-errors")
     assert "1 failed, 1 xfailed, 2 errors" in done.stdout, done.stdout + done.stderr
     assert all(reason in done.stdout for reason in ("no_such_package", "no strace", "no etcd"))
+
+
+MARKED = {
+    "plain": "def test_it(): pass",
+    "case": "@pytest.mark.parametrize('n', [0, pytest.param(1, marks=pytest.mark.slow)])\ndef test_it(n): pass",
+    "by_hook": "@pytest.mark.mostly_slow\n@pytest.mark.parametrize('n', [0, 1])\ndef test_it(n): pass",
+    "both": "pytestmark = pytest.mark.long\n@pytest.mark.slow\ndef test_it(): pass",
+    "each": "@pytest.mark.long\ndef test_long(): pass\n@pytest.mark.slow\ndef test_it(): pass",
+}
+
+
+@pytest.mark.slow
+def test_known_marks_save_imports_and_lose_no_test(tmp_path: Path) -> None:
+    def write(name: str, text: str) -> None:
+        (tmp_path / f"test_{name}.py").write_text(f"import pytest\nopen('{name}.imported', 'w').close()\n{text}")
+
+    def imported_and_passed(*options: str) -> tuple[set[str], set[str]]:
+        for file in tmp_path.glob("*.imported"):
+            file.unlink()
+        done = with_our_conftest(tmp_path, "--known-marks=marks", "-rp", *options)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return {file.stem for file in tmp_path.glob("*.imported")}, {*re.findall(r"PASSED test_(\w+)", done.stdout)}
+
+    for name, text in MARKED.items():
+        write(name, text)
+    assert imported_and_passed("test_each.py::test_long") == ({"each"}, {"each"})  # it sees only a part of the file
+    assert imported_and_passed("-m", "not slow") == ({*MARKED}, {*MARKED} - {"both"})
+    write("unlisted", MARKED["case"])
+    wanted = {"case", "by_hook", "each", "unlisted"}
+    assert imported_and_passed("-m", "slow and not long", "-p", "xdist", "-n", "1") == (wanted, wanted)
 
 
 SUMMED_UP = """

@@ -13,7 +13,7 @@ from tests.support.cut_log import BEHIND, PUTS, logged_behind, make_damaged, sav
 pytestmark = [
     pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed"),
     pytest.mark.system,
-    pytest.mark.process,
+    pytest.mark.forking,
 ]
 
 PEER = Path("server-1-0")

@@ -278,6 +278,7 @@ def fingerprints_by_content(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.usefixtures("fingerprints_by_content")
+@pytest.mark.forking
 def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path):
     def setup():
         make_disk(tmp_path, b"old", boot=1)
@@ -302,6 +303,7 @@ def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path
 @pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.usefixtures("fingerprints_by_content")
+@pytest.mark.forking
 def test_a_power_cut_while_a_copy_is_marked_never_lets_old_files_pass_for_the_disk(tmp_path):
     def setup():
         make_disk(tmp_path, b"old", boot=1)

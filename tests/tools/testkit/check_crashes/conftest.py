@@ -6,6 +6,10 @@ import pytest
 from shardkv.testing import check_crashes
 
 
+def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.forking)
+
+
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     """Beside it is the temporary directory, in which failures keep their copies."""
