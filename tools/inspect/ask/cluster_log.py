@@ -48,7 +48,7 @@ class ClusterLog:
         report: Callable[[str], None] = warn,
         peers: Peers | None = None,
     ) -> None:
-        known = peers or Peers(Scope(tuple(places), (), (), ()))
+        self._peers = known = peers or Peers(Scope(tuple(places), (), (), ()))
         heads, self.worst = read_each(lambda place: (place, known.heads.get(place) or heading_of(place)), places)
         self._heads = dict(heads)
         self._labels = labels or labels_of(places)
@@ -125,6 +125,8 @@ class ClusterLog:
         history = _compared(gid, logs, problems)
         runs = history.runs
         self.histories[gid] = history
+        if history.is_one_line and not problems and heads.keys() >= set(self._peers.places_of(gid)):
+            self._peers.agreeing.add(gid)
         self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
         self.limits += history.gaps()
         # The controllers, group 0, have no shards.

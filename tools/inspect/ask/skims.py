@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import closing
 from itertools import combinations
 from pathlib import Path
 
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.summary import PeerSummary
+from shardkv.tools.inspect.words import Row
 
 
 def agreeing_logs(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
@@ -20,7 +22,9 @@ def agreeing_logs(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
     if any(map(is_address, places.values())):
         return {}
     try:
-        traces = {name: _skimmed(place) for name, place in places.items()}
+        with closing(ask("skim", *places.values())) as answer:
+            traces = {name: _skimmed(place, answer) for name, place in places.items()}
+            next(answer, None)  # only at its end it says whether all of it could be read
     except Unreadable:
         return {}
     pairs = combinations((trace.digests for trace in traces.values()), 2)
@@ -28,8 +32,7 @@ def agreeing_logs(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
     return traces if agree else {}
 
 
-def _skimmed(place: Path) -> PeerTrace:
-    answer = ask("skim", place)
+def _skimmed(place: Path, answer: Iterator[Row]) -> PeerTrace:
     trace = PeerTrace(PeerSummary.from_row(next(answer)), place=place)
     for row in answer:
         if "digests" in row:
@@ -38,4 +41,5 @@ def _skimmed(place: Path) -> PeerTrace:
         else:
             trace.first = row["first"] if row["last"] else trace.base + 1
             trace.problem = row["problem"]
+            break  # the next place begins
     return trace

@@ -24,7 +24,13 @@ _RECORDS = 2048
 """So many records are read in one transaction. Each object of the answer costs a check of the peer's files."""
 
 
-def skim(directory: Path) -> Iterator[Row]:
+def skim(*directories: Path) -> Iterator[Row]:
+    """Yield the objects of `_skim` for one directory after another."""
+    for directory in directories:
+        yield from _skim(directory)
+
+
+def _skim(directory: Path) -> Iterator[Row]:
     """Yield the heading of a trace, then {first, last, term, digests} for consecutive entries, and last `EntrySource.reach`.
 
     The digests can be compared only with those of another skim. Raise `StoreError` at a damaged or missing record.

@@ -48,14 +48,12 @@ from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.inspect.answers import Elected, Move
 from shardkv.tools.inspect.commitment import LogShape
+from shardkv.tools.inspect.facts import CHANGES_MAX
 from shardkv.tools.inspect.read.directory import OpenPeer, View, open_log
 from shardkv.tools.inspect.read.readable import members_in
 from shardkv.tools.inspect.read.scan import COPYING, events_of
 from shardkv.tools.inspect.read.state import overlaid, record_in
 from shardkv.tools.inspect.words import Row
-
-CHANGES_MAX = 256
-"""The groups are compared with this many of the last configurations."""
 
 
 class Unapplied:
