@@ -126,7 +126,7 @@ BUGS = [  # the story, the arguments of `Logged.write`, a function, a part of it
 def plant(monkeypatch, function, right: str, wrong: str) -> None:
     source, made = dedent(inspect.getsource(function)), {}
     assert source.count(right) == 1
-    exec(source.replace(right, wrong), function.__globals__, made)
+    exec(source.replace(right, wrong), function.__globals__, made)  # tidy: our own source, with a planted bug
     monkeypatch.setattr(function, "__code__", made[function.__name__].__code__)
 
 
