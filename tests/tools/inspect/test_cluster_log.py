@@ -106,7 +106,8 @@ def test_damage_is_named_and_filled_from_another_peer_and_so_is_compaction(tmp_p
     code, out, err = run("log", tmp_path)
     assert (code, err.count("\n")) == (1, 1) and "server-1-0: entry 5 cannot be read" in err
     assert [line.split()[-1] for line in out.splitlines() if "put key" in line] == ["3", "4", "5", "6"]
-    gap, doubt = out.splitlines()[-2:]
+    gap, minority, doubt = out.splitlines()[-3:]
+    assert "only 1 of 3 voters" in minority  # a corrupt log proves no commit
     assert gap == "-- group 1: entries 1..2 are compacted" and "no controller was read" in doubt
 
 
