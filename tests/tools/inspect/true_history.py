@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import dataclass, field
+from math import inf
 from pathlib import Path
 
 import trio
@@ -17,6 +18,8 @@ from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.tools.testkit.world.base.current import for_real
 
 FAULTS = ("restart", "stop", "pause", "cut_off", "kill_unseen", "blackout", "replace", "remove", "kill_successor")
+OUTAGES = ("kill_two", "stop_two", "pause_two", "split", "shut_down")
+SAMPLE_S = 0.1
 
 
 @dataclass
@@ -57,9 +60,17 @@ class History:
         self.changes: dict[int, tuple[int, int]] = {}
         """By the number of a configuration: when it was asked for, and when the answer came."""
         self.committed_terms: set[int] = set()
+        self.outages: list[list[float]] = []
+        """From when to when no leader could commit."""
+        self.proved: list[int] = []
+        """A time within each long outage of which the disks must have a record."""
+        self.shutdowns: list[int] = []
+        self.blackouts: list[int] = []
+        self._silent: set[str] = set()
+        """The peers that are paused or cut off."""
 
     def play(self, seed: int, monkeypatch, faults: tuple[str, ...] = ()) -> None:
-        """Play five random faults, or else these `faults`, which strike the leader and lose no disk."""
+        """Play five random faults and an outage, or else these `faults`, which strike the leader and lose no disk."""
         self.chosen = faults
         start = WatchedCore.__init__
 
@@ -104,6 +115,29 @@ class History:
             fact.saved |= state.durability.stable >= fact.needs_index
         self.committed_terms.add(state.log.term_at(state.commit))
 
+    def _can_commit(self) -> bool:
+        group = self.cluster._group(0)
+        able = {peer: one.node.core.state for peer, one in group.peers.items() if group.names[peer] not in self._silent}
+        for state in able.values():
+            if isinstance(state.role, Leader) and state.commit >= state.role.term_start:
+                members = state.log.membership
+                if (
+                    sum(peer in members.voting and one.term <= state.term for peer, one in able.items())
+                    >= members.quorum
+                ):
+                    return True
+        return False
+
+    async def _watch_service(self) -> None:
+        while True:
+            is_out = bool(self.outages) and self.outages[-1][1] == inf
+            if self._can_commit() == is_out:
+                if is_out:
+                    self.outages[-1][1] = self._now_ms()
+                else:
+                    self.outages.append([self._now_ms(), inf])
+            await trio.sleep(SAMPLE_S)
+
     def _run_of(self, name: str) -> Run:
         return [run for run in self.runs.values() if run.peer == name][-1]
 
@@ -113,12 +147,14 @@ class History:
         self.world, self.rng, world._watch = world, world.rng("history"), Watch(invariants=False)
         self.cluster = await start_cluster(world, groups=2, replicas=1, shards=2)
         self.control = self.cluster.controller_client()
-        for fault in self.chosen or self.rng.sample(FAULTS, 5):
+        world._nursery.start_soon(self._watch_service)
+        for fault in self.chosen or [*self.rng.sample(FAULTS, 5), world.rng("outage").choice(OUTAGES)]:
             await self.cluster.settle(0)
             await trio.sleep(self.rng.choice((1.5, 4, 15)) + self.rng.random())
             leader = await self.cluster.leader(0)
             victim = leader if self.chosen else self.rng.choice([leader, leader, *self.cluster.addresses(0)])
             await getattr(self, f"_{fault}")(victim)
+            self._silent.clear()
         await self._idle()
         for name in self.cluster.addresses(0):
             await self._kill(name)
@@ -151,13 +187,13 @@ class History:
         self._run_of(name).recovers = True
 
     async def _stop(self, name: str) -> None:
-        await self.cluster.stop(name)
-        self._run_of(name).facts.append(Fact("stop", self._now_ms()))
+        await self._stop_cleanly(name)
         await self._idle()
         await self.cluster.start(name)
 
     async def _pause(self, name: str) -> None:
         self.cluster.pause(name)
+        self._silent.add(name)
         await self._idle()
         if self.rng.random() < 0.5:
             self.cluster.resume(name)
@@ -169,6 +205,7 @@ class History:
         """A leader appends entries that reach nobody. It may outlive the election of its successor."""
         group, peer = self.cluster._find(name)
         self.cluster.isolate(name)
+        self._silent.add(name)
         for _ in range(self.rng.randint(1, 3)):
             group.peers[peer].node.compact_to(1 << 30, prepare=True)
         await self._idle()
@@ -182,15 +219,73 @@ class History:
         others = [other for other in self.cluster.addresses(0) if other != name]
         for other in others:
             self.cluster.pause(other)
+        self._silent.update(others)
         await trio.sleep(self.rng.uniform(0, 1.5))
         await self._kill(name)
         await trio.sleep(10)
         for other in others:
             self.cluster.resume(other)
+        self._silent.clear()
         await self._idle()
         await self.cluster.start(name)
 
+    def _two(self, name: str) -> list[str]:
+        """This peer and another one, or the two others."""
+        others = [other for other in self.cluster.addresses(0) if other != name]
+        return self.rng.choice([others, [name, others[0]]])
+
+    async def _long_outage(self) -> None:
+        await trio.sleep(4)
+        self.proved.append(self._now_ms())
+        await self._idle()
+
+    async def _kill_two(self, name: str) -> None:
+        for one in (two := self._two(name)):
+            await self._kill(one)
+        await self._long_outage()
+        for one in two:
+            await self.cluster.start(one)
+
+    async def _stop_cleanly(self, name: str) -> None:
+        await self.cluster.stop(name)
+        if name in self.cluster.addresses(0):
+            self._run_of(name).facts.append(Fact("stop", self._now_ms()))
+
+    async def _stop_two(self, name: str) -> None:
+        for one in (two := self._two(name)):
+            await self._stop_cleanly(one)
+        await self._long_outage()
+        for one in two:
+            await self.cluster.start(one)
+
+    async def _pause_two(self, name: str) -> None:
+        for one in (two := self._two(name)):
+            self.cluster.pause(one)
+        self._silent.update(two)
+        await self._long_outage()
+        for one in two:
+            self.cluster.resume(one)
+
+    async def _split(self, name: str) -> None:
+        for one in (two := self._two(name)):
+            self.cluster.isolate(one)
+        self._silent.update(two)
+        await self._long_outage()
+        self.cluster.heal()
+
+    async def _shut_down(self, _: str) -> None:
+        names = [name for gid in range(3) for name in self.cluster.addresses(gid)]
+        for name in self.rng.sample(names, len(names)):
+            await self._stop_cleanly(name)
+            await trio.sleep(self.rng.uniform(0.1, 1.5))
+        self.shutdowns.append(self._now_ms())
+        await trio.sleep(20)
+        for name in self.rng.sample(names, len(names)):
+            await self.cluster.start(name)
+            await trio.sleep(self.rng.uniform(0, 1.5))
+
     async def _blackout(self, _: str) -> None:
+        self.blackouts.append(self._now_ms())
         for name in self.cluster.addresses(0):
             await self._kill(name)
         await self._idle()

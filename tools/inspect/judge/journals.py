@@ -76,6 +76,11 @@ class Journals:
         self.blocking = group.spare + 1
         """Without so many voters, the group has no majority."""
         self.runs = [run for log in self.logs for run in _runs(log)]
+        self.in_term_order = {
+            log.label: [line for line in log.facts.journal if line.term and not line.name.startswith(_HEARTBEAT)]
+            for log in self.logs
+        }
+        """Each journal without a new disk's lines of term 0, and without last heartbeats, which may be of an older term."""
         self.terms: dict[int, Term] = defaultdict(Term)
         self.unreachable: dict[int | None, list[int]] = defaultdict(list)
         """When each peer could not be dialled."""
@@ -90,7 +95,7 @@ class Journals:
             term = self.terms[number]
             if led is not None:
                 led.lines.append(line)
-                if name == "follow" or term is not led:
+                if name == "follow" or number > led.lines[0].term:
                     led = None
             if name == "leader":
                 led = term
@@ -110,6 +115,10 @@ class Journals:
                 term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
             elif name.startswith(_ANSWER) and (numbers := numbers_in(name, LAST_ANSWER)):
                 term.answers[peer] = numbers[1]
+
+    def reaching_back(self, logs: Iterable[Log], term: int) -> list[Log]:
+        """Return the logs whose journals begin in this term, or earlier."""
+        return [log for log in logs if (lines := self.in_term_order[log.label]) and lines[0].term <= term]
 
     def alive_ms(self, run: PeerRun) -> int:
         """Return the last sign of life of a run on any disk."""

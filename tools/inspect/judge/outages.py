@@ -104,7 +104,7 @@ def _is_next(group: Journals, number: int, following: int) -> bool:
         return True
     # A majority would have followed it, and a follower saves that line with the leader's first entry.
     logs = [log for log in group.logs if log.shape.term >= following] if following else group.voters
-    return len({log.shape.peer for log in logs if log.facts.journal[0].term <= number}) >= group.blocking
+    return len({log.shape.peer for log in group.reaching_back(logs, number)}) >= group.blocking
 
 
 def _election(group: Journals, number: int) -> tuple[float, float, str]:
@@ -157,7 +157,7 @@ def _resignation(term: Term, number: int) -> _Onset:
     last, who = term.lines[-1], f"{term.run.log.label}, the leader of term {number},"
     if last.name == "stop":
         return _Onset(last.time_ms, f"{who} was stopped at {clock(last.time_ms)}")
-    if last.name == "follow" or last.term != number:
+    if last.name == "follow" or last.term > number:
         why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD else ""
         return _Onset(last.time_ms, f"{who} stepped down at {clock(last.time_ms)}{why}")
     return _Onset(term.run.restart_ms, f"{who} crashed before its start at {clock(known_ms(term.run.restart_ms))}")
@@ -171,14 +171,12 @@ def _desertion(group: Journals, number: int, *, trusts_crashes: bool) -> _Onset:
     term = group.terms[number]
     followers = [
         log
-        for log in group.logs
-        if log.shape.peer != term.leader
-        and log.facts.journal[0].term <= number
-        and (log.shape.term >= number or log.label in group.group.labels)
+        for log in group.reaching_back(group.logs, number)
+        if log.shape.peer != term.leader and (log.shape.term >= number or log.label in group.group.labels)
     ]
     if group.group.size < 2 or len({log.shape.peer for log in followers}) < group.blocking:
         return _Onset(inf)
-    absences = {log.label: _absence(log, number, trusts_crashes) for log in followers}
+    absences = {log.label: _absence(group, log, number, trusts_crashes) for log in followers}
     left_ms = max(since_ms for since_ms, _ in absences.values())
     if not trusts_crashes:
         # A leader that went on for longer has had followers whose disks are not here.
@@ -196,15 +194,17 @@ def _desertion(group: Journals, number: int, *, trusts_crashes: bool) -> _Onset:
     return _Onset(max(left_ms, asked_ms, alive_ms), evidence, doubt)
 
 
-def _absence(log: Log, number: int, trusts_crashes: bool) -> tuple[float, float]:
+def _absence(group: Journals, log: Log, number: int, trusts_crashes: bool) -> tuple[float, float]:
     """Return since when a peer has not followed the leader of a term, and since when it has asked for votes."""
-    journal = log.facts.journal
+    journal = group.in_term_order[log.label]
     after = bisect_right(journal, number, key=attrgetter("term"))
     since_ms = asked_ms = inf
     if after < len(journal):
         since_ms = journal[after].time_ms
     elif log.facts.running:  # its latest lines may not be on its disk yet
         return inf, inf
+    if journal[after - 1].term < number:  # a peer saves a new term before it answers that term's leader
+        return min(group.terms[number].followed.values(), default=since_ms), inf
     for at in reversed(range(after)):
         line, is_last = journal[at], at + 1 == len(journal)
         if line.name != "stop" and (is_last or journal[at + 1].name == "start"):
@@ -244,7 +244,7 @@ def _outage(group: Journals, gap: _Gap, since_ms: int, until_ms: int) -> Inciden
     return Incident(
         "outage",
         f"{subject(group.gid)}{probably} {_effect(group.gid)} for {span(until_ms - since_ms)}",
-        " ".join(["No leader had a majority.", *causes]),
+        " ".join([*causes, "No leader had a majority."]),
         (group.gid,),
         tuple(sorted(crashed | stopped)),
         since_ms,
