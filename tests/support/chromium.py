@@ -7,6 +7,7 @@ import os
 import select
 import shutil
 import subprocess
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -50,12 +51,18 @@ class Tab:
     def reported(self, method: str) -> list[dict[str, Any]]:
         return [event["params"] for event in self.events if event["method"] == method]
 
-    def open(self, file: Path) -> None:
+    def open(self, file: Path, fragment: str = "") -> None:
+        """Load a page, and wait until its log browser, if it has one, has unpacked its entries."""
         self.call("Page.setLifecycleEventsEnabled", enabled=True)
         self.events.clear()
-        loaded = ("load", self.call("Page.navigate", url=file.as_uri())["loaderId"])
+        loaded = ("load", self.call("Page.navigate", url=file.as_uri() + fragment)["loaderId"])
         while all((event["name"], event["loaderId"]) != loaded for event in self.reported("Page.lifecycleEvent")):
             self.events.append(self._receive())
+        assert not self.reported("Runtime.exceptionThrown"), self.reported("Runtime.exceptionThrown")
+        self.value(
+            "window.browser?.ariaBusy === 'true' && new Promise((done, fail) => {"
+            "browser.addEventListener('ready', () => done()); onerror = fail; })"
+        )
 
     def value(self, script: str) -> Any:
         found = self.call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
@@ -74,6 +81,20 @@ class Tab:
         x, y = box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
         for kind in ("mousePressed", "mouseReleased"):
             self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def drag(self, selector: str, begin: float, end: float) -> None:
+        """Drag across an element, between two shares of its width."""
+        box = self.value(f"document.querySelector({selector!r}).getBoundingClientRect().toJSON()")
+        for kind, share in (("mousePressed", begin), ("mouseMoved", end), ("mouseReleased", end)):
+            x, y = box["x"] + share * box["width"], box["y"] + box["height"] / 2
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def resize(self, width: int, height: int) -> None:
+        self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+
+    def picture(self) -> bytes:
+        """The window as a PNG file."""
+        return b64decode(self.call("Page.captureScreenshot")["data"])
 
     def press(self, *keys: str) -> None:
         for key in keys:

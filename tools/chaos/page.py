@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
 from typing import Any
 
 from shardkv.tools.chaos.faults import every_fault
 from shardkv.tools.chaos.load import Second
 from shardkv.tools.chaos.nemesis import Band
 from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, summary, where_to_look
-from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Lines, Page, Span
+from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Kind, Lane, Lanes, Lines, Page, Span
 
 POINTS_MAX = 600
 """The most points of a curve."""
+FAULTS_MAX = 200
+"""The most faults in the list beside the chart."""
+STALL_S = 2
+"""So many seconds without an answer are an incident."""
 KINDS = (
     Kind("writes", "writes that were acknowledged", colour=2),
     Kind("reads", "reads that were answered", colour=1),
@@ -38,12 +43,56 @@ def page(outcome: ChaosOutcome) -> str:
     axis = Axis(0.0, max(outcome.lasted_s, 1.0), unit="s")
     blocks: list[Block] = [
         Lanes("What happened", lanes, KINDS, axis, timed=True),
-        *_tables(found),
         _steps(outcome.bands),
+        *_tables(found),
     ]
     title = f"shardkv chaos, seed {outcome.plan.seed}"
     notes = [*outcome.findings, *where_to_look(outcome)]
-    return Page(title, blocks, text, outcome.verdict, outcome.verdict != PASSED, notes).html()
+    faults = [_card(band) for band in outcome.bands if not band.missed]
+    where = [("Look at", line) for line in where_to_look(outcome)]
+    wrong = [
+        Card(outcome.verdict.capitalize(), line, tone="bad", details=[("Finding", line), *where])
+        for line in outcome.findings
+    ]
+    stalls = _stalls(outcome.meter.seconds if outcome.meter else [], outcome.bands)
+    result = f"{outcome.verdict.capitalize()} after {len(faults)} fault{'s' * (len(faults) != 1)}."
+    return Page(
+        title,
+        blocks,
+        text,
+        outcome.verdict,
+        outcome.verdict != PASSED,
+        notes,
+        subject="Checks:",
+        headline=f"{result} {stalls[0].title}." if stalls else result,
+        incidents=[*wrong, *stalls],
+        lists={"Faults" if len(faults) <= FAULTS_MAX else f"The last {FAULTS_MAX} faults": faults[-FAULTS_MAX:]},
+    ).html()
+
+
+def _card(band: Band) -> Card:
+    times = [("Lasted", f"{band.ended - band.begun:.1f} s"), ("Recovery", f"{band.back - band.ended:.1f} s")]
+    title, details = " and ".join(band.faults), [("Where", band.text), *times]
+    return Card(title, when=f"{band.begun:.1f} s", during=(band.begun, band.back), lanes=band.faults, details=details)
+
+
+def _stalls(seconds: Sequence[Second], bands: Sequence[Band]) -> list[Card]:
+    """The times in which clients waited or failed, and none got an answer. The longest come first."""
+    stalled = [bool(one.blocked or one.failed) and not (one.writes or one.reads) for one in seconds]
+    runs = (list(run) for is_stalled, run in groupby(range(len(seconds)), stalled.__getitem__) if is_stalled)
+    cards = []
+    for run in sorted((run for run in runs if len(run) >= STALL_S), key=len, reverse=True):
+        begin, end = run[0], run[-1] + 1
+        active = [band for band in bands if not band.missed and band.begun < end and begin < band.back]
+        names = list(dict.fromkeys(name for band in active for name in band.faults))
+        text = f"During {' and '.join(names)}." if names else "No fault was active."
+        details = [
+            ("Time", f"{begin} to {end} s"),
+            *(("Fault", f"{' and '.join(one.faults)}: {one.text}") for one in active),
+        ]
+        title = f"No call was answered for {len(run)} s"
+        cards.append(Card(title, text, f"{begin} s", "warn", (begin, end), lanes=names, details=details))
+    return cards
 
 
 def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
@@ -66,9 +115,9 @@ def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
     }
     latencies = {"slow": latency_ms(0.99), "median": latency_ms(0.5)}
     waiting = {"waiting": mean(lambda one: one.blocked)}
-    yield Lane("calls per second", chart=Lines("", "", "", calls, filled=True, height=120))
-    yield Lane("latency in ms", chart=Lines("", "", "", latencies, log_y=True, height=120))
-    yield Lane("waiting clients", chart=Lines("", "", "", waiting, filled=True, height=60))
+    yield Lane("calls per second", chart=Lines("", "", "", calls, filled=True, height=80))
+    yield Lane("latency in ms", chart=Lines("", "", "", latencies, log_y=True, height=70))
+    yield Lane("waiting clients", chart=Lines("", "", "", waiting, filled=True, height=40))
 
 
 def _faults(bands: Sequence[Band]) -> Iterator[Lane]:

@@ -1,15 +1,16 @@
 """One frame for all HTML pages and SVG charts of shardkv.
 
-A page says *what* it shows, in the words of this module. The template beside it, `page.html`, says how that looks.
+A page says *what* it shows, in the words of this module. The files `page*` beside it say how that looks and acts.
 
-    Page         a title, a verdict with its notes, a few sentences, and blocks below each other
+    Page         a headline, a verdict, incidents, a chart over time, and the other blocks in tabs
+    Card         an incident, or a lesser item beside it, with its place on the chart and its details
     Lanes        rows over a common axis, most often time, with a legend; what is in a row is a `Span` of some `Kind`
     Grid         a table; if its rows have times, a list of events that can be searched
     Widget       a block that brings its own markup, such as the log browser
     Bars, Lines  charts; `svg` writes them as a file of their own
 
-A page is one file and loads nothing from elsewhere. The template engine escapes every value. Without JavaScript only
-the search, the time slider and the entries of logs are missing.
+A page is one file and loads nothing from elsewhere. The template engine escapes every value. Without JavaScript, all
+panes stand below each other, and the selection, the rates and the entries of logs are missing.
 A page stays usable with 10,000 events: spans that are too narrow to be
 seen alone are drawn as one, and of a long list the last rows are shown.
 """
@@ -18,10 +19,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -32,6 +33,8 @@ SPANS_MAX = 4000
 """How many spans a block of lanes draws, about."""
 ROWS_MAX = 2000
 """How many rows of a table a page has: the last ones."""
+UNFOLDED = 5
+"""How many incidents a page shows before it folds the rest."""
 COLOURS = (
     *("#5a5fcf", "#1f8a80", "#3b66c4", "#b0720a", "#8a46bd"),
     *("#3a8540", "#c23f78", "#8a5a3c", "#3a7ca8", "#75791c"),
@@ -39,7 +42,7 @@ COLOURS = (
 """Of terms, groups and series, by number. White text is readable on each."""
 Colour = int | str
 """A number, or one of these, which differ between light and dark pages:"""
-BAD, QUIET, INK = "bad", "quiet", "ink"
+BAD, QUIET, INK, LEAD, CALM = "bad", "quiet", "ink", "lead", "calm"
 
 
 def _paint(colour: Colour) -> str:
@@ -130,8 +133,9 @@ class Axis:
 class Kind(NamedTuple):
     """What a span stands for. `means` is its line in the legend.
 
-    `look` is one of block, half, faint and dashed (a bar), over and under (a thin line at the edge of the lane), line
-    (an upright line) and sign (the character `sign`). With `told`, the time slider says it in words.
+    `look` is one of block, half, faint and dashed (a bar), thin and dotted (a line along the lane), over and under (one
+    at its edge), line (an upright one) and sign (the character `sign`). With `told`, it is listed for a selected moment.
+    The legend folds the `minor` ones away.
     """
 
     name: str
@@ -140,13 +144,14 @@ class Kind(NamedTuple):
     colour: Colour = INK
     sign: str = ""
     told: bool = False
+    minor: bool = False
 
 
 class Span(NamedTuple):
     """Something in a lane, from `begin` to `end` on the axis, or at one point if there is no end.
 
     `text` continues the name of the lane: "server-1-0" "leads in term 2 (0.2 to 3.1 s)". The page shows it when
-    somebody points at the span; the time slider leaves out the parentheses. `label` stands in the span if there is
+    somebody points at the span; the list for a moment leaves out the parentheses. `label` stands in the span if there is
     room. `colour` replaces the kind's, for example by the number of a term.
     """
 
@@ -175,9 +180,18 @@ class Lane(NamedTuple):
     entries: int = 0
 
 
+class Rates(NamedTuple):
+    """For each group of lanes, (n, keys written, keys deleted) in the n-th `step` after `begin` on the axis."""
+
+    begin: float
+    step: float
+    counts: Mapping[str, Sequence[tuple[int, int, int]]]
+
+
 @dataclass
 class Lanes:
-    """Lanes over a common axis. With `timed`, the page's time slider moves through them; the axis is in seconds."""
+    """Lanes over a common axis. With `timed`, they are the page's chart, and the axis is in seconds. With `folds`, each
+    group shrinks to one row if there are many lanes. For `tab`, see `Page`."""
 
     form: ClassVar[str] = "lanes"
     title: str
@@ -186,6 +200,9 @@ class Lanes:
     axis: Axis
     text: str = ""
     timed: bool = False
+    rates: Rates | None = None
+    folds: bool = False
+    tab: str = ""
 
     def legend(self) -> list[tuple[Kind, str]]:
         """The kinds that occur here, with their colours."""
@@ -212,6 +229,10 @@ class Lanes:
                     for span, level in zip(spans, levels, strict=True)
                 ],
             }
+
+    def groups(self) -> list[tuple[str, list[dict[str, Any]]]]:
+        """The `rows` under their headings."""
+        return [(name, list(rows)) for name, rows in groupby(self.rows(), lambda row: row["lane"].group)]
 
     def _style(self, span: Span, kind: Kind, level: int) -> str:
         left = 100 * self.axis.at(span.begin)
@@ -256,9 +277,9 @@ def _levels(spans: Sequence[Span]) -> list[int]:
 # --- lanes of peers --------------------------------------------------------------------------------------------------
 
 ROLES = (
-    Kind("leader", "leads its group; each term has its own colour", colour=2, told=True),
-    Kind("candidate", "asks for votes", "half", colour=2),
-    Kind("follower", "follows, or looks for a leader", "faint", colour=2),
+    Kind("leader", "leads", colour=LEAD, told=True),
+    Kind("candidate", "asks for votes", "half", CALM, minor=True),
+    Kind("follower", "follows", "thin", CALM),
 )
 _DOES = {"leader": "leads", "candidate": "asks for votes", "follower": "follows"}
 
@@ -270,23 +291,26 @@ def roles(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: int = 
         if role:
             when = " to ".join(_utc(zero_ms, at)[11:] if zero_ms else f"{at:.3f}" for at in (begin, until))
             text = f"{_DOES[role]} in term {term} ({when} {'UTC' if zero_ms else 's'})"
-            yield Span(role, begin, until, text, f"term {term}", term)
+            yield Span(
+                role, begin, until, text, {"leader": f"leads term {term}", "candidate": "asks for votes"}.get(role, "")
+            )
 
 
 def group_name(gid: int) -> str:
     """For the lanes of a group's peers."""
-    return f"Group {gid}" if gid else "Group 0: the controllers"
+    return f"Group {gid}" if gid else "Controllers"
 
 
 # --- tables ----------------------------------------------------------------------------------------------------------
 
 
 class Row(NamedTuple):
-    """`at`: its time on the axis of the timed lanes. `bad`: it tells of something bad."""
+    """`at`: its time on the axis of the timed lanes. `bad`: it tells of something bad. `group`: that of its lane."""
 
     cells: tuple[str, ...]
     at: float | None = None
     bad: bool = False
+    group: str = ""
 
 
 @dataclass
@@ -298,11 +322,12 @@ class Grid:
     columns: Sequence[str]
     words: int = 1
     rows: list[Row] = field(default_factory=list)
+    tab: str = ""
 
-    def add(self, *cells: str, at: float | None = None, bad: bool = False) -> None:
+    def add(self, *cells: str, at: float | None = None, bad: bool = False, group: str = "") -> None:
         """One more row."""
         assert len(cells) == len(self.columns), f"{len(cells)} cells for {len(self.columns)} columns: {cells}"
-        self.rows.append(Row(cells, at, bad))
+        self.rows.append(Row(cells, at, bad, group))
 
     def shown(self) -> list[Row]:
         """The rows that a page has."""
@@ -427,10 +452,43 @@ class Note(NamedTuple):
     bad: bool = False
 
 
+class Card(NamedTuple):
+    """Something to select beside the chart. `tone` is "bad", "warn" or empty, and a `doubt` makes it dashed.
+
+    On the chart's axis, it is known to cover `during`, and lies `within` wider bounds. It is drawn across its `groups`
+    with its `label`. Selecting it flags its `lanes`, opens its `tab`, and shows its `details` and `commands`, each with a
+    caption.
+    """
+
+    title: str
+    text: str = ""
+    when: str = ""
+    tone: str = ""
+    during: tuple[float, float] | None = None
+    within: tuple[float, float] | None = None
+    label: str = ""
+    groups: Sequence[str] = ()
+    lanes: Sequence[str] = ()
+    tab: str = ""
+    details: Sequence[tuple[str, str]] = ()
+    commands: Sequence[tuple[str, str]] = ()
+    doubt: str = ""
+
+    def for_script(self) -> dict[str, Any]:
+        """What the script needs to draw and select it."""
+        names = ("tone", "during", "within", "label", "groups", "lanes", "tab")
+        return {name: getattr(self, name) for name in names} | {"doubt": bool(self.doubt)}
+
+
 @dataclass
 class Page:
     """A whole page. `verdict` says how it went; `bad` makes it red, and None neither red nor green. `findings` is a list of
-    what is wrong, and `notes` say more."""
+    what is wrong, and `notes` and `doubts` say more. `subject` stands before the verdict, and the first line of `text`
+    below it.
+
+    The `incidents` are ranked, and `lists` has lesser cards by heading. A block is in the tab that it names, or else in one
+    with its title. Without timed lanes, a page has no panes and no cards, and its blocks stand below each other.
+    """
 
     title: str
     blocks: Sequence[Block]
@@ -439,11 +497,32 @@ class Page:
     bad: bool | None = False
     findings: Sequence[str] = ()
     notes: Sequence[Note] = ()
+    doubts: Sequence[str] = ()
+    subject: str = ""
+    headline: str = ""
+    incidents: Sequence[Card] = ()
+    lists: Mapping[str, Sequence[Card]] = field(default_factory=dict)
 
     def html(self) -> str:
         """The file."""
-        timed = next((block for block in self.blocks if isinstance(block, Lanes) and block.timed), None)
-        return _template().render(page=self, timed=timed, titled=_titled).lstrip()
+        main = next((block for block in self.blocks if isinstance(block, Lanes) and block.timed), None)
+        tabs: dict[str, list[Block]] = {}
+        for block in self.blocks:
+            if block is not main:
+                tabs.setdefault(getattr(block, "tab", "") or block.title, []).append(block)
+        # A page whose maker has ranked nothing still opens on what is wrong.
+        is_unranked = self.bad and self.findings and not self.incidents
+        details = [("Finding", line) for line in self.findings]
+        page = (
+            replace(self, incidents=[Card(self.verdict, self.findings[0], tone="bad", details=details)])
+            if is_unranked
+            else self
+        )
+        return _template().render(page=page, main=main, tabs=tabs, titled=_titled, unfolded=UNFOLDED).lstrip()
+
+
+def _source(name: str) -> str:
+    return Path(__file__).with_name(name).read_text(encoding="utf-8")
 
 
 @cache
@@ -452,4 +531,4 @@ def _template() -> Template:
     from jinja2 import Environment, StrictUndefined
 
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
-    return environment.from_string(Path(__file__).with_name("page.html").read_text(encoding="utf-8"))
+    return environment.from_string(_source("page.html"), {"source": _source})

@@ -44,10 +44,11 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.common.page import Card
 from shardkv.tools.inspect.ask.reader import ask, peer_info
 from shardkv.tools.inspect.judge.timeline import Event, place_crash
 from shardkv.tools.inspect.judge.verdict import findings, judge
-from shardkv.tools.inspect.show.verdict_page import traces_of, verdict_page
+from shardkv.tools.inspect.show.verdict_page import Report, traces_of
 from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 from shardkv.user_files import write_private
 
@@ -236,10 +237,16 @@ def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], proble
     """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
     with their times in unix ms. It has passed if there are no `problems`."""
     verdict = judge([folder])
-    page = verdict_page(verdict, traces_of(verdict), amend=lambda found: _with_steps(found, told))
-    word = "FAILED" if problems else "Passed"
+    page = Report(verdict, traces_of(verdict)).page(amend=lambda found: _with_steps(found, told))
+    failures = [Card("The demo failed", text, tone="bad", details=[("Problem", text)]) for text in problems]
     page = replace(
-        page, title="A controller goes down and comes back", verdict=word, bad=bool(problems), findings=problems
+        page,
+        headline="A controller goes down and comes back",
+        subject="Demo:",
+        verdict="FAILED" if problems else "Passed",
+        bad=bool(problems),
+        findings=problems,
+        incidents=[*page.incidents, *failures],
     )
     write_private(file, page.html())
 

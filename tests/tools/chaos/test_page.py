@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv.tools.chaos.load import Meter
+from shardkv.tools.chaos.load import Meter, Second
 from shardkv.tools.chaos.nemesis import Band
 from shardkv.tools.chaos.outcome import VIOLATION, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.page import page
@@ -29,3 +29,12 @@ async def test_the_page_has_a_lane_for_each_fault_beside_what_the_clients_saw() 
     assert all(
         words in found.words for words in ("violation", "a key is <gone>", "a new leader", "calls without an answer")
     )
+
+
+async def test_the_headline_has_the_longest_time_in_which_clients_waited_in_vain() -> None:
+    meter = Meter()
+    meter.seconds[:] = [Second(blocked=mark == "w", writes=mark == "+") for mark in "+ww+www+.....+"]
+    bands = [Band(("kill-leader",), "server-1-0", 3.5, 6.0, 7.0)]
+    words = Seen(page(ChaosOutcome(ChaosPlan(seed=7), "passed", bands=bands, meter=meter, lasted_s=14.0))).words
+    assert "Passed after 1 fault. No call was answered for 3 s." in words
+    assert "2 incidents" in words and "During kill-leader." in words

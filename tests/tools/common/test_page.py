@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 import xml.etree.ElementTree as tree
 from itertools import pairwise
 from pathlib import Path
@@ -18,6 +16,7 @@ from shardkv.tools.common.page import (
     SPANS_MAX,
     Axis,
     Bars,
+    Card,
     Grid,
     Kind,
     Lane,
@@ -28,6 +27,7 @@ from shardkv.tools.common.page import (
     roles,
     svg,
 )
+from tests.support.chromium import chromium
 from tests.tools.seen import Drawn, Seen
 
 EVIL = "<script>alert(1)</script>\"'&"
@@ -97,10 +97,10 @@ def test_a_page_shows_its_spans_and_explains_only_the_kinds_that_occur() -> None
 
 def test_what_a_peer_was() -> None:
     changes = [(0.0, "follower", 1), (2.0, "leader", 2), (3.0, "", 2), (5.0, "follower", 2)]
-    assert [(span.kind, span.begin, span.end, span.colour) for span in roles(changes, 9.0)] == [
-        ("follower", 0.0, 2.0, 1),
-        ("leader", 2.0, 3.0, 2),
-        ("follower", 5.0, 9.0, 2),
+    assert [(span.kind, span.begin, span.end, span.label) for span in roles(changes, 9.0)] == [
+        ("follower", 0.0, 2.0, ""),
+        ("leader", 2.0, 3.0, "leads term 2"),
+        ("follower", 5.0, 9.0, ""),
     ]
 
 
@@ -149,7 +149,11 @@ def test_no_text_can_be_markup() -> None:
     line = Lines(EVIL, EVIL, EVIL, {EVIL: [(1, 1)], "b": []})
     bars = Bars(EVIL, EVIL, (EVIL, "b"), ((EVIL, (1.0, None)),), EVIL)
     block = Lanes(EVIL, [Lane(EVIL, [Span(EVIL, 0, 1, EVIL, EVIL)], EVIL)], [kind], Axis(0, 1, unit=EVIL), EVIL)
-    text = Page(EVIL, [block, grid, line, bars], EVIL, EVIL, True, [EVIL]).html()
+    block.timed = True
+    pairs = [(EVIL, EVIL), ("What to do", f"`{EVIL}`")]
+    cards = [Card(EVIL, EVIL, EVIL, EVIL, (0, 1), None, EVIL, [EVIL], [EVIL], EVIL, pairs, pairs, EVIL)]
+    words = {"doubts": [EVIL], "subject": EVIL, "headline": EVIL, "incidents": cards, "lists": {EVIL: cards}}
+    text = Page(EVIL, [block, grid, line, bars], EVIL, EVIL, True, [EVIL], **words).html()
     assert "<script>alert" not in text and text.count("<script") == 1
     assert Drawn(EVIL, "sign", EVIL) in Seen(text).spans
     assert "<script" not in svg([line, bars])
@@ -170,27 +174,27 @@ def test_the_page_of_a_benchmark_has_the_machine_the_charts_and_the_tables() -> 
     assert "<svg" in text and "<h2>table</h2>" in text
 
 
-TRY = """
-const box = document.querySelector(".track").getBoundingClientRect();
-document.querySelector(".track").dispatchEvent(new MouseEvent("click", {bubbles: true, clientX: box.left + box.width / 4}));
-find.value = "run 3";
-find.dispatchEvent(new Event("input", {bubbles: true}));
-</script>"""
-
-
 @pytest.mark.system
-def test_a_browser_can_search_and_move_through_time(tmp_path: Path) -> None:
-    browser = shutil.which("chromium")
-    if browser is None:
-        pytest.skip("chromium is not installed")
+def test_a_browser_can_search_show_a_moment_and_fold_many_lanes(tmp_path: Path) -> None:
     grid = Grid("events", ["what"])
     for number in range(8):
         grid.add(f"run {number}", at=number)
     block = lanes(Lane("a", [Span("up", n, n + 0.9, f"is in run {n} (a detail)") for n in range(8)]))
-    (tmp_path / "t.html").write_text(Page("t", [block, grid]).html().replace("</script>", TRY), encoding="utf-8")
-    options = ["--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path / 'profile'}", "--dump-dom"]
-    command = [browser, *options, (tmp_path / "t.html").as_uri()]
-    dom = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
-    words = Seen(dom).words
-    assert "1 of 8 events" in words and " s: a is in run 2" in words and "(a detail)" not in words
-    assert dom.count('class="block told off"') == 7
+    (tmp_path / "t.html").write_text(Page("t", [block, grid]).html(), encoding="utf-8")
+    crowd = lanes(*(Lane(f"peer {n}", [Span("up", 0, 10)], f"group {n // 3}") for n in range(42)))
+    crowd.folds = True
+    cards = [Card("outage", during=(2, 3), groups=["group 12"])]
+    (tmp_path / "crowd.html").write_text(Page("t", [crowd], incidents=cards).html(), encoding="utf-8")
+    with chromium(tmp_path / "profile") as tab:
+        tab.open(tmp_path / "t.html")
+        tab.press("/", *"run 3")
+        assert tab.text("caption") == "1 of 8 events" and tab.value("all('.off').length") == 7
+        tab.click(".track i:nth-child(3)")
+        assert tab.text("#detail").endswith(" s a is in run 2")
+        tab.press("Escape", "+", ",")
+        assert tab.text("#range") == "0.0 s to 5.0 s ✕" and tab.text("caption") == "6 of 8 events"
+        assert not tab.reported("Runtime.exceptionThrown")
+        tab.resize(1440, 900)
+        tab.open(tmp_path / "crowd.html")
+        assert tab.value("all('.group:not(.folded)').map((one) => one.dataset.group)") == ["group 12"]
+        assert tab.value("groups[12].offsetTop < groups[0].offsetTop && by('chart').scrollHeight < 450")

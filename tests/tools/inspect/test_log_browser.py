@@ -13,11 +13,12 @@ from shardkv import protocol as p
 from shardkv.config import ShardConfig
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.shard_copy import summary_without_source
-from shardkv.tools.inspect.show import log_browser
+from shardkv.tools.inspect.show import log_excerpt
 from shardkv.tools.inspect.words import multiline
 from tests.support.chromium import Tab, chromium
 from tests.support.disks import in_force, posted
-from tests.tools.inspect.helpers import browser_data, run
+from tests.tools.inspect.accidents import outage_and_delete
+from tests.tools.inspect.helpers import browser_data, in_this_process, run
 from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
 from tests.tools.inspect.played_peer import make_past
 
@@ -83,11 +84,11 @@ def test_a_redacted_page_does_not_quote_an_undecodable_command(tmp_path: Path) -
         assert outcome.startswith("refused: BAD_REQUEST") and ("secret" in outcome) == (not options)
 
 
-@pytest.mark.parametrize(("limit", "most"), [("OPERATIONS_MAX", 10), ("CHARS_MAX", 1500)])
+@pytest.mark.parametrize(("limit", "most"), [("NEWEST", 10), ("CHARS_MAX", 1500)])
 def test_the_page_says_what_it_leaves_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
 ) -> None:
-    monkeypatch.setattr(log_browser, limit, most)
+    monkeypatch.setattr(log_excerpt, limit, most)
     past = make_past(1)
     shutil.rmtree(past.write(tmp_path, 20, past.last, compact=5) / "state")
     rest, entries = browser_data(page_of(tmp_path))
@@ -116,13 +117,8 @@ def test_compacted_entries_come_from_the_kept_past(used_disks) -> None:
 def tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tab]:
     with chromium(tmp_path_factory.mktemp("profile")) as found:
         yield found
-        assert not found.reported("Runtime.exceptionThrown")
+        assert not found.reported("Runtime.exceptionThrown") and not found.reported("Runtime.consoleAPICalled")
         assert len(found.reported("Network.requestWillBeSent")) == 1, "only the file itself"
-
-
-def load(tab: Tab, file: Path) -> None:
-    tab.open(file)
-    tab.value("browser.ariaBusy === 'false' || new Promise((done) => browser.addEventListener('ready', () => done()))")
 
 
 def choose(tab: Tab, name: str, value: str) -> None:
@@ -132,7 +128,8 @@ def choose(tab: Tab, name: str, value: str) -> None:
 
 @pytest.mark.system
 def test_entries_are_found_and_explained(tab: Tab, tmp_path: Path) -> None:
-    load(tab, page_of(shop(tmp_path)))
+    tab.open(page_of(shop(tmp_path)))
+    choose(tab, "key", "stray")
     assert "never committed" in tab.text("#details") and "Differs on server-1-0 server-1-1" in tab.text("#details")
     choose(tab, "author", "the operator")
     details = tab.text("#details")
@@ -152,6 +149,7 @@ def test_entries_are_found_and_explained(tab: Tab, tmp_path: Path) -> None:
     assert 'users/177 = "secret 177"' in tab.text("#list") and "After secret 177" in tab.text("#details")
     choose(tab, "key", EVIL)
     assert tab.text("#details").count(EVIL) == 4 and tab.value("document.images.length") == 0
+    tab.click("[role=tab]:last-child")
     tab.click("[data-entries]")
     assert tab.text("#details h3") == "Group 0, entry 3"
 
@@ -161,7 +159,8 @@ def test_the_key_filter_finds_keys_that_are_shown_in_quotes_or_hex(tab: Tab, tmp
     keys = [b"a/\n", b"a/\xff", b"a/it's", b"0x612f", b"0xff", b"0x00", b"\0", b"a/*"]
     Made(0, [INSTALL, command(3, 2, *(p.Put(key, b"0x00") for key in keys))], 3).write(tmp_path)
     Made(0, [command(2, 2, in_force(ShardConfig(1, (1,), {1: ("server-1-0",)}), 0))], 2, gid=0).write(tmp_path)
-    load(tab, page_of(tmp_path))
+    tab.open(page_of(tmp_path))
+    choose(tab, "key", "a/*")
     tab.click("#details button")
     assert tab.text("#matches").startswith("1 of") and "After '0x00'" in tab.text("#details")
     single = ["0xff", "0xf*", "0x00", "'0x00'", "0x612fff", r"'a/it'\''s'", "a/it's", r"$'a/\n'"]
@@ -172,7 +171,7 @@ def test_the_key_filter_finds_keys_that_are_shown_in_quotes_or_hex(tab: Tab, tmp
 
 @pytest.mark.system
 def test_of_a_long_log_only_the_visible_rows_are_drawn(tab: Tab, tmp_path: Path) -> None:
-    load(tab, page_of(Made(0, commands(2, 3000, 2), 3000, gid=0).write(tmp_path).parent))
+    tab.open(page_of(Made(0, commands(2, 3000, 2), 3000, gid=0).write(tmp_path).parent))
     assert tab.text("#matches") == "3,000 of 3,000 operations" and "put key = 3000" in tab.text("#list")
     tab.press("k", "Home", "j")
     assert "put key = 2 done" in tab.text("#list [aria-selected=true]")
@@ -185,8 +184,8 @@ def test_the_chart_comes_first_and_a_key_is_listed_without_events_unless_they_ar
 ) -> None:
     journal = [note(0, "start", 1), note(5, "leader", 2, 0), note(100, "stop", 2)]
     Made(0, [INSTALL, command(3, 2, p.Put(b"order", b"1"))], 3, journal=journal).write(tmp_path)
-    load(tab, page_of(tmp_path))
-    assert tab.value("all('h2').slice(0, 2).map((one) => one.textContent)") == ["Peers over time", "Log entries"]
+    tab.open(page_of(tmp_path))
+    assert (tab.text("#chart h2"), tab.text("#bar [aria-selected=true]")) == ("Peers over time", "Log")
     counts = "[all('#list .op').length, all('#list .event').length, by('story').offsetWidth > 0]"
     assert tab.value(counts) == [6, 3, False]
     choose(tab, "key", "order")
@@ -200,20 +199,50 @@ def test_events_stand_between_the_entries_and_the_chart_chooses_a_range(tab: Tab
     journal = [note(0, "start", 1), note(5, "leader", 2, 0), note(44, "start", 2, boot=2), note(48, "leader", 3, 0, 2)]
     log = [noop(2, 2, 0), *commands(3, 4, 2), noop(5, 3, 0, 2), *commands(6, 7, 3)]
     Made(0, log, 7, gid=0, journal=[*journal, note(100, "stop", 3, boot=2)]).write(tmp_path)
-    load(tab, page_of(tmp_path))
+    tab.open(page_of(tmp_path))
     listed = "all('#list .op').map(({children}) => children[2].textContent || children[4].textContent).join(' ')"
     assert tab.value(listed) == (everything := "1 start election 2 3 4 crash start election 5 6 7 stop")
-    assert "1 crash on 1 of 1 peer, and 2 elections" in tab.text("h1 + p")
-    assert "22:13:20.030" in tab.text(".timed .ticks") and "22:13:20.030" in tab.text("#op-4")
+    assert "1 crash on 1 of 1 peer, and 2 elections" in tab.text("#about-verdict")
+    assert "22:13:20.040" in tab.text(".timed .ticks") and "22:13:20.030" in tab.text("#op-4")
     tab.click("#op-6")
     assert "server-0-0 crashed or was killed" in tab.text("#details")
-    box = tab.value(
-        "all('.timed .track')[0].scrollIntoView({block: 'center'}), all('.timed .track')[0].getBoundingClientRect().toJSON()"
-    )
-    for kind, place in (("mousePressed", 0.65), ("mouseMoved", 0.5), ("mouseMoved", 0.35), ("mouseReleased", 0.35)):
-        x, y = box["x"] + place * box["width"], box["y"] + 9
-        tab.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+    tab.drag(".timed .ticks", 0.65, 0.35)
     assert (tab.value(listed), tab.text("#range")) == ("4 crash start election 5 6", "22:13:20.035 to 22:13:20.065 ✕")
-    assert tab.text("#now").startswith("2023-11-14 22:13:20.100 UTC"), "the slider stays"
     tab.click("#range")
     assert tab.value(listed) == everything
+
+
+@pytest.mark.system
+def test_one_selection_drives_all_panes_and_lives_in_the_url(tab: Tab, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(log_excerpt, "NEWEST", 10)
+    with in_this_process():
+        file = page_of(outage_and_delete(tmp_path, EVIL.encode() + b"/"))
+    tab.resize(1440, 900)
+    tab.open(file)
+    assert tab.text("h1") == "Group 1 could take no write for 15.0 s. One client deleted 300 keys."
+    assert "at least 15.0 s" in tab.text("#detail") and "steps down" in tab.text("#list")
+    assert tab.value("[document.documentElement.scrollWidth, document.documentElement.scrollHeight]") == [1440, 900]
+    assert tab.value("all('.pinned path').every((bars) => bars.getBBox().height > 0)")
+    tab.click(".card[data-item=incident-2]")
+    assert "shardkv inspect undo" in tab.text("#detail") and "on 100 keys" in tab.text("#list")
+    assert EVIL in tab.text("#detail") and tab.value("document.images.length") == 0
+    tab.press("n")
+    width = "document.querySelector('.band').offsetWidth"
+    before = tab.value(width)
+    tab.press("z")
+    assert tab.value(width) > 2 * before
+    tab.press("Escape")
+    tab.drag(".timed .ticks", 0.9, 0.999)
+    assert "order/199" in tab.text("#list") and "Incident" not in tab.text("#list")
+    tab.press("/", *"order/195")
+    tab.click("#op-0")
+    assert "Key order/195 Before no such key After paid" in (details := tab.text("#detail"))
+    fragment = tab.value("location.hash")
+    tab.open(Path(shutil.copy(file, tmp_path / "copy.html")), fragment)
+    assert (tab.text("#detail"), tab.text("#matches")[:4]) == (details, "1 of")
+    tab.press("Escape", "/", *"order/150")
+    assert "not listed or searched. `shardkv inspect log" in tab.text("#detail")
+    tab.resize(400, 800)
+    assert tab.value("drawView(), document.documentElement.scrollWidth") <= 400
+    tab.open(file, "#item=bar-length&range=x_1&zoom=5_5&tab=%3Cimg%3E&at=x")
+    assert "order/199" in tab.text("#list")

@@ -75,8 +75,11 @@ def test_each_end_of_a_leader_is_told_with_its_cause():
     downs = [(one["peer"], one["cause"]) for one in of["step-down"] if "cause" in one]
     assert downs == [(leaders[1], "paused"), (leaders[2], "no-majority")]
     assert len({one["peer"] for one in of["compaction"]}) == 3
-    assert f"{leaders[1]}, the leader of term {deposed['term']}, was paused, and was replaced meanwhile." in html
-    assert f"{leaders[2]}, the leader of term {of['leader'][2]['term']}, was cut off, and was" in html
+    assert (
+        f"{leaders[1]}, the leader of term {deposed['term']}, was paused, and another leader was elected meanwhile."
+        in html
+    )
+    assert f"{leaders[2]}, the leader of term {of['leader'][2]['term']}, was cut off, and another" in html
 
 
 def two_leaders(folder, old_end, cause=()):
@@ -93,9 +96,9 @@ def two_leaders(folder, old_end, cause=()):
 @pytest.mark.parametrize(
     ("lines", "cause", "words"),
     [
-        ([f"{PAUSED}2900", NO_MAJORITY_HEARD], "paused", "was paused, and was replaced meanwhile"),
-        ([NO_MAJORITY_HEARD], "cut-off", "was cut off, and was replaced meanwhile"),
-        ([], None, "was replaced without noticing it at once; its journal does not say why"),
+        ([f"{PAUSED}2900", NO_MAJORITY_HEARD], "paused", "was paused, and another leader was elected meanwhile"),
+        ([NO_MAJORITY_HEARD], "cut-off", "was cut off, and another leader was elected meanwhile"),
+        ([], None, "did not notice at once that another leader was elected; its journal does not say why"),
     ],
 )
 def test_a_leader_that_outlasts_its_successors_election_is_explained_and_not_drawn_as_a_second_one(

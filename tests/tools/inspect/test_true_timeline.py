@@ -1,4 +1,4 @@
-"""The timeline and its chart, against what the simulator knows to have happened."""
+"""The timeline, its chart and the incidents, against what the simulator knows to have happened."""
 
 from collections import Counter
 from itertools import pairwise
@@ -7,12 +7,13 @@ from math import inf
 import pytest
 
 from shardkv import disks
-from shardkv.tools.inspect.judge import timeline
+from shardkv.tools.inspect.judge import incidents, outages, timeline
 from shardkv.tools.inspect.judge.crashes import Evidence
+from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.show.timeline_page import page
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import in_this_process
-from tests.tools.inspect.true_history import History
+from tests.tools.inspect.true_history import OUTAGES, SAMPLE_S, History
 
 pytestmark = pytest.mark.virtual
 
@@ -27,6 +28,9 @@ def compare(history):
         opened = disks.open(history.folder)
         found = opened.timeline(gid=0)
         traces, old = opened._traces()
+        incidents = judge([history.folder]).incidents
+    check_outages(history, [one for one in incidents if one.kind == "outage"])
+    check_joint_ends(history, [one for one in incidents if one.kind == "ended-together"])
     check_elections(history, found)
     for run in history.runs.values():
         if run.disk:
@@ -37,6 +41,29 @@ def compare(history):
     check_configurations(history, found)
     check_order(history, found)
     check_chart(history, page(traces, timeline.events(traces, old), [], old=old).blocks[0])
+
+
+def check_outages(history, listed):
+    slack_ms = SLACK_MS + 1000 * SAMPLE_S
+    for one in listed:
+        around = [(a, b) for a, b in history.outages if a - slack_ms <= one.since_ms and one.until_ms <= b + slack_ms]
+        assert around and one.groups == (0,), ("an outage is invented", one, history.outages)
+        ((begin_ms, end_ms),) = around
+        assert one.earliest_ms - slack_ms <= begin_ms and end_ms <= (one.latest_ms or inf) + slack_ms, (one, around)
+        assert not any(begin_ms <= time_ms <= end_ms for time_ms in history.shutdowns), "a shutdown is an incident"
+    if all(run.disk for run in history.runs.values()):  # a lost disk takes its evidence with it
+        for time_ms in history.proved:
+            assert sum(one.since_ms <= time_ms <= one.until_ms for one in listed) == 1, ("an outage is missed", time_ms)
+
+
+def check_joint_ends(history, listed):
+    for one in (one for one in listed if not one.ongoing):
+        ends = [(run.disk, run.facts[-1].time_ms) for run in history.runs.values() if run.facts[-1].kind == "crash"]
+        last_ends = [max(ms for disk, ms in ends if disk == name and ms <= one.latest_ms) for name in one.peers]
+        assert one.earliest_ms - SLACK_MS <= max(last_ends) <= min(last_ends) + 2000, ("they ended apart", one)
+    if all(run.disk for run in history.runs.values()):
+        for time_ms in history.blackouts:
+            assert any(one.earliest_ms <= time_ms <= (one.latest_ms or 0) for one in listed), "a blackout is missed"
 
 
 def check_elections(history, found):
@@ -124,8 +151,8 @@ def check_chart(history, chart):
             assert any(start <= since and until <= end for start, end in lives), f"{name} has a role while it is down"
         for crash_ms in (fact.time_ms for run in runs for fact in run.facts if fact.kind == "crash"):
             assert any(since - 1 <= min(crash_ms, end_ms) <= until for since, until in spans(lane, "unknown", "down"))
-        labelled = [span for span in lane.spans if span.label == "unknown"]
-        assert all(span.end - span.begin > chart.axis.end / 8 for span in labelled), "a crash's sign covers a label"
+        noticed = {span.end for span in lane.spans if span.kind == "unknown"}
+        assert all(span.begin in noticed for span in lane.spans if span.kind == "crash"), "a crash's time is guessed"
 
 
 @pytest.mark.slow
@@ -134,6 +161,21 @@ def test_the_timeline_of_a_random_history_is_true(tmp_path, monkeypatch, seed):
     history = History(tmp_path)
     history.play(seed, monkeypatch)
     compare(history)
+
+
+@pytest.mark.slow
+def test_the_comparison_finds_invented_and_missed_outages(tmp_path, monkeypatch):
+    history = History(tmp_path)
+    history.play(1, monkeypatch, faults=("stop", *OUTAGES))
+    compare(history)
+    for module, name, bug, complaint in (
+        (incidents, "shutdowns", lambda groups: [], "a shutdown is an incident"),
+        (outages, "LONG_MS", 60_000, "an outage is missed"),
+        (outages, "_resignation", lambda term, _: outages._Onset(term.lines[0].time_ms), "an outage is invented"),
+    ):
+        with monkeypatch.context() as patch, pytest.raises(AssertionError, match=complaint):
+            patch.setattr(module, name, bug)
+            compare(history)
 
 
 @pytest.mark.slow

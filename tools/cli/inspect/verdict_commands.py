@@ -9,12 +9,13 @@ from pathlib import Path
 
 import click
 
-from shardkv.shell import wrapped
+from shardkv.shell import command, wrapped
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import REDACT, paths, progress_bar, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.judge.findings import Verdict
+from shardkv.tools.inspect.judge.incident import MASS_KINDS
 from shardkv.tools.inspect.judge.verdict import judge, verify_places
 from shardkv.tools.inspect.show.verdict_text import lines, title
 from shardkv.tools.inspect.words import Row, safe
@@ -26,7 +27,7 @@ from shardkv.tools.inspect.words import Row, safe
     "--html",
     "html_file",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Also write a page with the verdict, a log browser and the timeline. It contains keys and values.",
+    help="Also write a page with the incidents, a chart and the log. It contains keys and values.",
 )
 @REDACT
 @json_option
@@ -35,7 +36,8 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
 
     It checks every record, compares the peers of each group, and the groups with the configuration and with each other.
     Each finding has its evidence, its likely cause and the next step. "Fine" means that every peer's log and state
-    was checked.
+    was checked. The worst incidents, such as outages, follow the first line, and do not change the result. Only --html
+    looks for mass deletes and overwriting loads.
 
     Exit code 1 if there is a fault. Otherwise 3 if something could not be read, or a cluster's directory does not have all
     its peers.
@@ -44,27 +46,45 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     Example: shardkv inspect shardkv-data
     --json: one object: result (fine partial faulty) cluster configuration suspects peers [{name place gid peer running
     term last committed crashes}] findings [{severity (fault unchecked note) kind place text suspects evidence
-    cause advice}].
+    cause advice}] incidents {found [{kind title text groups peers since_ms until_ms earliest_ms latest_ms ongoing
+    doubt evidence cause advice keys undo finding}] not_looked_for command}.
     """
     if redact_values and html_file is None:
         raise click.UsageError("--redact-values needs --html")
     with progress_bar("checking") as progress:
         found = judge(directories, progress)
+    report = further = None
+    if html_file is not None:
+        from shardkv.tools.inspect.show.verdict_page import Report, traces_of
+
+        with progress_bar("the writes") as progress:
+            progress(0, 1)
+            report = Report(found, traces_of(found))
+        found = report.verdict
+    elif any(peer.gid and peer.last for peer in found.peers):  # only the log of a shard group has clients' writes
+        further = command("shardkv inspect", *directories, html="verdict.html")
     if as_json:
-        put_out({key: value for key, value in asdict(found).items() if key != "gaps"} | {"suspects": found.suspects})
+        put_out(_as_json(found, further, is_plain=report is None))
         for gap in found.gaps:
             click.echo(gap, err=True)
     elif all(peer.gid is None for peer in found.peers) and [one.severity for one in found.findings] == ["unchecked"]:
         click.echo(safe(f"Nothing could be checked: {title(found.findings[0], found)}"))
     else:
-        for line in lines(found):
+        for line in lines(found, further):
             click.echo(_fitted(safe(line)))
-    if html_file is not None:
-        from shardkv.tools.inspect.show.verdict_page import traces_of, verdict_page
-
+    if report is not None and html_file is not None:
+        for limit in report.limits:
+            click.echo(safe(limit), err=True)
         with progress_bar("the page") as progress:
-            write_page(html_file, verdict_page(found, traces_of(found), progress=progress, redact=redact_values).html())
+            progress(0, 1)
+            write_page(html_file, report.page(redact=redact_values).html())
     sys.exit(_exit_code(found, directories))
+
+
+def _as_json(found: Verdict, further: str | None, *, is_plain: bool) -> Row:
+    row = {key: value for key, value in asdict(found).items() if key != "gaps"}
+    incidents = {"found": row["incidents"], "not_looked_for": MASS_KINDS if is_plain else (), "command": further}
+    return row | {"suspects": found.suspects, "incidents": incidents}
 
 
 def _fitted(line: str) -> str:

@@ -28,7 +28,8 @@ class Incident:
 
     It lasted at least from `since_ms` to `until_ms`, and lies between `earliest_ms` and `latest_ms`. A time that no disk
     tells is None. `ongoing` means that the disks show no end. `doubt` says what else could explain the disks, and is empty
-    if they prove the incident. `keys` counts destroyed values, and `undo` is the command that saves them.
+    if they prove the incident. `keys` counts destroyed values, and `undo` is the command that saves them. `finding` is
+    the kind of the verdict's finding behind a fault.
     """
 
     kind: IncidentKind
@@ -47,6 +48,7 @@ class Incident:
     advice: str = ""
     keys: int | None = None
     undo: str | None = None
+    finding: str | None = None
 
 
 def ranked(incidents: Iterable[Incident]) -> tuple[Incident, ...]:

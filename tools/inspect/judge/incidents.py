@@ -72,6 +72,7 @@ def _fault(finding: Finding, members: Members) -> Incident:
         evidence=finding.evidence,
         cause=finding.cause,
         advice=finding.advice,
+        finding=finding.kind,
     )
 
 
@@ -131,7 +132,7 @@ def _lost_contact(group: Journals, findings: Sequence[Finding]) -> Iterator[Inci
                 f"{log.label} took {entries} that it could not commit, and {successor} was elected.",
                 (group.gid,),
                 (log.label,),
-                elected_ms,
+                min(log.facts.last_ms or elected_ms, elected_ms),
                 elected_ms,
                 known_ms(old.heartbeat_ms),
                 evidence=(f"{successor} heard no heartbeat for an election timeout",),

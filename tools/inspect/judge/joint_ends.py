@@ -128,7 +128,7 @@ def _incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
         doubt += " Copies of running peers look the same."
     return Incident(
         "ended-together",
-        f"{'All ' * members.issubset(names)}{len(names)} peers crashed or were killed",
+        f"{'All ' * members.issubset(names)}{len(names)} peers crashed or were killed{'' if restart_ms else ' in the end'}",
         f"{'Probably' if missed_ms else 'Perhaps'} at the same moment. {text}",
         tuple(sorted({one.gid for one in crashes})),
         tuple(names),

@@ -10,7 +10,9 @@ For a browser:
 
     verdict_page    builds the whole page. Begin to read here
     timeline_page   draws the peers over time, the logs and the owners of shards
+    cards           words the incidents, failures and changes beside the chart
     crash_table     lists the crashes and recoveries
-    log_browser     packs the entries for the script in `log_browser.html`
+    log_excerpt     chooses and reads the entries that the page lists
+    log_browser     packs the entries for the script in `log_browser.js`
     shiviz          writes the events with vector clocks, for the viewer ShiViz
 """

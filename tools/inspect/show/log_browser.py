@@ -1,4 +1,4 @@
-"""The log browser of the page: its data. `log_browser.html` beside this module has its layout and its script.
+"""The log browser of the page: its data. The files of the same name beside it have its markup, style and script.
 
 The data is compressed JSON, and the script puts it into the page only as text, so no key or value can become markup.
 """
@@ -8,30 +8,28 @@ from __future__ import annotations
 import json
 import zlib
 from base64 import urlsafe_b64encode
-from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED
-from shardkv.tools.common.page import Widget
+from shardkv.tools.common.page import Widget, group_name
 from shardkv.tools.inspect.answers import Members
-from shardkv.tools.inspect.ask.cluster_log import ALL_ENTRIES, ClusterLog
-from shardkv.tools.inspect.ask.group_history import Fork, renewals_after
+from shardkv.tools.inspect.ask.group_history import renewals_after
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.configs import Configuration
+from shardkv.tools.inspect.judge.incident import Incident
 from shardkv.tools.inspect.judge.timeline import Event
-from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, ranges, safe
+from shardkv.tools.inspect.show.log_excerpt import Excerpt
+from shardkv.tools.inspect.words import Row, ranges, safe
 
-OPERATIONS_MAX = 100_000
-"""The shard groups share this many operations, the newest ones. A transaction counts once for each of its keys."""
-CHARS_MAX = 32 << 20
-"""They also share this much JSON."""
-TEXT_MAX = 1000
-"""The words of an operation are cut after so many characters."""
 STORY = {
     "leader": "election",
     "truncation": "truncation",
     "caught-up": "caught-up",
+    "step-down": "step-down",
+    "journal": "journal",
     **{kind: kind for kind in ("start", "stop", "crash", "error", "snapshot", "pause", "deposed", "request")},
 }
 """The kinds of events that stand between the entries, and their names there."""
@@ -39,92 +37,55 @@ NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shard
 
 
 def log_browser(
-    traces: Sequence[PeerTrace], configs: Sequence[Configuration], events: Sequence[Event], hidden: Row
-) -> tuple[Widget | None, dict[int, list[Fork]]]:
-    """Return the browser, or None if no peer has a log, and the forks of each group.
-
-    `hidden` are the options of `listing.log` that redact values, if any.
-    """
-    # The last index is 0 if a peer has never had an entry, like a single configuration server.
-    logs = {trace.place: trace for trace in traces if trace.head.last.index}
+    excerpt: Excerpt,
+    traces: Sequence[PeerTrace],
+    configs: Sequence[Configuration],
+    events: Sequence[Event],
+    incidents: Sequence[Incident],
+    paths: Sequence[Path],
+) -> Widget | None:
+    """Return the browser, or None if no peer has a log. `paths` stand for the cluster in commands."""
+    logs = [trace for trace in traces if trace.head.last.index]
     if not logs:
-        return None, {}
-    limits: list[str] = []
-    log = ClusterLog(list(logs), None, {place: trace.name for place, trace in logs.items()}, limits.append)
-    # Only the shard groups divide the budget. The controllers, group 0, get one more share, or all if they are alone.
-    groups = len({trace.gid for trace in traces} - {0}) or 1
-    rows = log.entries("page", ALL_ENTRIES | hidden | {"outcomes": True, "tail": OPERATIONS_MAX // groups}, _encoded)
-    entries, counts = _newest(rows, CHARS_MAX // groups)
-    limits += _omissions(log, counts)
-    values = "are redacted: equal hashes mean equal values" if hidden else f"are cut after {PAGE_VALUE_BYTES:,} bytes"
+        return None
+    left_out = excerpt.total - len(excerpt.entries)
+    partial = (
+        f"{left_out:,} older entries are not listed or searched. `{command('shardkv inspect log', *paths)}` has all."
+    )
     rest = {
-        "limits": [*map(safe, [*limits, *log.limits]), f"values {values}", NOT_BY_KEY],
-        "disks": [_disk(trace, traces) for trace in logs.values()],
-        # The script places events between the entries by their time, and 0 means that it is unknown.
-        "events": [_event(event) for event in events if event.kind in STORY and event.time_ms],
+        "limits": [*map(safe, dict.fromkeys(excerpt.limits)), NOT_BY_KEY],
+        "partial": partial if left_out > 0 else "",
+        "names": {gid: group_name(gid) for gid in {0, *(trace.gid for trace in traces)}},
+        "disks": [_disk(trace, traces) for trace in logs],
+        "events": [*_story(events), *_marks(incidents)],
         # A configuration whose entry is not known to be committed may never have counted.
         "configs": [_config(config) for config in configs if config.committed],
     }
-    packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(entries)}]]".encode())).decode()
-    markup = Path(__file__).with_name("log_browser.html").read_text(encoding="utf-8")
-    forks = {gid: list(history.forks(hidden)) for gid, history in log.histories.items()}
-    return Widget("Log entries", markup.replace("PACKED_DATA", packed)), forks
+    packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(excerpt.entries)}]]".encode())).decode()
+    style, markup, script = (Path(__file__).with_suffix(end).read_text("utf-8") for end in (".css", ".html", ".js"))
+    data = f'<script id="packed" type="text/plain">{packed}</script>'
+    return Widget("Log", f'<style>{style}</style>{markup}{data}<script type="module">{script}</script>')
 
 
-def _omissions(log: ClusterLog, counts: Counter[int]) -> list[str]:
-    """Return a sentence for each group with more entries than the page has, which are `counts`."""
-    return [
-        f"group {gid}: this page has the newest {counts[gid]:,} of {total:,} entries; `shardkv inspect log` lists all"
-        for gid, total in sorted(log.totals.items())
-        if total > counts[gid]
-    ]
+def _story(events: Sequence[Event]) -> Iterator[list[object]]:
+    """Encode the events as the page's script reads them. What several peers did at once is one row."""
+    peers: dict[tuple[int, int, int, str, str], list[str]] = defaultdict(list)
+    for event in events:
+        # The script places events between the entries by their time, and 0 means that it is unknown.
+        if event.kind in STORY and event.time_ms:
+            peers[event.time_ms, event.gid, event.term, STORY[event.kind], event.text].append(event.peer)
+    for (*fields, text), names in peers.items():
+        who = names[0] if len(names) == 1 else f"each of {', '.join(sorted(names))}"
+        yield [*fields, safe(f"{who} {text}")]
 
 
-def _event(event: Event) -> list[object]:
-    """Encode an event as the page's script reads it."""
-    return [event.time_ms, event.gid, event.term, STORY[event.kind], safe(f"{event.peer} {event.text}")]
-
-
-def _encoded(row: Row) -> Row:
-    """Encode an entry as the page's script reads it."""
-    fields = (row[name] for name in ("gid", "index", "term", "time_ms", "fate", "forked", "peers"))
-    text = json.dumps([*fields, list(_operations(row))], separators=(",", ":"))
-    return {"gid": row["gid"], "time_ms": row["time_ms"], "text": text}
-
-
-def _newest(rows: Iterable[Row], chars: int) -> tuple[list[str], Counter[int]]:
-    """Return the newest entries as JSON, at most `chars` characters for each group, and their number by group."""
-    kept: dict[int, deque[tuple[int, str]]] = defaultdict(deque)
-    sizes: Counter[int] = Counter()
-    for number, row in enumerate(rows):
-        gid, text = row["gid"], row["text"]
-        kept[gid].append((number, text))
-        sizes[gid] += len(text)
-        while sizes[gid] > chars:
-            sizes[gid] -= len(kept[gid].popleft()[1])
-    ordered = sorted(one for some in kept.values() for one in some)
-    return [text for _, text in ordered], Counter({gid: len(some) for gid, some in kept.items()})
-
-
-def _operations(row: Row) -> Iterator[list[object]]:
-    """Yield [text, author, session, shard, outcome, keys, values] for each operation.
-
-    The outcome is null if it is not known.
-    """
-    # An entry without operations, such as a change of members, still needs a row in the list.
-    if not row.get("operations"):
-        yield [row["text"], "", "", None, "", [], None]
-    for one in row.get("operations", ()):
-        text = one["text"] if len(one["text"]) <= TEXT_MAX else f"{one['text'][:TEXT_MAX]}..."
-        session, outcome = f"{one['client']}#{one['seq']}" if "client" in one else "", one.get("outcome") or {}
-        keys = one["keys"] if "keys" in one else _keys_of_an_old_peer(one)
-        yield [text, one.get("by", ""), session, one.get("shard"), outcome.get("text"), keys, outcome.get("values")]
-
-
-def _keys_of_an_old_peer(part: Row) -> list[str]:
-    """Collect an operation's keys from the form jsonl, in which a running peer of 0.6.0 answers."""
-    inner = (one for name in ("checks", "steps", "otherwise") for one in part.get(name, ()))
-    return [part["key"]] if "key" in part else sorted({key for one in inner for key in _keys_of_an_old_peer(one)})
+def _marks(incidents: Sequence[Incident]) -> Iterator[list[object]]:
+    """Yield a row like that of an event for the beginning of each incident, and for the end of a long one."""
+    for rank, one in enumerate(incidents, 1):
+        if one.since_ms and one.groups:
+            yield [one.since_ms, one.groups[0], 0, "incident", f"Incident {rank}: {one.title}"]
+            if one.until_ms and one.until_ms > one.since_ms and not one.ongoing and not one.keys:
+                yield [one.until_ms, one.groups[0], 0, "incident", f"End of incident {rank}"]
 
 
 def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
+from math import inf
 
 from shardkv.places import peer_name
 from shardkv.tools.cluster.files.claim import REMOVED
@@ -19,33 +20,31 @@ from shardkv.tools.common.page import (
     Lane,
     Lanes,
     Page,
+    Rates,
     Span,
     Widget,
     group_name,
     roles,
 )
 from shardkv.tools.inspect.answers import Members
+from shardkv.tools.inspect.ask.activity import TICK_MS, Activity
 from shardkv.tools.inspect.ask.group_history import Fork, GroupHistory, groups_of
 from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.configs import Configuration
 from shardkv.tools.inspect.judge.event import Event, end_of
+from shardkv.tools.inspect.judge.joint_ends import IN_TURN_MS
 from shardkv.tools.inspect.judge.reasons import NO_MAJORITY
+from shardkv.tools.inspect.show.cards import FORK_TAB
 from shardkv.tools.inspect.show.crash_table import crash_table
-from shardkv.tools.inspect.words import clock, counted, ranges, span
+from shardkv.tools.inspect.words import clock, counted, named, ranges, safe, span
 
 CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""
 OPEN_END = 0.08
 """A crash without a later start gets at least this share of the chart, so that its open interval can be seen."""
-EXPLAINED_MAX = 4
-"""The text above the chart explains so many leaders."""
-_DEPOSED = {
-    "paused": "was paused, and was replaced meanwhile",
-    "cut-off": "was cut off, and was replaced meanwhile",
-    None: "was replaced without noticing it at once; its journal does not say why",
-}
-_ALONE = "stepped down, because it was cut off or its followers were down"
+COUNTS_MAX = 50_000
+"""The chart has at most so many counts of writes. In a long run, each stands for a longer time."""
 ROLE_AFTER = {
     **dict.fromkeys(("leader",), "leader"),
     **dict.fromkeys(("candidate", "pre-candidate"), "candidate"),
@@ -54,30 +53,27 @@ ROLE_AFTER = {
 }
 """What a peer is after an event."""
 SIGNS = (
-    Kind("start", "starts", "sign", sign="►"),
-    Kind("stop", "stops in good order", "sign", sign="■"),
-    Kind("crash", "crashed or was killed, probably within the dashed bar around it", "sign", BAD, "✕"),
-    Kind("error", "cannot start, or ends with an error", "sign", BAD, "!"),
-    Kind("pause", "a leader is paused", "sign", BAD, "‖"),
-    Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘"),
-    Kind("request", "is asked for a change", "sign", sign="?"),
-    Kind("truncation", "drops entries that its leader has overruled", "sign", sign="✂"),
-    Kind("caught-up", "has caught up with its leader", "sign", sign="✓"),
-    Kind("vote", "votes", "sign", sign="◦"),
-    Kind("members", "the members of the group change", "sign", sign="◆"),
+    Kind("start", "starts", "sign", sign="►", minor=True),
+    Kind("stop", "stops in good order", "sign", sign="■", minor=True),
+    Kind("crash", "missed", "sign", BAD, "✕"),
+    Kind("error", "cannot start, or ends with an error", "sign", BAD, "!", minor=True),
+    Kind("pause", "a leader is paused", "sign", BAD, "‖", minor=True),
+    Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘", minor=True),
+    Kind("truncation", "drops entries that its leader has overruled", "sign", sign="✂", minor=True),
+    Kind("members", "the members of the group change", "sign", sign="◆", minor=True),
 )
 KINDS = (
-    Kind("config", "a configuration is in force", colour=QUIET, told=True),
-    Kind("move", "shards move to their new groups", "half", 3, told=True),
+    Kind("config", "a configuration is in force", "faint", QUIET, told=True, minor=True),
+    Kind("move", "shards move to their new groups", "half", 3, told=True, minor=True),
     *ROLES,
-    Kind("deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True),
-    Kind("unknown", "unknown: it may still have run, and led; no disk says", "dashed", QUIET, told=True),
-    Kind("down", "probably down: another peer has missed it", "half", BAD, told=True),
     *SIGNS,
-    Kind("silent", "keeps no journal", "dashed", QUIET),
-    Kind("gone", "has no directory that can be read", "faint", BAD),
-    Kind("removed", "is no member any more", "faint", QUIET),
-    Kind("client", "a step of the test, see the list below", "faint", 4, told=True),
+    Kind("deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True, minor=True),
+    Kind("down", "down, or cut off", "dotted", BAD, told=True),
+    Kind("unknown", "no disk says", "dashed", QUIET, told=True),
+    Kind("silent", "keeps no journal", "dashed", QUIET, minor=True),
+    Kind("gone", "has no directory that can be read", "faint", BAD, minor=True),
+    Kind("removed", "is no member any more", "faint", QUIET, minor=True),
+    Kind("client", "a step of the test", "faint", 4, told=True, minor=True),
 )
 SIDES = (3, 4, 6, 7)
 """The colours of the sides of a fork."""
@@ -99,6 +95,7 @@ def page(
     browser: Widget | None = None,
     old: Sequence[PeerTrace] = (),
     forks: Mapping[int, Sequence[Fork]] | None = None,
+    activity: Activity | None = None,
 ) -> Page:
     """Build the page, without a verdict.
 
@@ -107,51 +104,78 @@ def page(
     """
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
-    begin = min((event.time_ms for event in shown), default=0)
-    end = _last_time(shown, traces)
-    axis = _time_axis(shown, traces, begin, end)
-    text = f"{_crashes(found, traces)} {len(shown)} events in {span(end - begin)}, from {clock(begin)} UTC."
+    axis = time_axis(found, traces)
+    begin, end = _extent(found, traces)
+    text = f"{_crashes(found, traces)} {len(shown)} events in {span(end - begin)}."
     if len(shown) < len(found):
         text += f" Without a time: {len(found) - len(shown)} more."
-    drawn = list(_drawn(found))
-    lanes = [*_changes(configs, begin, axis.end), *_peers(traces, configs, drawn, begin, axis.end)]
-    hint = "Times are in UTC."
-    if browser is not None:
-        hint += " Drag across the chart to list only the entries of that range."
-    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _lost_leaders(shown) + hint, timed=True)]
-    # The steps that a test's clients have told get their own lane and table, instead of rows among the events.
+    lanes = list(_changes(configs, begin, axis.end))
     if steps := [event for event in shown if event.kind == "client"]:
-        lane, grid = _steps(steps, begin)
-        lanes.append(lane)
-        blocks.append(grid)
-    if (crashes := crash_table(found)).rows:
-        blocks.append(crashes)
+        lanes.append(_steps(steps, begin))
+    lanes += _peers(traces, configs, list(_drawn(found)), begin, axis.end)
+    rates = _rates(activity, begin) if activity and any(activity.ticks.values()) else None
+    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _uncounted(activity), True, rates, folds=True)]
     if browser is not None:
         blocks.append(browser)
     groups = groups_of(traces)
-    blocks.append(_logs(groups, forks or {}))
     for gid, its_forks in sorted((forks or {}).items()):
         blocks += (_side_by_side(groups[gid], fork) for fork in its_forks)
+    blocks.append(_events([event for event in found if event.kind != "client"], begin))
+    if (crashes := crash_table(found)).rows:
+        blocks.append(crashes)
     if configs:
         blocks.append(_shards(configs))
-    blocks.append(_events([event for event in found if event.kind != "client"], begin))
-    return Page(f"What happened in cluster {traces[0].head.cluster[:8]}", blocks, text)
+    blocks.append(_logs(groups, forks or {}))
+    return Page(_title(traces, begin, end), blocks, text)
 
 
-def _last_time(shown: Sequence[Event], traces: Sequence[PeerTrace]) -> int:
-    """Return the time of the last event or entry."""
-    end = end_of(shown)
-    if not shown:  # the chart then begins at 0, and an entry's time would stretch it over decades
-        return end
-    return max([end, *(run["to_ms"] for trace in traces for run in (*trace.kept, *trace.runs))])
+def _title(traces: Sequence[PeerTrace], begin: int, end: int) -> str:
+    first, last = (clock(time_ms).partition(".")[0] for time_ms in (begin, end))
+    when = f"{first} to {last.removeprefix(first.partition(' ')[0]).strip()} UTC · " if begin else ""
+    disks = f"{counted(len(traces), 'disk')} of {counted(len({trace.gid for trace in traces}), 'group')}"
+    running = sum(trace.head.running for trace in traces) or "none"
+    return f"Cluster {traces[0].head.cluster[:8]} · {when}{disks}, {running} running"
 
 
-def _time_axis(shown: Sequence[Event], traces: Sequence[PeerTrace], begin: int, end: int) -> Axis:
+def _extent(found: Sequence[Event], traces: Sequence[PeerTrace]) -> tuple[int, int]:
+    """Return the first and the last time of an event or an entry."""
+    shown = [event for event in found if event.time_ms]
+    runs = [run for trace in traces for run in (*trace.kept, *trace.runs) if run["from_ms"]]
+    begin = min([*(event.time_ms for event in shown), *(run["from_ms"] for run in runs)], default=0)
+    return begin, max([end_of(shown), *(run["to_ms"] for run in runs)])
+
+
+def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace]) -> Axis:
     """Return the chart's axis, with room for the last crash that no start follows."""
-    open_ms = max((event.time_ms for event in shown if event.is_interval and event.until_ms is None), default=0)
+    begin, end = _extent(found, traces)
+    open_ms = max((event.time_ms for event in found if event.is_interval and event.until_ms is None), default=0)
     is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
     edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
     return Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
+
+
+def _rates(activity: Activity, begin: int) -> Rates:
+    step_ms = TICK_MS
+    while sum(len({tick.time_ms // step_ms for tick in ticks}) for ticks in activity.ticks.values()) > COUNTS_MAX:
+        step_ms *= 10
+    zero_ms = begin - begin % max(step_ms, 1000)
+    counts: dict[str, list[tuple[int, int, int]]] = {}
+    for gid, ticks in activity.ticks.items():
+        steps = ((n, list(some)) for n, some in groupby(ticks, lambda tick: (tick.time_ms - zero_ms) // step_ms))
+        counts[group_name(gid)] = [
+            (n, sum(tick.written for tick in some), sum(tick.deleted for tick in some)) for n, some in steps
+        ]
+    return Rates((zero_ms - begin) / 1000, step_ms / 1000, counts)
+
+
+def _uncounted(activity: Activity | None) -> str:
+    """Say where an empty chart does not mean that nothing was written."""
+    if activity is None:
+        return ""
+    sentences = [f"{safe(limit[0].upper() + limit[1:])}." for limit in activity.limits]
+    if gids := activity.compacted:
+        sentences.append(f"The writes of {named('group', gids)} before the first bar are compacted, and not known.")
+    return " ".join(sentences)
 
 
 def _drawn(events: Sequence[Event]) -> Iterator[Event]:
@@ -180,22 +204,6 @@ def _crashes(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
     return f"The disks record {counted(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
 
 
-def _lost_leaders(shown: Sequence[Event]) -> str:
-    """Explain the last few leaders that lost their group while their process lived."""
-    fates: dict[tuple[str, int], str] = {}
-    for event in shown:
-        if event.kind == "deposed":
-            fates[event.peer, event.term] = _DEPOSED[event.cause]
-        elif event.kind == "pause" or event.cause == NO_MAJORITY:
-            fates.setdefault((event.peer, event.term), "was paused" if event.kind == "pause" else _ALONE)
-        elif event.kind == "stop" and fates.get((event.peer, event.term)) == _ALONE:
-            del fates[event.peer, event.term]  # the whole group was being stopped
-    sentences = [f"{peer}, the leader of term {term}, {what}. " for (peer, term), what in fates.items()]
-    earlier = len(sentences) - EXPLAINED_MAX
-    more = f"The list of events has {earlier} more such leaders. " if earlier > 0 else ""
-    return "".join(sentences[-EXPLAINED_MAX:]) + more
-
-
 def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
     """Yield a lane that shows which configuration was in force, and on top of that when shards moved."""
 
@@ -219,7 +227,7 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
                 text += ", cancelled"
             if not config.finished:
                 text += ", not finished"
-            spans.append(Span("move", at(config.posted_ms), at(config.in_force_ms), text))
+            spans.append(Span("move", at(config.posted_ms), at(config.in_force_ms), text, "shards move"))
     if spans:
         yield Lane("configuration", spans)
 
@@ -280,7 +288,8 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
     signs = {kind.name for kind in SIGNS}
     bars: list[Span] = []
     marks: list[Span] = []
-    role_changes = []
+    role_changes: list[tuple[float, str, int]] = []
+    stops = {event.boot: event.time_ms for event in events if event.kind == "stop"}
     for event in events:
         since, until = at(event.time_ms), at(event.until_ms)
         # No `boot`: no journal has this election. Only its entry is left, which may be from an earlier disk.
@@ -288,23 +297,28 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
             text = f"was elected in term {event.term}; how long it led is unknown, because its journal is missing"
             bars.append(Span("unknown", since, until, text, f"term {event.term}, end unknown"))
         elif event.kind in ROLE_AFTER:
-            role_changes.append((since, ROLE_AFTER[event.kind], event.term))
+            role = ROLE_AFTER[event.kind], event.term
+            if not role_changes or role_changes[-1][1:] != role:  # a peer without a majority asks again and again
+                role_changes.append((since, *role))
         # Being deposed lasts until the peer learns of it, so it is a bar. A step-down has a sign only if the leader has
         # missed its majority. A crash whose time is known is no interval, and gets a plain sign.
         if event.kind == "deposed":
             bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
         elif event.cause == NO_MAJORITY:
-            marks.append(Span(NO_MAJORITY, since, None, event.text))
+            if stops.get(event.boot, inf) - event.time_ms > IN_TURN_MS:  # or else its whole group was being stopped
+                marks.append(Span(NO_MAJORITY, since, None, event.text))
         elif event.kind == "crash" and event.is_interval:
             # A crash leaves no record. It probably lies between the last sign of life and when the peer was missed or
-            # started again, so its sign goes in the middle.
+            # started again. Its sign is where it was noticed, since any earlier time would be a guess.
             missed = at(event.likely_until_ms or event.until_ms)
-            label = "unknown" if missed - since > end / 6 else ""  # in a narrower bar, the sign would cover the word
-            bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", label))
+            bars.append(
+                Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "idle, or down")
+            )
             # It is set if another peer has missed this one.
             if event.likely_until_ms:
-                bars.append(Span("down", missed, until, "is probably down", "probably down"))
-            marks.append(Span("crash", (since + missed) / 2, None, event.text))
+                bars.append(Span("down", missed, until, "is probably down, unless it is cut off"))
+            if event.likely_until_ms or event.until_ms:
+                marks.append(Span("crash", missed, None, event.text))
         elif event.kind in signs:
             marks.append(Span(event.kind, since, None, event.text))
     # An empty lane would look like a peer that never ran.
@@ -313,16 +327,14 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
     return [*roles(role_changes, end, begin), *bars, *marks]
 
 
-def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:
-    """Draw and list the steps of a test, as its clients told them. Each was told when it was done."""
+def _steps(steps: Sequence[Event], begin: int) -> Lane:
+    """Draw the steps of a test, as its clients told them. Each was told when it was done."""
     spans, before = [], 0.0
-    grid = Grid("Steps of the test", ["step", "done after", "what"], 3)
     for number, event in enumerate(steps, 1):
         at = (event.time_ms - begin) / 1000
         spans.append(Span("client", before, at, f"{number}: {event.text}", str(number)))
-        grid.add(str(number), f"{at:.3f} s", event.text, at=at)
         before = at
-    return Lane("step", spans, "Clients"), grid
+    return Lane("step", spans)
 
 
 def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
@@ -343,7 +355,7 @@ def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
         heading = f"{group_name(trace.gid)}, {most:,} entries"
         lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=most))
-    return Lanes("Logs", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there.")
+    return Lanes("Logs on disk", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there.", tab="Peers")
 
 
 def _forked(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commitment) -> Iterator[Span]:
@@ -370,12 +382,12 @@ def _side_by_side(group: GroupHistory, fork: Fork) -> Grid:
         for number, side in enumerate(fork.sides)
     ]
     title = f"The logs of group {group.gid} fork at entry {fork.at}"
-    grid = Grid(title, ["entry", *heads], 1 + len(heads))
+    grid = Grid(title, ["entry", *heads], 1 + len(heads), tab=FORK_TAB)
     for index in sorted({index for side in fork.sides for index in side.lines}):
         grid.add(str(index), *(side.lines.get(index, "") for side in fork.sides), bad=index == fork.at)
     last = max(trace.head.last.index for trace in group.traces.values())
     if grid.rows and last > (shown := int(grid.rows[-1].cells[0])):
-        grid.add(f"{shown + 1} to {last}", *["click on the log above"] * len(heads))
+        grid.add(f"{shown + 1} to {last}", *["see the tab Log"] * len(heads))
     return grid
 
 
@@ -394,7 +406,9 @@ def _shards(configs: Sequence[Configuration]) -> Lanes:
     groups = sorted({gid for config in configs for gid in config.shards})
     kinds = [Kind(str(gid), f"group {gid}" if gid else "no group", colour=gid or QUIET) for gid in groups]
     text = f"The last {CONFIGS_MAX} of {len(configs)} configurations." if len(configs) > CONFIGS_MAX else ""
-    return Lanes("Which group owns which shard", lanes, kinds, Axis(0, len(configs[-1].shards), unit="shard"), text)
+    return Lanes(
+        "Which group owns which shard", lanes, kinds, Axis(0, len(configs[-1].shards), unit="shard"), text, tab="Shards"
+    )
 
 
 def _events(shown: Sequence[Event], begin: int) -> Grid:
@@ -402,6 +416,9 @@ def _events(shown: Sequence[Event], begin: int) -> Grid:
     for event in shown:
         cells = (clock(event.time_ms), event.peer, event.kind, str(event.term or ""), event.text)
         grid.add(
-            *cells, at=max((event.time_ms or event.order_ms) - begin, 0) / 1000, bad=event.kind in ("crash", "error")
+            *cells,
+            at=max((event.time_ms or event.order_ms) - begin, 0) / 1000,
+            bad=event.kind in ("crash", "error"),
+            group=group_name(event.gid),
         )
     return grid

@@ -6,10 +6,11 @@ from collections.abc import Container, Iterator
 from pathlib import Path
 
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding, SeenPeer, Verdict, listed
-from shardkv.tools.inspect.words import counted, position
+from shardkv.tools.inspect.words import clock, counted, position
 
 COLUMNS = ("peer", "state", "term", "last entry", "committed")
 NAMED_MAX = 4
+INCIDENTS_MAX = 4
 HEADS = {"fault": "FAULT", "unchecked": "NOT CHECKED", "note": "note"}
 _RESERVATIONS = {
     "accepted-loss": "a loss was accepted",
@@ -117,9 +118,26 @@ def _crashes(counts: dict[str, int]) -> str:
     return f"The journals record {counted(sum(counts.values()), 'crash', 'crashes')}{who}."
 
 
-def lines(verdict: Verdict) -> Iterator[str]:
-    """Yield the whole verdict, for a terminal."""
+def _incident_lines(verdict: Verdict) -> Iterator[str]:
+    for one in verdict.incidents[:INCIDENTS_MAX]:
+        when = ""
+        if one.since_ms:
+            when = f", from {clock(one.since_ms)}"
+        elif one.earliest_ms:
+            when = f", {'the last one ' * (one.kind == 'ended-together')}after {clock(one.earliest_ms)}"
+        yield f"incident  {one.title}{when}"
+        if one.undo:
+            yield f"  {'to undo it:':<14}`{one.undo}`"
+    if (more := len(verdict.incidents) - INCIDENTS_MAX) > 0:
+        yield f"incident  and {more} more, which --json and --html list"
+
+
+def lines(verdict: Verdict, further: str | None = None) -> Iterator[str]:
+    """Yield the whole verdict, for a terminal. `further` is the command that looks for mass writes, if this one has not."""
     yield headline(verdict)
+    yield from _incident_lines(verdict)
+    if further:
+        yield f"Not looked for: mass deletes and overwriting loads. `{further}` finds them."
     needs_space = True
     for finding in verdict.findings:
         its_details = list(details(finding))

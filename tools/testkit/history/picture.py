@@ -4,8 +4,9 @@ order of the operations explains."""
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
-from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Page, Span
+from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Kind, Lane, Lanes, Page, Span
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, OPS, Op, text_of
 from shardkv.tools.testkit.history.search import KeyVerdict, Verdict, headline, reasons
 
@@ -44,11 +45,38 @@ def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> 
         text += f" {len(keys) - len(shown)} more keys are not shown."
     findings = [line for key in verdict.failed[:KEYS_SHOWN] for line in (headline(key), *reasons(key))]
     blocks: list[Block] = []
-    for key in shown:
-        blocks += [key_lanes(history, key), *_wrong_operations(key)]
-    return Page(
-        title, blocks, text, WORDS[verdict.verdict].format(verdict.rule), verdict.verdict != "ok", findings
-    ).html()
+    cards = []
+    for number, key in enumerate(shown):
+        # The first key is the chart, and has its operations listed below. Each further one is a tab.
+        lanes = key_lanes(history, key)
+        tab = f"Key {text_of(key.key)}" if number else "Operations"
+        blocks += [
+            replace(lanes, timed=not number, tab=tab),
+            *(replace(grid, tab=tab) for grid in _wrong_operations(key)),
+        ]
+        if not number:
+            blocks.append(_listed(lanes, tab))
+        if verdict.failed:
+            cards.append(_card(key, lanes, tab, is_chart=not number))
+    word = WORDS[verdict.verdict].format(verdict.rule)
+    top = f"{cards[0].title}." if cards else f"The history is {word}."
+    is_bad = verdict.verdict != "ok"
+    return Page(title, blocks, text, word, is_bad, findings, subject="History:", headline=top, incidents=cards).html()
+
+
+def _card(key: KeyVerdict, lanes: Lanes, tab: str, *, is_chart: bool) -> Card:
+    wrong = [span for lane in lanes.lanes for span in lane.spans if span.kind in ("wrong", "conflict")]
+    within = (min(span.begin for span in wrong), max(span.until for span in wrong)) if wrong and is_chart else None
+    details = [("Why", shortened(line)) for line in (headline(key), *reasons(key))]
+    return Card(lanes.title, headline(key), tone="bad", within=within, tab=tab, details=details)
+
+
+def _listed(lanes: Lanes, tab: str) -> Grid:
+    grid = Grid("The operations in the chart", ["client", "operation"], 2, tab=tab)
+    drawn = ((lane.name, span) for lane in lanes.lanes for span in lane.spans if span.kind != "state")
+    for client, span in sorted(drawn, key=lambda one: one[1].begin):
+        grid.add(client, span.text, at=span.begin, bad=span.kind == "wrong")
+    return grid
 
 
 def _wrong_operations(key: KeyVerdict) -> Iterator[Grid]:

@@ -1,0 +1,167 @@
+"""What counts as an incident, and how the verdict lists it. `test_true_timeline` compares outages with the truth."""
+
+import json
+import shlex
+from dataclasses import replace
+
+import pytest
+
+from shardkv import protocol as p
+from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, PAUSED, UNREACHABLE, Cause
+from shardkv.tools.demos.stories import make
+from shardkv.tools.inspect.ask.gather import survey
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.judge import mass_incidents
+from shardkv.tools.inspect.judge.incidents import incidents
+from shardkv.tools.inspect.judge.member_check import sort_out
+from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.inspect.show.verdict_page import Report, traces_of
+from tests.tools.inspect.accidents import delete, load, outage_and_delete, write_group
+from tests.tools.inspect.helpers import in_this_process, run
+from tests.tools.inspect.made import Made, note
+
+
+@pytest.fixture(autouse=True)
+def _no_processes():
+    with in_this_process():
+        yield
+
+
+def titles(folder):
+    verdict = judge([folder])
+    return [one.title for one in Report(verdict, traces_of(verdict)).verdict.incidents]
+
+
+@pytest.mark.slow
+def test_a_plain_verdict_lists_the_outage_and_names_the_command_that_finds_the_delete(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    folder = outage_and_delete(tmp_path / "my disks")
+    code, out, _ = run(folder)
+    plain = json.loads(run(folder, "--json")[1])
+    listed = plain.pop("incidents")
+    assert out.splitlines()[1:3] == [
+        "incident  Group 1 could take no write for 15.0 s, from 2023-11-14 22:13:30.000",
+        f"Not looked for: mass deletes and overwriting loads. `{listed['command']}` finds them.",
+    ]
+    assert listed["not_looked_for"] == ["mass-delete", "mass-overwrite"]
+    same_code, out, _ = run(*shlex.split(listed["command"])[2:], "--json")
+    whole = json.loads(out)
+    complete = whole.pop("incidents")
+    assert (same_code, whole, complete["not_looked_for"]) == (code, plain, [])
+    outage, mass = complete["found"]
+    assert [outage] == listed["found"] and (mass["kind"], mass["keys"]) == ("mass-delete", 300)
+    run(*shlex.split(mass["undo"])[2:])
+    assert (tmp_path / "undo.jsonl").read_text().count("secret") == 300
+
+
+# --- writes -----------------------------------------------------------------------------------------------------------
+
+FILLED = [(10 + n, load(range(n, 600, 6))) for n in range(6)]
+LATER = 60_000
+
+
+def every(pause_ms, count, write, begin_ms=LATER):
+    return [(begin_ms + pause_ms * n, write(n)) for n in range(count)]
+
+
+def queue(pause_ms):
+    puts = every(pause_ms, 150, lambda n: p.Put(b"job/%d" % n, b"x"))
+    return puts + every(pause_ms, 150, lambda n: p.Delete(b"job/%d" % n), LATER + 5 * pause_ms)
+
+
+WRITES = {
+    "100 deletes": ([(LATER, delete(range(100)))], "deleted 100"),
+    "99 deletes": ([(LATER, delete(range(99)))], None),
+    "deletes of absent keys": ([(LATER, delete(range(550, 750)))], None),
+    "a loop of deletes": (every(40, 200, lambda n: p.Delete(b"user/%04d" % n)), "deleted 200"),
+    "an overwriting load": ([(LATER, load(range(450, 650))), (LATER + 5, p.Put(b"user/0000", b""))], "overwrote 151"),
+    "a load of new keys": ([(LATER, load(range(600, 800)))], None),
+    "steady puts": (every(5, 200, lambda n: p.Put(b"user/%04d" % n, b"x")), None),
+    "batches of the same keys": (every(20, 8, lambda n: load(range(100))), None),
+    "paced batches": (every(1000, 10, lambda n: load(range(n, 600, 10))), None),
+    "a job every minute": (every(60_000, 4, lambda n: load(range(120))), None),
+    "a fast queue": (queue(4), None),
+    "a slow queue": (queue(300), None),
+    "a queue's worker deletes much else": ([*queue(300), (LATER + 20_000, delete(range(200)))], "deleted 203"),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", WRITES)
+def test_only_writes_that_destroy_much_and_stand_out_are_incidents(tmp_path, name):
+    writes, deed = WRITES[name]
+    assert titles(write_group(tmp_path, FILLED + writes)) == ([f"One client {deed} keys"] if deed else [])
+
+
+def test_steady_work_is_not_replayed(tmp_path, monkeypatch):
+    monkeypatch.delattr(mass_incidents, "list_runs")
+    assert titles(write_group(tmp_path, queue(300) + WRITES["paced batches"][0])) == []
+
+
+# --- journals ---------------------------------------------------------------------------------------------------------
+
+LEADS = [note(0, "start", 1), note(1, "leader", 2, 0)]
+FOLLOWS = [note(0, "start", 1), note(2, "follow", 2, 0)]
+BACK = [note(29_000, "start", 2, boot=2), note(30_001, "follow", 3, 1, 2), note(31_000, "stop", 3, boot=2)]
+ASKS = [*FOLLOWS, note(10_000, UNREACHABLE, 2, 0), note(10_000, "pre-candidate", 2)]
+WINS = [note(30_000, "leader", 3, 1), note(31_000, "stop", 3)]
+JOURNALS = {
+    "two are killed": ([LEADS + BACK, ASKS + WINS, FOLLOWS + BACK], "Group 1 probably could take no write for 20.0 s"),
+    "two go on without the third": (
+        [[*LEADS, note(27_000, "alive", 2), *BACK], ASKS + WINS, [*FOLLOWS, note(27_000, "alive", 2), *BACK]],
+        None,
+    ),
+    "the third has never reached the term": (
+        [LEADS + BACK, ASKS + WINS, [FOLLOWS[0], note(29_000, "start", 1, boot=2), *BACK[1:]]],
+        "Group 1 could take no write for 20.0 s",
+    ),
+    "only a follower's disk": ([[*ASKS, note(30_000, "follow", 3, 1)]], None),
+    "a new leader notes the old one's heartbeat": (
+        [[*LEADS, note(5, LAST_HEARTBEAT.format(1), 1, 2), *BACK], FOLLOWS + WINS],
+        None,
+    ),
+    "a hand-over to a fast clock": (
+        [[*LEADS, note(9000, "stop", 2)], [*FOLLOWS, note(29_999, Cause.HAND_OVER.value, 3, 0), *WINS]],
+        None,
+    ),
+    "all are paused": (
+        [[*LEADS, note(9000, f"{PAUSED}4000", 2)], FOLLOWS, FOLLOWS],
+        "Group 1 could take no write for 4.0 s",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", JOURNALS)
+def test_an_outage_needs_evidence(tmp_path, name):
+    journals, title = JOURNALS[name]
+    found = [one for one in judge([write_group(tmp_path, (), journals)]).incidents if one.kind == "outage"]
+    assert [(one.title, bool(one.doubt)) for one in found] == ([(title, "probably" in title)] if title else [])
+
+
+@pytest.mark.parametrize(("running", "wanted"), [(0, []), (1, ["Group 1 has no majority now"]), (2, [])])
+def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_path, running, wanted):
+    scope = scope_of([write_group(tmp_path, (), [LEADS, FOLLOWS, FOLLOWS])])
+    disks = survey(scope.places)
+    for disk in disks[:running]:
+        disk.facts = replace(disk.facts, running=True)
+    assert [one.title for one in incidents(sort_out(disks, scope), None, []) if one.kind == "outage"] == wanted
+
+
+@pytest.mark.parametrize(("apart_ms", "wanted"), [(50, [("server-1-1", "server-2-1")]), (5000, [])])
+def test_peers_of_two_groups_ended_together_if_they_were_missed_together(tmp_path, apart_ms, wanted):
+    for gid in (1, 2):
+        journal = [*LEADS, note(gid * apart_ms, UNREACHABLE, 2, 1), note(31_000, "stop", 2)]
+        Made(0, gid=gid, journal=journal).write(tmp_path)
+        Made(1, gid=gid, journal=[*FOLLOWS, BACK[0], note(31_000, "stop", 2, boot=2)]).write(tmp_path)
+    assert [one.peers for one in judge([tmp_path]).incidents if one.kind == "ended-together"] == wanted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("story", "kind"),
+    [("full-disk", "no-space"), ("partitioned-leader", "lost-contact"), ("killed-in-a-move", "not-served")],
+)
+def test_a_story_with_fine_disks_has_its_incident_first(tmp_path, story, kind):
+    make(story, tmp_path / story)
+    verdict = judge([tmp_path / story])
+    assert (verdict.result, [one.kind for one in verdict.incidents]) == ("fine", [kind, "ended-together"])
