@@ -56,6 +56,8 @@ def outages(group: Journals, shutdowns: Sequence[tuple[float, float]], end_ms: i
     `end_ms` is the last time at which the group was needed, and `is_due` means that it should be running now.
     """
     down = [log.label for log in group.voters if not log.facts.running]
+    if len(down) < group.blocking:  # it may have elected a leader while the other groups were being read
+        end_ms = min(end_ms, max(run.last_ms for run in group.runs))
     for gap in _gaps(group, end_ms):
         if not gap.end and is_due and len(down) >= group.blocking:
             yield _present_outage(group, gap, down)
