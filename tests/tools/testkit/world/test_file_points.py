@@ -3,6 +3,7 @@
 import asyncio
 import re
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -82,6 +83,16 @@ def test_kills_at_file_calls_come_last_and_a_limit_only_leaves_them_out() -> Non
         assert list(limited.items()) == list(older.items())
         assert not sweep.problem and not sweep.is_whole and "0 of 3 points for a kill" in sweep.summary()
         assert sweep.is_sample == ("most" in limit)
+
+
+def test_a_test_that_is_not_deterministic_after_a_kill_only_has_a_gap() -> None:
+    async def test(world, runs):
+        host = world.host("server", save_once)
+        await trio.sleep(next(runs))
+        host.crash()
+
+    sweep = swept(test, count(1), kinds=["kill"])
+    assert not sweep.problem and sweep.gaps == {sweeps.DIFFERS} and "0 of 3 power cuts" in sweep.summary()
 
 
 def test_the_states_of_a_large_write_do_not_crowd_out_the_kills(monkeypatch) -> None:

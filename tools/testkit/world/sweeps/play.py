@@ -385,7 +385,7 @@ class Play(trio.abc.Instrument):
             "scope, a real file, an `id()`."
         )
 
-    def size(self) -> tuple[int, ...]:
+    def size(self) -> tuple[str | int, ...]:
         """Of two failures, the smaller one is easier to understand."""
         lost_calls = sum(crash.lost_calls for crash in self.crashes)
         return self.series, len(self.crashes), lost_calls, *(cut.number for cut in self.cuts)

@@ -41,6 +41,7 @@ UNCAUGHT = (
     "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
     "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
 )
+DIFFERS = "some points at file calls or after a kill or pause, because the test differs from run to run"
 NO_POINT = {
     "crash": "no program sends anything, or changes a file in its folder",
     "cancel": "no call inside of `with world.cancellable():` ran",
@@ -260,6 +261,11 @@ class Sweep:
             ending = play(this)
             if ending.stops:
                 self.problem = f"The sweep was stopped at {this}: {ending.error}"
+            elif this.missed() and not ending.error and (this.series == AT_FILES or before.fault):
+                # A test of kills and pauses has to be deterministic only in its packets, and only up to its fault.
+                self.gaps.add(DIFFERS)
+                self._runs += 1
+                continue
             elif missed := this.missed():
                 self.problem = f"{missed}\nThat run has failed: {ending.error}" if ending.error else missed
             if self.problem:
