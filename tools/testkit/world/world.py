@@ -48,6 +48,7 @@ from shardkv.tools.testkit.world.sweeps.cancellable import Cancellable, MarkedCa
 from shardkv.tools.testkit.world.sweeps.file_points import FilePoints
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
 from shardkv.tools.testkit.world.sweeps.play import FINE, Play
+from shardkv.tools.testkit.world.sweeps.thread_points import ThreadPoints
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Host)
@@ -383,9 +384,9 @@ class World:
         marked = MarkedCalls(play)
         packets = PacketPoints(play, self.net, self.net.hosts, marked)
         packets.watch()
-        self._disks.stopper = files = FilePoints(play, self.net.hosts, packets)
+        self._disks.stopper = FilePoints(play, self.net.hosts)
         if "pause" in play.kinds:
-            self._simulation.holds_thread_s = files.holds_thread_s
+            self._simulation.threads = ThreadPoints(play, packets)
         if "cancel" in play.kinds:
             self._marked = marked
         if "crash" in play.kinds:

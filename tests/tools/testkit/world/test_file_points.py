@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -10,8 +11,9 @@ import pytest
 import trio
 
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
-from shardkv.tools.testkit.world.sweeps.file_points import IN_A_RUN, IN_A_THREAD, NO_KILLS
+from shardkv.tools.testkit.world.sweeps.file_points import IN_A_RUN, NO_KILLS
 from shardkv.tools.testkit.world.sweeps.play import AT_FILES, ONLY_OWN_CUTS, Play
+from shardkv.tools.testkit.world.sweeps.thread_points import ABANDONED, IN_A_THREAD
 from tests.support.inner_pytest import played, run_pytest, suite, swept
 from tests.support.pages import ROOT
 from tests.tools.testkit.world import record_servers
@@ -43,7 +45,7 @@ def test_a_sweep_without_kills_names_the_gap(kind) -> None:
 
 def test_the_report_names_the_paused_thread() -> None:
     (cause,) = swept(keeps_records, EARLY_RETRY, kinds=["pause"]).causes()
-    assert "a thread of server is paused for 65 s before it calls sync, at record_servers.py" in cause.play.fault
+    assert "a thread of server is paused for up to 65 s before it calls sync, at record_servers.py" in cause.play.fault
 
 
 def test_only_a_sweep_of_recoveries_adds_a_power_cut_of_its_own_after_a_kill() -> None:
@@ -77,12 +79,11 @@ def test_each_state_of_the_power_cut_after_a_kill_is_tried(kinds) -> None:
 
 def test_kills_at_file_calls_come_last_and_a_limit_only_leaves_them_out() -> None:
     swept(note_what_is_left, older := {})
-    points = {run.partition(":")[0] for run in older if run}
-    for limit in ({"runs": len(older) - 1}, {"most": len(points)}):
-        sweep = swept(note_what_is_left, limited := {}, kinds=["crash", "kill"], **limit)
-        assert list(limited.items()) == list(older.items())
-        assert not sweep.problem and not sweep.is_whole and "0 of 3 points for a kill" in sweep.summary()
-        assert sweep.is_sample == ("most" in limit)
+    sweep = swept(note_what_is_left, limited := {}, kinds=["crash", "kill"], runs=len(older) - 1)
+    assert list(limited.items()) == list(older.items())
+    assert not sweep.problem and not sweep.is_whole and "0 of 3 kills" in sweep.summary()
+    sweep = swept(note_what_is_left, {}, kinds=["crash", "kill"], most=2)
+    assert not sweep.problem and sweep.is_sample and "2 of 3 kills" in sweep.summary()
 
 
 def test_a_test_that_is_not_deterministic_after_a_kill_only_has_a_gap() -> None:
@@ -111,14 +112,15 @@ def test_no_kill_strikes_at_a_file_call_while_the_test_runs_something_there(back
     assert not play.points(AT_FILES) and play.gaps == {IN_A_RUN}
 
 
-def test_only_a_thread_that_makes_file_calls_for_a_request_is_paused() -> None:
+def test_only_a_thread_that_syncs_for_a_request_is_paused() -> None:
     def save():
         Path("a").write_text("x")
         sync("a", ".")
 
     async def answer(stream):
         await stream.receive_some()
-        await trio.to_thread.run_sync(int)
+        await trio.to_thread.run_sync(Path("b").touch)
+        await trio.sleep(2)
         await trio.to_thread.run_sync(save)
         await trio.to_thread.run_sync(sync, ".", abandon_on_cancel=True)
         await stream.send_all(b"+")
@@ -136,7 +138,27 @@ def test_only_a_thread_that_makes_file_calls_for_a_request_is_paused() -> None:
 
     played(play := Play((), kinds=["pause"]), test)
     (number,) = play.numbers(series=AT_FILES)
-    assert ".save, at" in play.points(AT_FILES)[number - 1].where and IN_A_THREAD in play.gaps
+    assert ".save, at" in play.points(AT_FILES)[number - 1].where and {IN_A_THREAD, ABANDONED} <= play.gaps
+
+
+def test_a_thread_in_the_background_goes_on_when_the_host_has_answered() -> None:
+    async def test(world):
+        async def answer(stream):
+            async with trio.open_nursery() as nursery:
+                if await stream.receive_some() == b"a":
+                    nursery.start_soon(trio.to_thread.run_sync, lambda: synced.append(sync(".")))
+                with suppress(trio.BrokenResourceError):
+                    await stream.send_all(b"+")
+
+        synced = []
+        world.host("server", trio.serve_tcp, answer, 7)
+        for request in (b"a", b"?"):  # the second reply shows that a pause of the host is over
+            await send(request)
+        await trio.sleep(1)
+        assert synced
+
+    sweep = swept(test, kinds=["pause"])
+    assert not sweep.failures and "1 of 1 kills or pauses" in sweep.summary()
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -146,7 +168,7 @@ def test_a_test_can_end_while_a_thread_is_paused(backend) -> None:
             await keeps_records(world, "", backend)
 
     sweep = swept(test, kinds=["pause"])
-    assert not sweep.failures and "1 of 1 points for a kill or pause" in sweep.summary()
+    assert not sweep.failures and "1 of 1 kills or pauses" in sweep.summary()
 
 
 SWEPT = """

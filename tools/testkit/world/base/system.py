@@ -38,8 +38,8 @@ class Simulation:
     """The test's own host."""
     nursery: trio.Nursery | None = None
     errors: list[BaseException] = field(default_factory=list)
-    holds_thread_s: Callable[[System, str, bool], float] | None = None
-    """In a sweep of pauses: how long a host's thread waits before the function of that name, if it can wait."""
+    threads: ThreadWatcher | None = None
+    """Only in a sweep of pauses."""
 
     @property
     def is_ending(self) -> bool:
@@ -51,6 +51,16 @@ class Simulation:
         self.errors.append(error)
         if self.nursery is not None:
             self.nursery.cancel_scope.cancel()
+
+
+class ThreadWatcher(Protocol):
+    """What may pause a thread: `sweeps.thread_points.ThreadPoints`."""
+
+    async def before_call(self, host: System, name: str, *, can_be_abandoned: bool) -> None:
+        """Offer the point before a thread calls the function `name`. Wait only if the pause strikes there."""
+
+    def after_call(self, host: System) -> None:
+        """Note that this function has ended."""
 
 
 class Power(Protocol):

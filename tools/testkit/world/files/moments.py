@@ -29,8 +29,7 @@ WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
 """There is most to lose just before a sync is done."""
 AFTER_A_SEND = "after a send"
 AFTER_A_CALL = "after its file call"
-IN_A_SYNC = ("in fsync", "in fdatasync", "in sync")
-AROUND_A_SYNC = (*IN_A_SYNC, AFTER_A_CALL)
+AROUND_A_SYNC = ("in fsync", "in fdatasync", "in sync", AFTER_A_CALL)
 """The names of the moments at which the sync of a rename may still be under way, or come next."""
 AFTER_A_RUN = " after `host.run` has returned without any sync"
 

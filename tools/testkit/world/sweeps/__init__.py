@@ -1,9 +1,10 @@
 """A fault at each point of a test: a crash, a broken connection, a cancellation, a kill or a pause.
 The caller makes a world for each run.
 
-sweep        chooses the runs, and groups their failures
-play         one run: counts the points, and causes a fault at the chosen ones
-cancellable  the calls that a test marks, whose steps are points
-packets      the points on the network, and their faults
-file_points  the kills and pauses at file calls
+sweep          chooses the runs, and groups their failures
+play           one run: counts the points, and causes a fault at the chosen ones
+cancellable    the calls that a test marks, whose steps are points
+packets        the points on the network, and their faults
+file_points    the kills at file calls
+thread_points  the pauses of a thread that syncs
 """

@@ -1,40 +1,30 @@
-"""The kills and pauses of a sweep that strike at file calls.
+"""The kills of a sweep that strike at file calls.
 
-A kill leaves unsynced changes for the restarted program to find. A pause holds one thread before its file calls, while
-the other tasks of its host go on. Either can make a server confirm what a later power cut takes.
+A kill leaves unsynced changes for the restarted program to find. It may then confirm what a later power cut takes.
 
 Looking for these points changes nothing in a run, so a sweep without "kill" looks too, and can say what it leaves out.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 
 from shardkv.tools.testkit.world.base import tasks
-from shardkv.tools.testkit.world.base.own_code import calling_line
-from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.files.host_files import HostFiles
-from shardkv.tools.testkit.world.files.moments import AFTER_A_SEND, IN_A_SYNC, with_line
-from shardkv.tools.testkit.world.sweeps.packets import PacketPoints, Processes
-from shardkv.tools.testkit.world.sweeps.play import AT_FILES, ONLY_OWN_CUTS, OWN_CUT, PAUSE_S, Play
+from shardkv.tools.testkit.world.files.moments import AFTER_A_SEND, with_line
+from shardkv.tools.testkit.world.sweeps.packets import Processes
+from shardkv.tools.testkit.world.sweeps.play import AT_FILES, ONLY_OWN_CUTS, OWN_CUT, Play
 
 NO_KILLS = 'a kill between two file calls, and then a power cut (add "kill" to `kinds`)'
 IN_A_RUN = "kills at file calls during `host.run`, or on a host without a program that starts again"
 IN_A_CALLBACK = "kills at file calls inside callbacks of SQLite, or in tasks that outlive their host"
-IN_A_THREAD = "a pause between a change and its sync inside one function of a thread"
-REQUEST_S = 1.0
-"""A thread counts as work for a request if it begins this soon after a packet."""
 
 
 class FilePoints:
-    """The file calls and threads of one run, as points for `play`. It is the `Stopper` of the hosts' files."""
+    """The file calls of one run, as points for `play`. It is the `Stopper` of the hosts' files."""
 
-    def __init__(self, play: Play, hosts: Mapping[str, Processes], packets: PacketPoints) -> None:
-        self._play, self._hosts, self._packets = play, hosts, packets
-        self._thread_point = 0
-        """The number of the point before the latest function of a thread, or 0 if there was none."""
-        self._thread_has_changed = False
+    def __init__(self, play: Play, hosts: Mapping[str, Processes]) -> None:
+        self._play, self._hosts = play, hosts
 
     def logs(self, host: HostFiles) -> bool:
         """See `Stopper`."""
@@ -57,8 +47,6 @@ class FilePoints:
                 play.gaps.add(ONLY_OWN_CUTS)
         if what == AFTER_A_SEND or not play.counts(series=AT_FILES):  # the packet has points of its own
             return ""
-        if host.system.pace.in_thread and self._thread_point:
-            self._note_call_of_thread(what)
         if not self._can_kill(host) or not play.offer(host.name, where := with_line(what), ("kill",), series=AT_FILES):
             return ""
         play.tell(f"{host.name} is killed and restarted{where}; its unsynced changes stay unsynced")
@@ -84,27 +72,3 @@ class FilePoints:
         if gap:
             self._play.gaps.add(gap)
         return not gap
-
-    def holds_thread_s(self, host: System, name: str, can_wait: bool) -> float:
-        """Offer the point before a thread calls the function `name`. Return how long the thread must wait first."""
-        play = self._play
-        self._thread_point, self._thread_has_changed = 0, False
-        # A test of pauses expects late replies. It need not expect a late start, during which connections are refused.
-        if not can_wait or not play.counts(series=AT_FILES) or self._packets.quiet_s(host.name) > REQUEST_S:
-            return 0.0
-        line = None if host.on_asyncio else calling_line(sys._getframe(1))  # there a pool's task makes the call
-        where = f" before it calls {name}{f', at {line}' if line else ''}"
-        if play.offer(host.name, where, ("pause",), series=AT_FILES):
-            play.tell(f"a thread of {host.name} is paused for {PAUSE_S:g} s{where}; its other tasks go on")
-            return PAUSE_S
-        if not play.cuts:
-            self._thread_point = len(play.points(AT_FILES))
-            play.idle_threads.add(self._thread_point)
-        return 0.0
-
-    def _note_call_of_thread(self, what: str) -> None:
-        self._play.idle_threads.discard(self._thread_point)
-        if what not in IN_A_SYNC:
-            self._thread_has_changed = True
-        elif self._thread_has_changed:  # a simulated thread runs its function without interruption
-            self._play.gaps.add(IN_A_THREAD)

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from math import inf
 from typing import Protocol
+
+import trio
 
 from shardkv.tools.testkit.world.net import breaking
 from shardkv.tools.testkit.world.net.links import Links
@@ -27,7 +28,6 @@ class Processes(Protocol):
     """The methods of `Host` with which a sweep stops its programs."""
 
     _running: bool
-    _life: int
     _callers: int
     paused: bool
 
@@ -48,12 +48,20 @@ class PacketPoints:
         self._play, self._net, self._hosts, self._marked = play, net, hosts, marked
         self._breaks = tuple(kind for kind in breaking.EFFECTS if kind in play.kinds)
         self._stops = tuple(kind for kind in ONLY_BY_NAME if kind in play.kinds)
-        self._last_stop_s: dict[tuple[str, int], float] = {}
-        """For each host and each of its starts: the time of the latest point for a kill or a pause."""
+        self._due_replies: dict[End, trio.Event] = {}
+        """The clients whose latest data has had no reply, oldest first. The reply's arrival sets the event."""
 
-    def quiet_s(self, host: str) -> float:
-        """Return the time since the running host had a point for a kill or a pause at a packet, or infinity."""
-        return self._net._clock.now - self._last_stop_s.get((host, self._hosts[host]._life), -inf)
+    def latest_due_reply(self, host: str) -> trio.Event | None:
+        """Return the event of the latest request that the host has not answered, if there is one."""
+        due = reversed(self._due_replies.items())
+        return next((reply for client, reply in due if client.far_host.name == host), None)
+
+    def _note_request_or_reply(self, sender: End) -> None:
+        if sender.is_server:
+            if sender.peer is not None and sender.peer in self._due_replies:
+                self._due_replies.pop(sender.peer).set()
+        elif sender.far_host is not sender.host and self._play.selects(sender.far_host.name):
+            self._due_replies[sender] = self._due_replies.pop(sender, trio.Event())
 
     def watch(self) -> None:
         """Attach to the network."""
@@ -91,6 +99,8 @@ class PacketPoints:
 
     def _at_data(self, sender: End) -> bool:
         """Offer the points of the data that is about to arrive. Return whether a fault has taken over its delivery."""
+        if "pause" in self._stops:
+            self._note_request_or_reply(sender)
         if self._play.struck:
             return False
         data = f"data from {sender.host.name}"
@@ -145,7 +155,6 @@ class PacketPoints:
         processes = self._hosts[host.name]
         if not processes._running or processes.paused or not self._swept_one(host):
             return ""
-        self._last_stop_s[host.name, processes._life] = self._net._clock.now
         if kind := self._play.offer(host.name, f" {when}", self._stops, series=series):
             effect = "is killed and restarted" if kind == "kill" else f"is paused for {PAUSE_S:g} s"
             other = end.far_host if host is end.host else end.host

@@ -148,8 +148,8 @@ class Play(trio.abc.Instrument):
         """The points since the last cut. After a cut, only those of that host up to its first send."""
         self._in_series: dict[str, list[Point]] = {FINE: [], AT_FILES: []}
         """The points of each series, in a run without a cut."""
-        self.idle_threads: set[int] = set()
-        """The points of `AT_FILES` whose thread has then made no file call. They are not tried."""
+        self.replies: dict[int, trio.Event | None] = {}
+        """For each point of a thread: the reply that was due if the thread has synced. It is tried only if that has come."""
         self.left_unsynced: Folder | None = None
         """The disk on which its kill has left unsynced changes, until it is seen without any."""
         self.struck: list[Point] = []
@@ -298,7 +298,8 @@ class Play(trio.abc.Instrument):
     def numbers(self, *, series: str = "") -> list[int]:
         """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
         if series:
-            idle = self.idle_threads if series == AT_FILES else ()
+            threads = self.replies if series == AT_FILES else {}
+            idle = {at for at, reply in threads.items() if reply is None or not reply.is_set()}
             return [at for at in range(1, len(self.points(series)) + 1) if at not in idle]
         last = {point.host: point for point in self.found if not point.kinds}
         return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]

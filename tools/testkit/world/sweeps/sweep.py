@@ -151,7 +151,7 @@ class _Stage:
 
 @dataclass
 class Sweep:
-    """All runs of one test. `most` counts for its points, and once more for those of all recoveries; None is no limit.
+    """All runs of one test. `most` counts for its points, and once more for each further `_Stage`; None is no limit.
     `runs` bounds all runs with a crash; None leaves that to `_bound`."""
 
     hosts: Sequence[str] = ()
@@ -202,8 +202,8 @@ class Sweep:
         for series in ("", FINE):
             self._stages[0].add([first], most, series=series)
             self._try_waiting(most, play)
-        at_files = _Stage("points for a kill or pause at a file call")
-        at_files.add([first], most and most - len(self._stages[0].chosen), series=AT_FILES)
+        at_files = _Stage("kills or pauses at file calls")
+        at_files.add([first], most, series=AT_FILES)
         self._try_last(at_files, play)
         later_cuts = _Stage("power cuts after a kill or pause")
         later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first

@@ -1,0 +1,70 @@
+"""The pauses of a sweep that hold one thread before it syncs, while the other tasks of its host go on.
+
+A test of pauses expects late replies. It need not expect a late start, or late work in the background of a host that
+answers. So a thread is held only for as long as a client waits for its reply.
+"""
+
+from __future__ import annotations
+
+import sys
+
+import trio
+
+from shardkv.tools.testkit.world.base.own_code import calling_line
+from shardkv.tools.testkit.world.base.pace import HELD_UP_S
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.files.host_files import HostFiles
+from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
+from shardkv.tools.testkit.world.sweeps.play import AT_FILES, PAUSE_S, Play
+
+IN_A_THREAD = (
+    "a retry between a change and its sync in one call of a thread (give the last sync a `to_thread` of its own)"
+)
+ABANDONED = "pauses of a thread that syncs with `abandon_on_cancel=True`"
+
+
+class ThreadPoints:
+    """The calls of threads in one run, as points for `play`. It is the world's `ThreadWatcher`."""
+
+    def __init__(self, play: Play, packets: PacketPoints) -> None:
+        self._play, self._packets = play, packets
+        self._reply: trio.Event | None = None
+        """In a run without a fault: the reply that was due when the running function began."""
+        self._point = self._syncs = self._changes = 0
+        """That function's point (0 if it has none), and the host's counts before it."""
+
+    async def before_call(self, host: System, name: str, *, can_be_abandoned: bool) -> None:
+        """See `ThreadWatcher`."""
+        play, self._reply, self._point = self._play, None, 0
+        if not play.counts(series=AT_FILES) or (reply := self._packets.latest_due_reply(host.name)) is None:
+            return
+        if not play.cuts:
+            self._reply, self._syncs, self._changes = reply, host.pace.syncs, host.part(HostFiles).moments.changes
+        if can_be_abandoned:  # the caller's own task stands in for the thread, so it could not leave one that is held
+            return
+        line = None if host.on_asyncio else calling_line(sys._getframe(1))  # there a pool's task makes the call
+        where = f" before it calls {name}{f', at {line}' if line else ''}"
+        if play.offer(host.name, where, ("pause",), series=AT_FILES):
+            play.tell(f"a thread of {host.name} is paused for up to {PAUSE_S:g} s{where}; its other tasks go on")
+            with trio.CancelScope(shield=True), trio.move_on_after(PAUSE_S):
+                await reply.wait()
+                await trio.sleep(HELD_UP_S[0])  # it may be the reply to a retry on the same connection
+        elif not play.cuts:
+            self._point = len(play.points(AT_FILES))
+            play.replies[self._point] = None
+
+    def after_call(self, host: System) -> None:
+        """See `ThreadWatcher`."""
+        if self._reply is None:
+            return
+        files, syncs = host.part(HostFiles), host.pace.syncs - self._syncs
+        has_committed = files.disk is not None and files.disk.has_databases and host.pace.asleep_s > 0
+        if not syncs and not has_committed:
+            return
+        if self._point:
+            self._play.replies[self._point] = self._reply
+        else:
+            self._play.gaps.add(ABANDONED)
+        # A simulated thread runs its function without interruption. Each sync counts as a change, too.
+        if 0 < syncs < files.moments.changes - self._changes:
+            self._play.gaps.add(IN_A_THREAD)
