@@ -243,11 +243,12 @@ def test_equal_pasts_are_not_decoded(played, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("words", ["verdict", "verify", "diff --group 1", "log"])
 def test_a_past_that_cannot_be_read_for_the_comparison_is_named(played, monkeypatch, words) -> None:
-    def maybe(verb, place, ask=group_history.maybe, **options):
-        return {} if (verb, place.name) == ("sums", "server-1-0") else ask(verb, place, **options)
+    def maybe_each(verb, places, ask=group_history.maybe_each, **options):
+        answers = ask(verb, places, **options)
+        return {at: {} if (verb, at.name) == ("sums", "server-1-0") else answers[at] for at in answers}
 
     verb, *rest = words.split()
     assert "was not compared" not in "".join(run(verb, played[0] / "after", *rest)[1:])
-    monkeypatch.setattr(group_history, "maybe", maybe)
+    monkeypatch.setattr(group_history, "maybe_each", maybe_each)
     told = " ".join("".join(run(verb, played[0] / "after", *rest)[1:]).split())
     assert "server-1-0 could not be read, so it was not compared" in told

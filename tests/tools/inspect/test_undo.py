@@ -78,6 +78,11 @@ def names(folder: Path) -> list[str]:
     return [one["run"] for one in listed(folder)[0]]
 
 
+async def show_life(cluster) -> None:
+    """Give each group an entry that changes nothing. Otherwise a copy of an idle group looks like an old one."""
+    await cluster.client().delete_many([f"missing/{number}" for number in range(16)], check=True, **PATIENT)
+
+
 class Model:
     """Each key's changes, as (whether an accident made it, value). A lock for each key makes their order known."""
 
@@ -142,6 +147,7 @@ def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, seed
                 await control.move(shard, 3 - (await control.query(**PATIENT)).shards[shard], **PATIENT)
                 await cluster.snapshot(rng.choice((1, 2)))
         world.net.conditions = RELIABLE
+        await show_life(cluster)
         write_directories(cluster._raft_groups(), folder := tmp_path / "paused")
         runs = listed(folder)[0]
         found = undone(folder, *(one["run"] for one in reversed(runs) if one["client"] != runs[0]["client"]))
@@ -163,6 +169,7 @@ def played_steps(folder: Path, *steps) -> Path:
         for step in steps:
             await trio.sleep(1)
             await step(cluster.client())
+        await show_life(cluster)
 
     return played(folder, story)
 
@@ -194,8 +201,9 @@ def test_a_repeated_load_and_a_delete_are_undone_together(accident) -> None:
     assert FILE.stat().st_mode & 0o077 == 0 and found.end["limits"] == []
     report = said(accident, delete, load, again)
     assert all(f"\n    {key}" in report for key in left_out) and later in report
-    since = report.split("--since ")[1].split()[0]
-    assert undone(accident, delete, load, again, "--since", since).values["b0"] == b"between"
+    assert undone(accident, delete, load, again, "--include-overwritten").values == found.values | {"b0": b"between"}
+    late = said(accident, delete, load, again, "--since", f"{RunName.parse(delete).first_ms}ms")
+    assert "themselves wrote 8 old values" in late and "load:" not in late and "themselves" not in report
 
 
 def test_the_first_run_alone_names_the_later_ones_even_beyond_the_named_keys(accident, monkeypatch) -> None:
@@ -203,6 +211,31 @@ def test_the_first_run_alone_names_the_later_ones_even_beyond_the_named_keys(acc
     _, load, again, _, delete, _ = names(accident)
     report = said(accident, load)
     assert "0 keys can be restored" in report and again in report and f"9 of those in {delete}" in report
+
+
+def test_an_empty_undo_replaces_no_earlier_file(accident) -> None:
+    FILE.write_text("earlier")
+    assert "no key to restore" in said(accident, names(accident)[1], "--output", FILE, code=3)
+    assert FILE.read_text() == "earlier"
+
+
+def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many(dict.fromkeys(KEYS, b"good"), check=True)
+        write_directories(cluster._raft_groups(), tmp_path / "old")
+        await trio.sleep(3)
+        await cluster.client().delete_many(KEYS, check=True)
+        await show_life(cluster)
+
+    folder = played(tmp_path / "new", story, replicas=3)
+    delete = names(folder)[-1]
+    for peer in (1, 2):
+        shutil.rmtree(folder / f"server-1-{peer}")
+    assert undone(folder, delete).values.keys() == {*KEYS}
+    shutil.rmtree(folder / "server-1-0")
+    for name, advice in (("server-1-0", "most of its peers"), ("server-1-1", "old copies")):
+        shutil.copytree(tmp_path / "old" / name, folder / name)
+        assert advice in undone(folder, delete, code=1).end["limits"][0]
 
 
 def test_the_printed_command_keeps_the_prefix_of_its_list(tmp_path) -> None:
@@ -264,6 +297,8 @@ def moved(tmp_path_factory) -> Path:
         await cluster.controller_client().move(0, 2, **PATIENT)
         await cluster.snapshot(1)
         await kv.put_many(dict.fromkeys(KEYS, b"worse"), check=True)
+        await trio.sleep(3)
+        await show_life(cluster)
 
     return played(tmp_path_factory.mktemp("moved"), story)
 

@@ -26,7 +26,6 @@ from shardkv.tools.common.json_rows import json_row, text_fields
 from shardkv.tools.inspect.ask.reader import is_address
 from shardkv.tools.inspect.ask.run_names import RunName
 from shardkv.tools.inspect.judge.undo import KeyUndo, Outcome, Request, Undo, undo_of
-from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.times import FORMS
 from shardkv.tools.inspect.words import Row, clock, counted, safe
 
@@ -35,7 +34,7 @@ NAMED = 100
 
 _REASONS: dict[Outcome, str] = {
     "changed": "changed since by another write. If that is part of the accident, add the name of its run",
-    "overwritten": "changed by another write, and then DAMAGED AGAIN by the accident",
+    "overwritten": "changed by another write, then DAMAGED AGAIN. --include-overwritten saves what that write left",
     "created": "created by the accident. A load deletes nothing, so delete these yourself",
     "expired": "whose old value has expired. If the accident has left a value there, delete it yourself",
     "absent": "created and deleted again by the accident, so there is nothing to do",
@@ -60,6 +59,11 @@ def _names(context: click.Context, parameter: click.Parameter, texts: tuple[str,
 )
 @click.option("--since", metavar="TIME", help=f"Undo only the writes at or after this time: {FORMS}.")
 @click.option("--prefix", default="", help="Undo only the writes to keys that begin with this.")
+@click.option(
+    "--include-overwritten",
+    is_flag=True,
+    help="If the runs wrote a key again after another write, save the key as that write left it.",
+)
 @click.option("--hex", "in_hex", is_flag=True, help="Give the prefix in hex, and show keys in hex in the text.")
 @SHARDS
 @json_option
@@ -69,6 +73,7 @@ def undo(
     output: Path | None,
     since: str | None,
     prefix: str,
+    include_overwritten: bool,
     in_hex: bool,
     shards: int | None,
     as_json: bool,
@@ -80,8 +85,8 @@ def undo(
     named, if another write has changed it since, if the runs created it, or if its old value has expired.
 
     The load overwrites what is written to these keys after this command, so pause their writers first.
-    Exit code 1 if the undo may be incomplete: the file is then written only if it is new. Exit code 3 if nothing was saved
-    because the disks cannot prove the old values.
+    Exit code 1 if the undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an
+    incomplete or empty undo would replace an older file.
 
     \b
     Example: shardkv inspect undo shardkv-data delete-49cb75d3b2adbea1-1769860800250+12 --output undo.jsonl
@@ -93,7 +98,7 @@ def undo(
     if output is not None and (output.is_symlink() or (output.exists() and not output.is_file())):
         fail(f"--output must be a regular file, not {output}", USAGE)
     since_ms = understood("--since", since, [directory], bound=True) or 0
-    request = Request(names, bytes.fromhex(key_hex(prefix, in_hex)), since_ms, wall_ms())
+    request = Request(names, bytes.fromhex(key_hex(prefix, in_hex)), since_ms, wall_ms(), include_overwritten)
     with ExitStack() as stack:
         with progress_bar("replaying") as progress:
             found = stack.enter_context(undo_of(directory, request, shards, progress))
@@ -110,9 +115,12 @@ def undo(
 def _save(found: Undo, file: Path) -> None:
     """Write all saved rows or none, so that only the user can read them. Raises `Failure`."""
     # It may be from an earlier try, when the disks still had everything.
-    if found.gaps and file.exists():
-        why = f"this undo may be incomplete ({'; '.join(found.gaps)})"
-        fail(f"nothing was saved: {why}, so it does not replace the older {file}. Give another --output", UNREACHABLE)
+    if (found.gaps or not found.counts["saved"]) and file.exists() and file.stat().st_size:
+        why = f"may be incomplete ({'; '.join(found.gaps)})" if found.gaps else "has no key to restore"
+        fail(
+            f"nothing was saved: this undo {why}, so it does not replace the older {file}. Give another --output",
+            UNREACHABLE,
+        )
     try:
         descriptor, part = mkstemp(".part", "undo-", file.parent)
         try:
@@ -147,6 +155,8 @@ def _report(found: Undo, file: Path | None, in_hex: bool) -> Iterator[str]:
     yield from _left_out(found, in_hex)
     yield from (f"-- not known: {limit}" for limit in found.limits)
     yield from (f"-- MAY BE INCOMPLETE: {gap}" for gap in found.gaps)
+    if own := sum(key.is_own for key in found.outcomes()):
+        yield f"-- CHECK --since: these runs themselves wrote {counted(own, 'old value')} earlier, which may be bad too"
     saved = counted(found.counts["saved"], "key")
     yield f"-- saved {saved} in {file}" if file else f"-- {saved} can be restored: add --output FILE to save them"
     where = ", except for the gaps above," if found.gaps else ""
@@ -176,6 +186,6 @@ def _key_line(key: KeyUndo, in_hex: bool) -> str:
     line = f"    {key_words(key.key, in_hex, len(key.key))}"
     if key.other:
         line += f"  by {key.other.run.by} in {RunName.of(key.other.run)}"
-    if key.again_ms:
-        line += f"; to get that back, undo with --since {iso(key.again_ms)}"
+        if key.other.run.kind == "transaction":
+            line += "; check it: add, append and expire build on the bad value"
     return line

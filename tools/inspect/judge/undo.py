@@ -1,23 +1,25 @@
 """The exact undo of some runs of writes: for each of their keys, the row to load, or why there is none.
 
 **The rule**: a key is saved only if the disks show the runs' first write to it, and no other write after that one.
+On request, only their writes after the last other one count.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from itertools import dropwhile, zip_longest
+from itertools import pairwise, zip_longest
 from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.machine.versioned import StoredRow
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.inspect.ask.group_moment import SKEW_MS
 from shardkv.tools.inspect.ask.key_writes import KeyWrite, KeyWrites
-from shardkv.tools.inspect.ask.reader import maybe
+from shardkv.tools.inspect.ask.reader import maybe_each
 from shardkv.tools.inspect.ask.run_names import RunName
 from shardkv.tools.inspect.ask.runs import RunList
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -26,30 +28,35 @@ from shardkv.tools.inspect.judge.doubts import DisksAtHand
 from shardkv.tools.inspect.judge.write_list import write_list
 from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.progress import Progress
+from shardkv.tools.inspect.words import Row
 
 Outcome = Literal["saved", "changed", "overwritten", "created", "expired", "absent", "unproven"]
 
 
 class Request(NamedTuple):
-    """What to undo: the named runs' writes to keys with `prefix`, from `since_ms` on. `now_ms` is when it was asked."""
+    """What to undo: the named runs' writes to keys with `prefix`, from `since_ms` on. `now_ms` is when it was asked.
+
+    With `include_overwritten`, a key that the runs wrote again after another write is saved as that write left it.
+    """
 
     names: Sequence[RunName]
     prefix: bytes
     since_ms: int
     now_ms: int
+    include_overwritten: bool
 
 
 class KeyUndo(NamedTuple):
     """What the undo does about one key. A saved key has its `old` row.
 
-    A changed key has the last `other` write. So has an overwritten one, which the runs wrote again at `again_ms`.
+    A changed or overwritten key has the last `other` write. `is_own`: the runs wrote the old row, before `since_ms`.
     """
 
     key: bytes
     outcome: Outcome
     old: StoredRow | None = None
     other: KeyWrite | None = None
-    again_ms: int | None = None
+    is_own: bool = False
 
 
 @contextmanager
@@ -58,8 +65,10 @@ def undo_of(directory: Path, request: Request, shards: int | None, progress: Pro
     try:
         with closing(KeyWrites(request.names, request.since_ms)) as writes:
             disks = DisksAtHand(scope_of([directory]))
+            # Before the writes, so that running peers show no later end than was read.
+            ends = {gid: [*maybe_each("disk_end", disks.places_of(gid)).values()] for gid in disks.gids if gid}
             listing = write_list(directory, request.prefix, shards, progress, watcher=writes, disks=disks)
-            yield Undo(request, writes, listing, disks)
+            yield Undo(request, writes, listing, disks, ends)
     except sqlite3.OperationalError as error:
         fail(f"the temporary file cannot be written ({error}): set TMPDIR", UNREACHABLE)
 
@@ -71,8 +80,11 @@ class Undo:
     up to `seen_until_ms`.
     """
 
-    def __init__(self, request: Request, writes: KeyWrites, listing: RunList, disks: DisksAtHand) -> None:
+    def __init__(
+        self, request: Request, writes: KeyWrites, listing: RunList, disks: DisksAtHand, ends: Mapping[int, list[Row]]
+    ) -> None:
         self._request, self._writes, self._listing = request, writes, listing
+        self._ends = ends
         self._start_ms = max(request.since_ms, min(name.first_ms for name in request.names))
         self._configs = _in_force_since(disks.configurations, self._start_ms)
         self._doubts = disks.of_writes()
@@ -80,7 +92,8 @@ class Undo:
         # As an owner, 0 is no group.
         self._gids = ({gid for config in self._configs for gid in config.shards} or {*writes.groups}) - {0}
         self._gids |= {gid for runs in writes.runs_of.values() for run in runs for gid in run.groups}
-        self.runs = [run for run in listing.runs if any(run in runs for runs in writes.runs_of.values())]
+        self._named = {run for runs in writes.runs_of.values() for run in runs}
+        self.runs = [run for run in listing.runs if run in self._named and run.last_ms >= request.since_ms]
         self.gaps = list(self._gaps_of_groups())
         self.limits = listing.limits
         self.counts = Counter(key.outcome for key in self.outcomes())
@@ -93,16 +106,18 @@ class Undo:
     def outcomes(self) -> Iterator[KeyUndo]:
         """Yield each key that the runs have changed, in order."""
         for key, writes in self._writes.by_key():
-            yield self._decide(key, list(dropwhile(lambda write: not write.chosen, writes)))
+            yield self._decide(key, writes)
 
     def _decide(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
-        """Decide about a key by its writes, which begin with the first chosen one."""
-        if others := [number for number, write in enumerate(writes) if not write.chosen]:
-            other, *again = writes[others[-1] :]
-            if again:
-                return KeyUndo(key, "overwritten", other=other, again_ms=again[0].time_ms)
-            return KeyUndo(key, "changed", other=other)
-        first, remains = writes[0], writes[-1].remains
+        """Decide about a key by all its writes."""
+        start = next(number for number, write in enumerate(writes) if write.chosen)
+        if others := [number for number in range(start, len(writes)) if not writes[number].chosen]:
+            other, start = writes[others[-1]], others[-1] + 1
+            if start == len(writes):
+                return KeyUndo(key, "changed", other=other)
+            if not self._request.include_overwritten:
+                return KeyUndo(key, "overwritten", other=other)
+        first, remains = writes[start], writes[-1].remains
         # The runs may have written the key earlier, in this group or in one that had the shard before.
         earlier_owners = {config.shards[first.shard] for config in self._configs if config.num < first.arrived}
         if not all(map(self._shows_the_start, {first.gid, *earlier_owners} - {0})):
@@ -112,7 +127,7 @@ class Undo:
         old = self._writes.old_row(first.old)
         if 0 < old.expires_ms <= self._request.now_ms:
             return KeyUndo(key, "expired")
-        return KeyUndo(key, "saved", old)
+        return KeyUndo(key, "saved", old, is_own=start > 0 and writes[start - 1].run in self._named)
 
     def _shows_the_start(self, gid: int) -> bool:
         """Return whether a group has one history, which is known from before the first write that is to be undone."""
@@ -131,6 +146,27 @@ class Undo:
                 yield f"group {gid} no longer keeps its writes up to {iso(after_ms)}{self._advice_after(after_ms)}"
             elif self._listing.complete_after[gid] is None:
                 yield f"the newest writes of group {gid} were not read"
+            elif not self._is_live(gid) and (end_ms := self._seen_until_ms(gid)) < self._needed_until_ms(gid):
+                way = (
+                    "give most of its peers" if self._is_minority(gid) else "they may be old copies, unless it was idle"
+                )
+                yield f"the disks of group {gid} end at {iso(end_ms)}, before the runs do: {way}"
+
+    def _is_minority(self, gid: int) -> bool:
+        return any(doubt.kind == "minority" and doubt.gid == gid for doubt in self._doubts)
+
+    def _is_live(self, gid: int) -> bool:
+        """Return whether a group is running, and enough of its logs were read to show each acknowledged write."""
+        return not self._is_minority(gid) and any(shape.running for shape in self._writes.groups[gid].shapes.values())
+
+    def _needed_until_ms(self, gid: int) -> int:
+        """Return the time that a group's disks must reach, to have all its writes of the runs."""
+        last_ms = max(name.last_ms for name in self._request.names)
+        if self._configs and gid not in self._configs[-1].shards:
+            left = [after.in_force_ms for config, after in pairwise(self._configs) if gid in config.shards]
+            last_ms = min(last_ms, max((time_ms or last_ms for time_ms in left), default=last_ms))
+        # Groups that crash together end a little apart. A follower may lack a write however recent its last one is.
+        return last_ms if self._is_minority(gid) else last_ms - SKEW_MS
 
     def _advice_after(self, after_ms: int) -> str:
         has_later_writes = any(name.last_ms > after_ms for name in self._request.names)
@@ -158,23 +194,22 @@ class Undo:
                 fail(f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs", USAGE)
         if not self.counts:
             fail(
-                f"--since is after the last write of these runs, at {iso(max(run.last_ms for run in self.runs))}", USAGE
+                f"--since is after the last write of these runs, at {iso(max(run.last_ms for run in self._named))}",
+                USAGE,
             )
         if self.counts["unproven"] and not self.counts["saved"]:
             fail(f"the disks cannot prove the old values: {why}", UNREACHABLE)
 
     def _seen_until_ms(self, gid: int) -> int:
         """Return a time up to which each acknowledged write of a group was seen."""
-        group = self._writes.groups[gid]
         last_write_ms = self._writes.last_write_ms.get(gid, 0)
-        # Peers that are behind may run for long without learning of a write.
-        if self._listing.complete_after[gid] is None or any(doubt[:2] == ("minority", gid) for doubt in self._doubts):
+        if self._listing.complete_after[gid] is None:
             return last_write_ms or self._start_ms
-        if any(shape.running for shape in group.shapes.values()):
-            return self._request.now_ms  # their logs were read after that
-        return max(
-            last_write_ms, *(int(maybe("disk_end", place).get("alive_ms", 0)) for place in group.places.values())
-        )
+        if self._is_live(gid):
+            return self._request.now_ms  # the logs were read after that
+        # A peer that is behind may run for long without learning of a write.
+        field = "written_ms" if self._is_minority(gid) else "alive_ms"
+        return max(last_write_ms, *(int(end.get(field, 0)) for end in self._ends[gid]))
 
 
 def _in_force_since(known: Sequence[Configuration], time_ms: float) -> list[Configuration]:
