@@ -29,9 +29,9 @@ MAX_GROUP_PEERS = 9
 MAX_EXPORTS = 10_000
 MAX_PORT = 65_535
 MAX_GID = MAX_PEER = (1 << 31) - 1
-MAX_INCARNATION = (1 << 63) - 1
 MAX_JSON_INTEGER = (1 << 53) - 1
 """JavaScript and jq round greater numbers, so new incarnations stay below it."""
+MAX_INCARNATION = (1 << 63) - 1
 """The largest integer of TOML."""
 
 

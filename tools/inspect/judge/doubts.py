@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import combinations
 from pathlib import Path
@@ -22,6 +23,7 @@ from shardkv.tools.inspect.ask.gather import read_again
 from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
 from shardkv.tools.inspect.ask.last_words import LastWords, of_these_disks
 from shardkv.tools.inspect.ask.peers import Peers
+from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
 from shardkv.tools.inspect.ask.scope import Scope
 from shardkv.tools.inspect.ask.traces import readable_traces
 from shardkv.tools.inspect.commitment import LogShape
@@ -367,13 +369,26 @@ def doubts_of_peer(peer: AtHand, last: int | None = None) -> list[Doubt]:
         return doubts
     proof = history.commitment(*(name for name, at in history.places.items() if not disks.is_renewed_since(at)))
     has = proof.through(own)
-    if (last is None or last > has) and _stays_without(peer.place, peer.head.cluster, gid, own, proof.last):
+    wanted = proof.last.index if last is None else min(last, proof.last.index)
+    is_behind = has < wanted and _stays_without(peer.place, peer.head.cluster, gid, own, proof.last)
+    # The first peer to stop in an orderly shutdown misses an election, which changes no key.
+    if is_behind and _may_have_commands(history, has + 1, wanted):
         text = (
             f"the newest writes of group {gid}: {peer.head.name} is behind, for the disks beside it have committed "
             f"entries up to {proof.last.index}. Give the cluster's directory"
         )
         doubts.append(Doubt("behind", gid, text))
     return doubts
+
+
+def _may_have_commands(history: GroupHistory, first: int, last: int) -> bool:
+    """Return whether a command is among these committed entries, or no log can tell."""
+    for name, log in history.shapes.items():
+        if log.first.index < first and last <= history.commitment().through(log):
+            with suppress(Unreadable):
+                blocks = log_lines(history.places[name], "count", first=first, last=last, kind="command", limit=1)
+                return any(block["counts"] for block in list(blocks))
+    return True
 
 
 def _stays_without(place: Path, cluster: str, gid: int, log: LogShape, entry: LogId) -> bool:

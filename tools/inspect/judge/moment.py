@@ -236,9 +236,12 @@ class _Directories:
     def _add_doubts(self, cluster: ClusterAt, group: GroupDisks) -> None:
         if group.found is None or group.gid not in self._at_hand.gids:
             return
+        owned = {shard for shard, gid in enumerate(self._controllers.owners) if gid == group.gid}
+        # An old copy may have gone on without a shard that it had got by this time, or with one that it had lost.
+        has_its_shards = all((copy.gid == group.gid) == (shard in owned) for shard, copy in cluster.copies.items())
         for doubt in self._at_hand.faults(group.gid):
             # A group that has gone on after a loss has really had this state. So has one with a later commit.
-            is_its_state = doubt.kind == "loss" or (doubt.kind == "old" and group.found.passed)
+            is_its_state = doubt.kind == "loss" or (doubt.kind == "old" and group.found.passed and has_its_shards)
             if is_its_state:
                 cluster.notes.append(doubt.sentence)
             else:
