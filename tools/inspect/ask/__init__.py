@@ -33,6 +33,7 @@ What several peers say together:
     runs           lists all recent writes as runs (`inspect history DIR`)
     run_names      names a run, and builds the command that undoes it
     key_writes     sorts the recent writes by key in a temporary database (`inspect undo`)
+    activity       counts the write requests of each group over time
     mass_writes    finds the mass deletes and loads among the runs
 
 A point in time (`--at`, see `judge.moment`):
