@@ -108,7 +108,10 @@ class DisksAtHand(Peers):
         # The survey usually has them all, which saves reading the controllers' logs.
         if known and 0 < known.stage.current <= CHANGES_MAX:
             stages = (stage for facts in self.facts_of(0) for stage in facts.stages or ())
-            if max(self._last_change(None), *(stage.posted for stage in stages)) == known.stage.current:
+            latest = max(self._last_change(None), *(stage.posted for stage in stages))
+            # Its moves come from the stored list of configurations, which may lack the last one.
+            given = {shard: new for _, shard, _, new in known.changes}
+            if latest == known.stage.current and given == dict(enumerate(known.stage.owners)):
                 return _Moves(known.stage.current, known.changes)
         owners: dict[int, int] = {}
         moves = []
