@@ -138,6 +138,6 @@ LIFE_BUGS = [
         ),
     ),
 ]
-"""These need a crash at a particular moment. The life misses `truncate`, which needs a log's end replaced by a shorter one."""
+"""These need a crash at a particular moment."""
 
 BUGS = [*RESTART_BUGS, *LIFE_BUGS]

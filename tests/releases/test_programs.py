@@ -90,6 +90,7 @@ LATER = ("68f5d17", "d33f166", "5b3992d", "d585126", "023e727", "ed7a4d5", "e416
 PROJECTS = ("bank", "client", "controllers", "counter", "disk", "invoices", "library")
 SCRIPTS = ("chaos.py", "count_exactly.py", "count_runs.py", "notes.py")
 """The files of these projects that their tests do not run."""
+LIFE = "docs/examples/recovery/test_life.py"
 
 
 def projects() -> list[tuple[str, str]]:
@@ -117,12 +118,21 @@ def test_the_example_projects_of_later_releases(release: str, name: str, tmp_pat
     assert " passed" in python(PYTEST, tmp_path)
 
 
+@pytest.mark.process
+@pytest.mark.system
+def test_the_life_of_a_controller_as_e416081_wrote_it(tmp_path: Path) -> None:
+    (tmp_path / "test_life.py").write_text(files("e416081")[LIFE], encoding="utf-8")
+    assert "2 passed" in python(f"{PYTEST} --sim-points=none", tmp_path)
+
+
 @pytest.mark.parametrize("release", LATER)
 def test_their_other_examples_are_still_those_of_the_docs(release: str) -> None:
     """Then the tests of the docs run them. Before you change such an example, give its old copy a test here. Only
     `list_log.py` may change: it reads the bytes on disk, which no release offers. The old Kubernetes example runs in
     tests/tools/cluster/test_kubernetes.py."""
     for path, text in files(release).items():
+        if (release, path) == ("e416081", LIFE):
+            continue
         if "/kubernetes/" in path and release in ("d33f166", "5b3992d"):
             assert text == files("5b3992d")[path], path
         elif path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
