@@ -54,7 +54,7 @@ def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardk
             await cluster.churn(0, seed="1")
         await cluster.kill("server-1-0")
         with pytest.raises(ClusterError, match="but server-1-0 is down"):
-            await cluster.churn(0)
+            await cluster.churn(1)
         await cluster.start("server-1-0")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.churn, 0)
@@ -65,5 +65,32 @@ def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardk
             nursery.cancel_scope.cancel()
         for _ in range(2):  # the same seed must not repeat the ids of requests
             assert churn.ELECTION in await cluster.churn(0)
+
+    shardkv_sim(body)
+
+
+@pytest.mark.sim_cluster_sweep("server-0-0", points="compact.done", down_s=2)
+def test_a_sweep_can_repeat_it_and_crash_a_peer_just_before_it(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
+        await cluster.snapshot(0)
+        assert await cluster.churn(0) == ALWAYS
+
+    shardkv_sim(body)
+
+
+def test_a_leave_meanwhile_is_a_wrong_call_and_the_group_may_then_be_down(shardkv_sim):
+    async def leave(cluster):
+        await trio.sleep(0.3)
+        await cluster.controller_client().leave([2])
+
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, replicas=1, shards=1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leave, cluster)
+            with pytest.raises(ClusterError, match="a group has left during the churn"):
+                await cluster.churn(0)
+        await cluster.stop("server-2-0")
+        assert await cluster.churn(0) == ALWAYS
 
     shardkv_sim(body)

@@ -9,14 +9,15 @@ only if it has seen the evidence.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
 
 import trio
 
-from shardkv.errors import Refused, leaves
-from shardkv.tools.cluster.errors import ClusterError
+from shardkv.config import ShardConfig
+from shardkv.errors import leaves
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.testkit.harness.churn_group import LIMIT_S, ChurnedGroup, Faults
 from shardkv.tools.testkit.harness.shard_mover import Move, ShardMover
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
@@ -47,7 +48,7 @@ async def churn(cluster: Faults, gid: int, seed: int) -> list[str]:
     async with checking_clients(cluster, LIMIT_S, False, PACE) as load:
         await (run := _Churn(cluster, gid, Random(seed), load)).run()
     happened = [event for event in EVENTS if event in run.happened]
-    remark = f"{title}: {', '.join(happened)}; {len(run.group.crashes)} crashes at named points"
+    remark = f"{title}: {', '.join(happened)}; {len(run.group.crashes)} of {run.group.traps} crash points reached"
     if left_out := [event for event in EVENTS if event not in happened]:
         remark += f"; did not happen: {', '.join(left_out)}"
     cluster._faults.remarks.append(remark)
@@ -67,8 +68,7 @@ class _Churn:
         """Play all episodes. Raise `AssertionError` if the cluster does something wrong, or hangs."""
         __tracebackhide__ = True
         async with self._limited("its beginning"):
-            groups = (await self._mover.wait_until_idle()).current.groups
-            self._can_move = len(groups) > 1 and self._gid in (0, *groups)
+            self._can_move = self._allows_moves((await self._mover.wait_until_idle()).current)
             leader = await self.group.whole()
         for name, episode in self._episodes():
             self._cluster._faults.lines.append(f"churn: {name}")
@@ -119,9 +119,16 @@ class _Churn:
 
     # --- changes of the configuration --------------------------------------------------------------------------------
 
+    def _allows_moves(self, config: ShardConfig) -> bool:
+        return len(config.groups) > 1 and self._gid in (0, *config.groups)
+
     async def _plan(self) -> tuple[Move, int]:
         """Choose a move that concerns the group. Also return another group without which it cannot end."""
         config = (await self._mover.wait_until_idle()).current
+        if not self._allows_moves(config):
+            raise WrongCall(
+                "a group has left during the churn, which needs it: change the configuration before or after"
+            )
         move = self._mover.plan(config)
         if (source := config.shards[move.shard]) == self._gid:
             return move, move.gid
@@ -168,10 +175,7 @@ class _Churn:
     async def _cancelled_change(self, leader: str) -> None:
         __tracebackhide__ = True
         async with self._held_change() as move:
-            try:
-                await self._control.cancel(move.request, deadline_s=None)
-            except Refused:  # the change has not begun
-                return
+            await self._control.cancel(move.request, deadline_s=None)
             is_held = any(self._cluster._state(peer) == "paused" for peer in self._cluster.addresses())
             # The leader now waits for the paused source. Its successor has only the stored cancel to go by.
             await self.group.kill(leader := await self.group.leader())
@@ -242,9 +246,10 @@ class _Churn:
         await self.group.append(leader, 2)
         await self.group.whole()
         await self.group.kill(peer := self._rng.choice(self.group.peers))
-        with suppress(ClusterError):  # a compaction has left no entry
+        try:
             await self._cluster.damage(peer, part="log")
-            self.happened.add(LOST_DATA)
+        except ClusterError as error:  # a compaction has left no entry
+            self._cluster._faults.remarks.append(f"the churn damaged no log: {error}")
         await self.group.crash_during(self.group.whole, peer, self._point("save"))  # while it may not vote yet
 
     async def _damaged_state(self, leader: str) -> None:

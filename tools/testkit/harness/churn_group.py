@@ -61,6 +61,8 @@ class ChurnedGroup:
         """What the running peers said in the last wait."""
         self.crashes: list[str] = []
         """The points at which a peer has crashed."""
+        self.traps = 0
+        """How many such crashes were planned."""
 
     async def leader(self) -> str:
         """Wait for a leader that a majority follows."""
@@ -121,6 +123,7 @@ class ChurnedGroup:
         """Crash a peer if it reaches the point during the block, and start it again afterwards."""
         lines = self._cluster._faults.lines
         place = len(lines)
+        self.traps += 1
         lines.append(f"crash_at {peer} {point}")
         async with self._cluster._trap(peer, point, occurrence) as trap:
             yield trap

@@ -13,6 +13,7 @@ from difflib import get_close_matches
 from functools import partial
 from math import inf
 from pathlib import Path
+from random import Random, SystemRandom
 from typing import Any, Literal
 
 import trio
@@ -32,7 +33,7 @@ from shardkv.tools.common.cuts import between
 from shardkv.tools.inspect.api import Disks, Peer
 from shardkv.tools.testkit.harness.awaits import needs_trio
 from shardkv.tools.testkit.harness.churn import churn
-from shardkv.tools.testkit.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, Trap, points
+from shardkv.tools.testkit.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, Trap, points, swept_at
 from shardkv.tools.testkit.harness.damage import Chooser, last_entry, state_position, stored_configuration
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.progress import Progress, followed_leader
@@ -136,9 +137,9 @@ class Cluster(ABC):
         `seed` draws their order, their victims, and the points at which peers crash. By default it is the test's seed. The
         call also moves shards, and pauses another group for a moment. Afterwards the same peers run, and have caught up.
 
-        Raises `AssertionError` if the cluster answers wrongly or does not recover, and `ClusterError` if a fault is already
-        in force. A `ProcessCluster` needs `cuts=True`. Cause no faults of your own meanwhile. A call that is cancelled may
-        leave peers down.
+        Raises `AssertionError` if the cluster answers wrongly or does not recover, and `ClusterError` if a peer of the group
+        does not run, or a link or disk has a fault. A `ProcessCluster` needs `cuts=True`. Meanwhile, cause no faults and do
+        not change the configuration. A call that is cancelled may leave peers down.
         """
         __tracebackhide__ = True
         self._need_group(gid)
@@ -146,8 +147,10 @@ class Cluster(ABC):
             raise WrongCall(f"seed={seed!r}: it must be a whole number")
         if self._has_ended or not self._service:
             raise WrongCall("a churn needs a running cluster with controllers and the key/value service")
-        if faults := ["another churn runs"] if self._churns else self._active_faults():
-            raise WrongCall(f"a churn needs a cluster without other faults, but {', '.join(faults)}")
+        down, by_a_sweep = self._down(), {*map(swept_at, points())}  # those come back by themselves
+        peers = [name for name in self.addresses(gid) if down.get(name) not in by_a_sweep]
+        if faults := ["another churn runs"] if self._churns else self._active_faults(peers):
+            raise WrongCall(f"a churn needs a group without other faults, but {', '.join(faults)}")
         self._cut(self._cuts)  # real peers that cannot be cut off refuse now, and not in the middle
         self._churns = True
         try:
@@ -704,9 +707,10 @@ class Cluster(ABC):
         yield
         lines[place] = line
 
-    def _active_faults(self) -> list[str]:
-        """Describe the peers that do not run, and the faults of links and disks that are in force."""
-        faults = [f"{name} is {state}" for name in self.addresses() if (state := self._state(name)) != "running"]
+    def _active_faults(self, peers: Iterable[str] | None = None) -> list[str]:
+        """Describe those of these peers, or of all, that do not run, and the faults of links and disks in force."""
+        names = self.addresses() if peers is None else peers
+        faults = [f"{name} is {state}" for name in names if (state := self._state(name)) != "running"]
         faults += [f"the disk of {name} has a fault" for name in self._disk_faults]
         if any(self._cuts):
             faults.append("links are cut or slow")
@@ -823,6 +827,9 @@ class Cluster(ABC):
     @abstractmethod
     def _check_audit(self) -> None:
         """Raise `AssertionError` now if the audit has found a difference."""
+
+    def _workload_rng(self) -> Random:
+        return Random(SystemRandom().getrandbits(64))  # a `World` seeds this too
 
     def _repairs_state(self) -> bool:
         """Return whether a running peer that finds its state damaged gets a new one, and does not exit."""

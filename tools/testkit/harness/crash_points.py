@@ -28,6 +28,11 @@ def crashed_at(point: str) -> str:
     return f"it crashed at {point}, as the test asked"
 
 
+def swept_at(point: str) -> str:
+    """Return the same sentence for the crash of a sweep."""
+    return f"the sweep crashed it at {point}"
+
+
 def down_lines(down: dict[str, str]) -> list[str]:
     """Return the first lines of a failed test's report: one for each peer that is down. `down` maps a peer's name to the
     reason."""

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import count
-from random import Random, SystemRandom
+from random import Random
 from typing import Any, Protocol
 
 import trio
@@ -58,6 +58,8 @@ class Target(Peers, Protocol):
     def client(self, **options: Any) -> Any: ...
 
     def controller_client(self) -> ControllerClient: ...
+
+    def _workload_rng(self) -> Random: ...
 
 
 class CheckingClients:
@@ -238,7 +240,7 @@ class CheckingClients:
             await self._prepare(prefix)
         if silent := self._unanswered(limit_s):
             raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
-        rng = Random(SystemRandom().getrandbits(64))  # a world seeds this too
+        rng = self._cluster._workload_rng()
         if reconfigure:
             self._mover = ShardMover(self._cluster.controller_client(), rng, lambda: self._cluster._settling > 0)
             nursery.start_soon(self._mover.run, self._stopping)

@@ -351,6 +351,11 @@ class SimCluster(CrashableGroups):
         self._controller_clients.add(client := ControllerClient(rpc, self.store._addresses, rng))
         return client
 
+    def _workload_rng(self) -> Random:
+        if isinstance(self._world, JoinedWorld):
+            return super()._workload_rng()
+        return self._world.rng("workload", len(self._faults.lines))  # a `SimWorld` does not seed `SystemRandom`
+
     # --- members -------------------------------------------------------------------------------------------------
 
     async def _add_peer(self, gid: int) -> str:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from shardkv.tools.testkit.harness.crash_points import swept_at
 from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup
 from shardkv.tools.testkit.sim_cluster.points import kill_all, watching_all
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
@@ -109,7 +110,7 @@ class Run:
             world.note(line := f"the sweep: {self.crash.in_words()}")
             world._faults.lines.append(line)
             victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
-            why = f"the sweep crashed it at {point}"
+            why = swept_at(point)
             self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]
             world._after_crash(self._down_s, lambda: self._restart(group))
             kill_all(group, victims, why)
