@@ -23,7 +23,8 @@ class Tab:
     """One tab. `events` has what the browser has reported since the last `open`."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self._process, self._unread, self._session = process, b"", {}
+        assert process.stdin and process.stdout
+        self._input, self._output, self._unread, self._session = process.stdin, process.stdout, b"", {}
         self.events: list[dict[str, Any]] = []
         target = self.call("Target.createTarget", url="about:blank")
         self._session = self.call("Target.attachToTarget", **target, flatten=True)
@@ -32,21 +33,19 @@ class Tab:
 
     def _receive(self) -> dict[str, Any]:
         while b"\0" not in self._unread:
-            assert select.select([self._process.stdout], [], [], LIMIT_S)[0], "the browser does not answer"
-            part = self._process.stdout.read(1 << 16)
+            assert select.select([self._output], [], [], LIMIT_S)[0], "the browser does not answer"
+            part = self._output.read(1 << 16)
             assert part, "the browser has ended"
             self._unread += part
         message, _, self._unread = self._unread.partition(b"\0")
-        return json.loads(message)
+        return dict(json.loads(message))
 
     def call(self, method: str, **params: Any) -> dict[str, Any]:
-        self._process.stdin.write(
-            json.dumps({"id": 1, "method": method, "params": params, **self._session}).encode() + b"\0"
-        )
+        self._input.write(json.dumps({"id": 1, "method": method, "params": params, **self._session}).encode() + b"\0")
         while "id" not in (message := self._receive()):
             self.events.append(message)
         assert "result" in message, message
-        return message["result"]
+        return dict(message["result"])
 
     def reported(self, method: str) -> list[dict[str, Any]]:
         return [event["params"] for event in self.events if event["method"] == method]

@@ -117,7 +117,7 @@ def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
     waiting = {"waiting": mean(lambda one: one.blocked)}
     yield Lane("calls per second", chart=Lines("", "", "", calls, filled=True, height=80))
     yield Lane("latency in ms", chart=Lines("", "", "", latencies, log_y=True, height=70))
-    yield Lane("waiting clients", chart=Lines("", "", "", waiting, filled=True, height=40))
+    yield Lane("waiting clients", chart=Lines("", "", "", waiting, filled=True, height=60))
 
 
 def _faults(bands: Sequence[Band]) -> Iterator[Lane]:

@@ -55,7 +55,7 @@ function search(changes) {
 function selectionOf(card) {
   const ends = card.during ?? card.within, whole = axis.end - axis.begin;
   const margin = ends && Math.max((ends[1] - ends[0]) / 4, Math.min(whole / 15, 10));
-  const range = ends ? rangeText([ends[0] - margin, ends[1] + margin]) : "";
+  const range = ends && ends[1] - ends[0] < whole ? rangeText([ends[0] - margin, ends[1] + margin]) : "";
   return { item: card.item, around: card.item, range, group: card.groups.length === 1 ? card.groups[0] : "", tab: card.tab };
 }
 

@@ -43,7 +43,7 @@ function drawTicks() {
   const [from, to] = view(), most = Math.max(trackBox().width / TICK_PIXELS, 2), step = roundStep((to - from) / most);
   const shift = axis.zero % (1000 * step) / 1000, first = Math.ceil((from + shift) / step);
   const times = Array.from({ length: most + 1 }, (_, count) => (first + count) * step - shift);
-  chart.querySelector(".ticks")?.replaceChildren(...times.filter((at) => at < to - (to - from) * 0.7 / most)
+  chart.querySelector(".ticks")?.replaceChildren(...times.filter((at) => at < to - (to - from) * 0.8 / most)
     .map((at) => place(element("s", timeText(at, step)), at)));
 }
 
@@ -61,9 +61,9 @@ function drawRate(track, counts, peaks) {
     const height = heights[side] * Math.max(Math.sqrt(sum[side] / peaks[side]), 0.06), across = step * scale - 1000 / width;
     return `M${(rates.begin + bar * step - from) * scale} ${base}v${height}h${across}V${base}`;
   }).join("")));
-  all("small", track).forEach((label, side) => {
-    label.textContent = peaks[side] ? `${side ? "deleted: " : ""}${number(Number((peaks[side] / step).toPrecision(3)))}` : "";
-  });
+  const deletes = [...sums.values()].reduce((total, sum) => total + sum[1], 0);
+  const labels = [`peak ${number(Number((peaks[0] / step).toPrecision(3)))}/s`, `${number(deletes)} deleted`];
+  all("small", track).forEach((label, side) => { label.textContent = peaks[side] ? labels[side] : ""; });
   track.title = `Each bar is the mean of ${number(step)} s, on a square-root scale. Refused and repeated requests count too.`;
   return peaks;
 }

@@ -8,6 +8,7 @@ import pytest
 
 from shardkv import protocol as p
 from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, PAUSED, UNREACHABLE, Cause
+from shardkv.raftlog.types import Membership
 from shardkv.tools.demos.stories import make
 from shardkv.tools.inspect.ask.gather import survey
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -16,6 +17,7 @@ from shardkv.tools.inspect.judge.incidents import incidents
 from shardkv.tools.inspect.judge.member_check import sort_out
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.show.verdict_page import Report, traces_of
+from tests.tools.inspect import made
 from tests.tools.inspect.accidents import delete, load, outage_and_delete, write_group
 from tests.tools.inspect.helpers import in_this_process, run
 from tests.tools.inspect.made import Made, note
@@ -145,6 +147,13 @@ def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_pat
     for disk in disks[:running]:
         disk.facts = replace(disk.facts, running=True)
     assert [one.title for one in incidents(sort_out(disks, scope), None, []) if one.kind == "outage"] == wanted
+
+
+def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, monkeypatch):
+    monkeypatch.setattr(made, "MEMBERS", Membership(made.MEMBERS.voters[:1]))
+    write_group(tmp_path, (), [[*LEADS, BACK[0], note(29_500, "stop", 2, boot=2)]])
+    (one,) = judge([tmp_path]).incidents
+    assert (one.title, one.since_ms) == ("Group 1 had no running peer for up to 29.0 s", None) and one.doubt
 
 
 @pytest.mark.parametrize(("apart_ms", "wanted"), [(50, [("server-1-1", "server-2-1")]), (5000, [])])

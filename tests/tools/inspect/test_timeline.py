@@ -56,9 +56,9 @@ def cluster(folder: Path) -> list[Path]:
     return [Made(peer, LOG, 8, journal=journals[peer]).write(folder) for peer in range(3)]
 
 
-def told(*arguments: object) -> list[dict[str, Any]]:
+def told(*arguments: object, doubts: int = 0) -> list[dict[str, Any]]:
     code, out, err = run("timeline", "--json", *arguments)
-    assert (code, err) == (0, "")
+    assert (code, err.count("\n"), err.count("not known: ")) == (0, doubts, doubts)
     return [json.loads(line) for line in out.splitlines()]
 
 
@@ -97,7 +97,7 @@ def test_an_entry_that_nobody_has_committed_says_so(tmp_path: Path) -> None:
         Made(peer, LOG if peer else [*LOG, freeze], 9, journal=[note(0, "start", 1), note(1, "stop", 1)]).write(
             tmp_path
         )
-    (move,) = [e for e in told(tmp_path) if e["kind"] == "move"]
+    (move,) = [e for e in told(*tmp_path.iterdir()) if e["kind"] == "move"]
     assert move["text"] == "shard 4, configuration 2: frozen, for group 7 (not known to be committed)"
 
 
@@ -170,7 +170,7 @@ def test_the_steps_of_an_election_within_one_millisecond_are_in_the_order_of_the
     first_crash(
         tmp_path, [note(9, "vote", 2, 1), note(9, "follow", 2, 1)], [note(9, "candidate", 2), note(9, "leader", 2, 1)]
     )
-    kinds = [one["kind"] for one in told(tmp_path) if one["term"] == 2]
+    kinds = [one["kind"] for one in told(tmp_path, doubts=2) if one["term"] == 2]
     assert kinds == ["candidate", "vote", "leader", "follow", "crash", "crash"]
 
 
@@ -322,7 +322,7 @@ def test_a_vote_was_needed_only_if_the_third_journal_would_show_another(tmp_path
         "replaced": Made(2, LOG[:3], 3, journal=[note(50, "start", 0)], incarnation=9),
     }
     third_disks[third].write(tmp_path)
-    found = clocks(tmp_path)
+    found = clocks(*tmp_path.iterdir())
     vote, leads = of(found, "server-1-1", "votes for"), of(found, "server-1-0", "leads term 2")
     assert happened_before(vote, leads) == (third == "whole")
 

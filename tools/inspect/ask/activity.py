@@ -65,7 +65,7 @@ def _read_group(group: GroupHistory, found: Activity) -> None:
             continue
         try:
             rows = ask("activity", trace.place, first=done + 1, last=last, tick_ms=TICK_MS)
-            ticks += [Tick(**row | {"bulk": [Bulk(*one) for one in row["bulk"]]}) for row in rows]
+            ticks += [Tick(**row)._replace(bulk=[Bulk(*one) for one in row["bulk"]]) for row in rows]
         except Unreadable as error:
             problem = error.message
             continue

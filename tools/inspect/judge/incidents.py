@@ -99,6 +99,9 @@ def _without_space(group: Journals) -> Iterator[Incident]:
             changes += ((line.time_ms, line.name == "no space", run.log.label) for line in lines)
             # A new process begins without the alarm.
             changes.append((inf if run.restart_ms == inf else run.last_ms + 1, False, run.log.label))
+    latest = {name: is_short for time_ms, is_short, name in sorted(changes) if time_ms < inf}
+    still = sorted(name for name, is_short in latest.items() if is_short)
+    advice = f"Make room. Still short of space: {listed(still)}." if still else ""
     short: set[str] = set()
     since_ms = None
     for time_ms, is_short, name in sorted(changes):
@@ -112,7 +115,7 @@ def _without_space(group: Journals) -> Iterator[Incident]:
             title = f"{subject(group.gid)} had no disk space for puts{lasted}"
             text = f"{listed(names)} ran short of space. A group then refuses puts, but still accepts deletes."
             times = since_ms, until_ms, since_ms, until_ms
-            yield Incident("no-space", title, text, (group.gid,), names, *times, until_ms is None, advice="Make room.")
+            yield Incident("no-space", title, text, (group.gid,), names, *times, until_ms is None, advice=advice)
             since_ms = None
 
 

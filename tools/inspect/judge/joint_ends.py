@@ -9,7 +9,8 @@ from typing import NamedTuple, TypeVar
 
 from shardkv.tools.inspect.judge.crashes import DETECTION_MS
 from shardkv.tools.inspect.judge.incident import Incident
-from shardkv.tools.inspect.judge.journals import Journals, PeerRun, known_ms
+from shardkv.tools.inspect.judge.journals import Journals, PeerRun, known_ms, subject
+from shardkv.tools.inspect.judge.outages import LONG_MS
 from shardkv.tools.inspect.words import span
 
 IN_TURN_MS = 10_000
@@ -76,18 +77,20 @@ def ended_together(groups: Sequence[Journals], explained: Collection[str]) -> It
     crashes = {_crash(group, run) for group in groups for run in group.runs if run.has_crashed}
     final = [one for one in crashes if one.restart_ms == inf and one.name in members and one.name not in explained]
     last_ms = max((one.alive_ms for one in final), default=0)
-    joint = [[one for one in final if one.missed_ms >= last_ms - TOGETHER_MS]]
+    joint: list[list[_Crash]] = []
     blackouts = (some for group in groups for some in _blackouts(group))
     for chain in chains(blackouts, _ended_by, IN_TURN_MS):
         whole = [one for some in chain for one in some]
         joint += [whole] if _overlap(whole) else chain
+    yield from (_only_peer(one) for one, *others in joint if not others and one.restart_ms - one.alive_ms >= LONG_MS)
+    joint.append([one for one in final if one.missed_ms >= last_ms - TOGETHER_MS])
     joint = [some for some in joint if len(some) > 1]
     # Within one group, crashes that the others have seen are an outage, or were survived.
     missed = (one for one in crashes.difference(*joint) if one.missed_ms < inf)
     for some in chains(missed, lambda one: one.missed_ms, TOGETHER_MS):
         if len({one.gid for one in some}) > 1 and _overlap(some):
             joint.append(some)
-    return (_incident(some, members) for some in joint)
+    yield from (_incident(some, members) for some in joint)
 
 
 def _ended_by(crashes: Iterable[_Crash]) -> float:
@@ -112,8 +115,22 @@ def _blackouts(group: Journals) -> Iterator[list[_Crash]]:
                 for one in crashes
                 if one.missed_ms >= last_ms - TOGETHER_MS and one.restart_ms <= start_ms + IN_TURN_MS
             ]
-            if len(crashes) >= max(group.blocking, 1):
+            if len(crashes) >= max(group.blocking, 1 if group.group.size == len(runs) == 1 else 2):
                 yield crashes
+
+
+def _only_peer(crash: _Crash) -> Incident:
+    """Report the crash of a group of one, which is an outage without a witness."""
+    return Incident(
+        "outage",
+        f"{subject(crash.gid)} had no running peer for up to {span(int(crash.restart_ms) - crash.alive_ms)}",
+        f"Its only peer, {crash.name}, crashed or got killed.",
+        (crash.gid,),
+        (crash.name,),
+        earliest_ms=crash.alive_ms,
+        latest_ms=int(crash.restart_ms) + DETECTION_MS,
+        doubt="It may have run for most of that time, with nothing to write.",
+    )
 
 
 def _incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:

@@ -189,7 +189,7 @@ def _incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
         earliest_ms=run.first_ms if is_whole else None,
         latest_ms=run.last_ms,
         doubt="" if is_whole else "It may have begun earlier: the entries before it are compacted.",
-        evidence=(f"client {run.client:016x} wrote the keys from {lowest} to {highest}",),
+        evidence=(f"client {run.client:016x} changed keys from {lowest} to {highest}",),
         advice="If that was a mistake, save the old values with the undo command, and give its file to `shardkv load`.",
         keys=run.destroyed,
         undo=undo_command(run, directory),

@@ -10,6 +10,7 @@ from pathlib import Path
 from shardkv.shell import command
 from shardkv.tools.common.page import Axis, Card, group_name
 from shardkv.tools.inspect.ask.run_names import UNDO_FILE
+from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.configs import Configuration
 from shardkv.tools.inspect.judge.event import Event
 from shardkv.tools.inspect.judge.incident import Incident
@@ -109,7 +110,7 @@ class Cards:
         return self._fork_of(one) or (None, None)
 
     def _shards(self, one: Incident) -> str:
-        time_ms = one.since_ms or inf
+        time_ms = one.since_ms or one.latest_ms or inf
         in_force = [config for config in self.configs if config.in_force_ms and config.in_force_ms <= time_ms]
         if one.kind not in ("outage", "no-space") or not in_force or not one.groups[0]:
             return ""
@@ -119,7 +120,9 @@ class Cards:
     def _commands(self, one: Incident) -> Iterator[tuple[str, str]]:
         if one.undo:
             yield "To undo it, save the old values", one.undo
-            yield "Then load them into the running cluster", command("shardkv load", UNDO_FILE)
+            # Without --dir, the load would go to whichever cluster is the default.
+            home = next((folder.path for folder in scope_of(self.paths).folders if folder.cluster), "DIR")
+            yield "Then load them into the running cluster", command("shardkv load", UNDO_FILE, dir=home)
         elif one.earliest_ms:
             since, until = iso(one.earliest_ms), iso(one.latest_ms) if one.latest_ms else None
             group = one.groups[0] if len(one.groups) == 1 else None
@@ -129,7 +132,7 @@ class Cards:
 
     def lists(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
         """Return the cards that are no incidents, under their headings."""
-        steps = [self._event(event, event.text)._replace(groups=()) for event in self.events if event.kind == "client"]
+        steps = list(self._steps())
         failures = [*self._crashes(incidents), *self._lost_leaders(incidents)]
         found: dict[str, Sequence[Card]] = {}
         for noun, cards in (("step", steps), ("lesser failure", failures), ("change", list(self._changes()))):
@@ -146,6 +149,13 @@ class Cards:
             lanes=[event.peer],
             details=[("Time, UTC", clock(event.time_ms)), ("Event", event.text)],
         )
+
+    def _steps(self) -> Iterator[Card]:
+        """Yield the steps of a test. Each was told when it was done."""
+        before_ms = None
+        for number, event in enumerate((event for event in self.events if event.kind == "client"), 1):
+            during, before_ms = self._between(before_ms, event.time_ms), event.time_ms
+            yield Card(event.text, when=f"{number}.", during=during, details=[("Done, UTC", clock(event.time_ms))])
 
     def _crashes(self, incidents: Sequence[Incident]) -> Iterator[Card]:
         crashes = Crashes(self.events)

@@ -104,7 +104,8 @@ function firstInView() {
   if (selected) return shown.indexOf(selected) - Math.floor(list.clientHeight / ROW / 2);
   const card = selectedCard(), ends = card?.during ?? card?.within;
   const at = ends ? shown.findIndex((one) => one.when >= wallMs(ends[0])) : -1;
-  return at < 0 ? shown.length : at - 3;
+  if (at >= 0) return at - 3;
+  return shown.findLastIndex((one) => one.keys.length) + 3 - Math.floor(list.clientHeight / ROW);
 }
 
 function drawBrowser() {

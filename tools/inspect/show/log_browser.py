@@ -73,7 +73,8 @@ def _story(events: Sequence[Event]) -> Iterator[list[object]]:
     for event in events:
         # The script places events between the entries by their time, and 0 means that it is unknown.
         if event.kind in STORY and event.time_ms:
-            peers[event.time_ms, event.gid, event.term, STORY[event.kind], event.text].append(event.peer)
+            text = f"records: {event.text}" if event.kind == "journal" else event.text
+            peers[event.time_ms, event.gid, event.term, STORY[event.kind], text].append(event.peer)
     for (*fields, text), names in peers.items():
         who = names[0] if len(names) == 1 else f"each of {', '.join(sorted(names))}"
         yield [*fields, safe(f"{who} {text}")]

@@ -61,7 +61,9 @@ def read_excerpt(
     found.forks = {gid: list(history.forks(hidden)) for gid, history in log.histories.items()}
     firsts = {row["gid"]: row["index"] for row in reversed(rows)}
     older: list[Row] = []
-    for gid, first, last in _windows(_wanted(incidents, activity, found.forks), firsts):
+    faults = [(gid, fork.at) for gid, forks in found.forks.items() for fork in forks]
+    faults += ((trace.gid, trace.gaps[0]["index"]) for trace in traces if trace.gaps)
+    for gid, first, last in _windows(_wanted(incidents, activity, faults), firsts):
         window = ClusterLog(list(names), gid, names, found.limits.append, disks)
         older += _newest(window.entries("page", options | {"first": first, "last": last}, _encoded), chars // 8)
     found.limits += _omissions(log.totals, rows, older)
@@ -91,11 +93,10 @@ def _tail(activity: Activity) -> int:
 
 
 def _wanted(
-    incidents: Sequence[Incident], activity: Activity, forks: dict[int, list[Fork]]
+    incidents: Sequence[Incident], activity: Activity, faults: Iterable[tuple[int, int]]
 ) -> Iterator[tuple[int, int, int]]:
-    """Yield (group, first index, last index) for each fork, and for the beginning and the end of each incident."""
-    for gid, some in forks.items():
-        yield from ((gid, fork.at - AROUND, fork.at + AROUND) for fork in some)
+    """Yield (group, first index, last index) around each (group, index) in `faults`, and both ends of each incident."""
+    yield from ((gid, index - AROUND, index + AROUND) for gid, index in faults)
     for one in incidents:
         for gid in one.groups:
             ticks = activity.ticks.get(gid, [])

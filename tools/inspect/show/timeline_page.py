@@ -55,7 +55,7 @@ ROLE_AFTER = {
 SIGNS = (
     Kind("start", "starts", "sign", sign="►", minor=True),
     Kind("stop", "stops in good order", "sign", sign="■", minor=True),
-    Kind("crash", "missed", "sign", BAD, "✕"),
+    Kind("crash", "ended, or missed", "sign", BAD, "✕"),
     Kind("error", "cannot start, or ends with an error", "sign", BAD, "!", minor=True),
     Kind("pause", "a leader is paused", "sign", BAD, "‖", minor=True),
     Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘", minor=True),

@@ -59,7 +59,8 @@ def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> 
         if verdict.failed:
             cards.append(_card(key, lanes, tab, is_chart=not number))
     word = WORDS[verdict.verdict].format(verdict.rule)
-    top = f"{cards[0].title}." if cards else f"The history is {word}."
+    stuck = (op for key in verdict.failed if key.verdict == "illegal" for op in key.stuck)
+    top = next((f"No order explains {shortened(str(op))}" for op in stuck), f"The history is {word}.")
     is_bad = verdict.verdict != "ok"
     return Page(title, blocks, text, word, is_bad, findings, subject="History:", headline=top, incidents=cards).html()
 
