@@ -36,6 +36,7 @@ from shardkv.tools.inspect.judge.member_check import Members, sort_out
 from shardkv.tools.inspect.judge.peer_check import own_log, relapses
 from shardkv.tools.inspect.judge.shard_check import in_force, knows_shard, reached, shard_check
 from shardkv.tools.inspect.phrases import OWN_MACHINE
+from shardkv.tools.inspect.rules import required_steps
 from shardkv.tools.inspect.words import Row, key_meant
 
 Kind = Literal["unread", "minority", "no-group", "other-groups", "fork", "old", "loss", "diverged", "behind"]
@@ -216,7 +217,22 @@ class DisksAtHand(Peers):
         return [doubt for doubt in doubts if gids is None or doubt.gid in (None, *gids) or doubt.is_damage]
 
     def _minority(self, gid: int) -> Iterator[Doubt]:
-        return (Doubt("minority", gid, text) for text in self.group(gid).unread_majority())
+        for text in self.group(gid).unread_majority():
+            missed = self._first_missed_change(gid)
+            proof = f", and what was read is stale: it lacks a move of change {missed}" if missed else ""
+            yield Doubt("minority", gid, text + proof)
+
+    def _first_missed_change(self, gid: int) -> int:
+        """Return the first change in force whose move the disks of a shard group certainly lack, or 0."""
+        known, facts = in_force(self._members.groups.get(0)), self.facts_of(gid)
+        # A running peer may only have been read early, and a log without its state does not show compacted moves.
+        if not known or not facts or any(one.running or one.shards is None for one in facts):
+            return 0
+        if gid in known.stage.retired:  # its shards were taken without it
+            return 0
+        steps = required_steps(known.changes, known.stage.current, {}).get(gid, {}).items()
+        missed = (step.num for shard, step in steps if step.is_missed(reached(facts, shard), knows_shard(facts, shard)))
+        return min(missed, default=0)
 
     def _other_groups(self, shard: int | None = None) -> Iterator[Doubt]:
         """Yield a doubt if the configurations may not name all groups, or all that have had `shard`."""
