@@ -1,0 +1,272 @@
+"""Each question on each kind of doubtful disks: the answer is the truth, or it names the doubt."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from shardkv import disks
+from shardkv.tools.cluster.files.manifest import GroupSpec
+from shardkv.tools.cluster.procedures.renewal import _renewed
+from shardkv.tools.inspect import verbs
+from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.ask.reader import Unreadable, ask_each
+from shardkv.tools.inspect.judge import doubts
+from shardkv.tools.inspect.read import survey
+from tests.support.campaigns import CAMPAIGN
+from tests.tools.inspect.doubtful_disks import BYSTANDER, CONDITIONS, KEY, make_all
+from tests.tools.inspect.helpers import browser_data, in_this_process, run
+from tests.tools.inspect.made import Made, command, noop
+from tests.tools.installed import made_once
+
+pytestmark = pytest.mark.slow
+
+FORK = "committed different|different committed"
+OLD = "the later writes of group 2"
+DOUBTS = {
+    "fork": FORK,
+    "compacted-fork": FORK,
+    "fork-before-the-move": FORK,
+    "old-majority": "which writes group 2 has lost",
+    "old-group": OLD,
+    "old-group-gone-on": OLD,
+    "old-by-its-events": OLD,
+    "stale-minority": "only 1 of 3 voters",
+    "missing-group": "group 2.* none of its peers|no directory of group 2",
+    "gap": "are compacted|complete only after",
+    "damage": "server-2-0",
+}
+"""The words with which an answer names each doubt. The other conditions are healthy."""
+
+VARIANTS = ("healthy", "one-behind", "fork", "old-group-gone-on")
+CASES = [pytest.param(name, marks=CAMPAIGN if name in VARIANTS else ()) for name in CONDITIONS]
+"""CI plays one condition of each kind."""
+
+Answer = tuple[bool, str]
+"""Whether it is the truth, and all that it says about its limits."""
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return made_once(tmp_path_factory, "doubtful", make_all)
+
+
+def asked(*words: object) -> tuple[list[dict], str]:
+    """Return the objects of an answer, and its `limits`, or standard error if it has no such key."""
+    with in_this_process():
+        _, out, said = run(*words, "--json")
+    rows = [json.loads(line) for line in out.splitlines()]
+    return rows, "\n".join(rows[-1]["limits"]) if rows and "limits" in rows[-1] else said
+
+
+def history(folder: Path) -> Answer:
+    rows, limits = asked("history", folder, KEY)
+    puts = [row["value"] for row in rows if row.get("command") == "put" and row["outcome"]["effect"] == "applied"]
+    return (puts, rows[-1]["now"]["value"]) == (["red", "blue"], "blue"), limits
+
+
+def history_text(folder: Path) -> Answer:
+    out = run("history", folder, KEY)[1]
+    return "= blue" in out and f"{KEY}: version 2" in out, "\n".join(re.findall("not known.*", out))
+
+
+def writes(folder: Path) -> Answer:
+    (*runs, end), limits = asked("history", folder, "--prefix", KEY)
+    since = "complete only after" * any(group["after_ms"] for group in end["complete"])
+    return sum(one["overwritten"] for one in runs) == 1, limits + since
+
+
+def log(folder: Path, *options: str) -> Answer:
+    rows, said = asked("log", folder, *options)
+    return any(row["gid"] == 2 and '"blue"' in json.dumps(row) for row in rows), said
+
+
+def stats(folder: Path) -> Answer:
+    (summary,), limits = asked("log", folder, "--prefix", KEY, "--stats")
+    return any(entry["gid"] == 2 for entry in summary["largest"]), limits
+
+
+def at_the_end(*words: object) -> Answer:
+    rows, said = asked(*words, "--at", "end")
+    return [row["value"] for row in rows if row["key"] == KEY] == ["blue"], said
+
+
+def cluster_state(folder: Path) -> Answer:
+    try:
+        state = disks.cluster_state(folder)
+    except disks.DiskError as error:
+        return False, str(error)
+    return state.values[KEY.encode()][0] == b"blue", "\n".join(state.limits + state.notes)
+
+
+def config_history(folder: Path) -> Answer:
+    rows, said = asked("config-history", folder)
+    return rows[-1]["moves"][0]["install_ms"] is not None, said
+
+
+def timeline(folder: Path) -> Answer:
+    rows, said = asked("timeline", folder)
+    return any(row["gid"] == 2 and row["kind"] == "leader" for row in rows), said
+
+
+QUESTIONS: dict[str, Callable[[Path], Answer]] = {
+    "history KEY --json": history,
+    "history KEY": history_text,
+    "history --prefix": writes,
+    "log": log,
+    "log --key": lambda folder: log(folder, "--key", KEY),
+    "log --stats": stats,
+    "get --at": lambda folder: at_the_end("get", folder, KEY),
+    "scan --at": lambda folder: at_the_end("scan", folder),
+    "cluster_state": cluster_state,
+    "config-history": config_history,
+    "timeline": timeline,
+}
+OF_THE_STATE = ("get --at", "scan --at", "cluster_state")
+
+
+@pytest.mark.parametrize("condition", CASES)
+def test_an_answer_is_the_truth_or_names_the_doubt(folders: Path, condition: str) -> None:
+    wrong = {}
+    for name, question in QUESTIONS.items():
+        with in_this_process():
+            is_true, limits = question(folders / condition)
+        # Compacted entries do not change the state at the end.
+        if condition not in DOUBTS or (condition == "gap" and name in OF_THE_STATE):
+            is_right = is_true and not limits
+        else:
+            is_right = bool(re.search(DOUBTS[condition], limits))
+        if not is_right:
+            wrong[name] = is_true, limits
+    assert not wrong, "\n".join(map(str, wrong.items()))
+
+
+@pytest.mark.parametrize("condition", CASES)
+def test_lost_says_nothing_only_if_nothing_can_be_lost(folders: Path, condition: str) -> None:
+    rows, limits = asked("lost", folders / condition)
+    assert bool(rows[-1]["count"] or limits) == (condition in DOUBTS and condition != "gap")
+
+
+@pytest.mark.parametrize("condition", ["healthy", "compacted-fork", "missing-group"])
+def test_the_page_and_python_name_the_same_doubts(folders: Path, condition: str, tmp_path: Path, caplog) -> None:
+    with in_this_process():
+        run(folders / condition, "--html", tmp_path / "page.html")
+        disks.open(folders / condition).timeline()
+    for said in (json.dumps(browser_data(tmp_path / "page.html")), caplog.text):
+        assert bool(re.search(DOUBTS.get(condition, "not known: "), said)) == (condition in DOUBTS)
+
+
+@pytest.mark.parametrize("condition", ["compacted-fork", "old-group", "stale-minority", "missing-group"])
+def test_a_key_of_another_group_gets_no_doubt(folders: Path, condition: str) -> None:
+    rows, limits = asked("history", folders / condition, BYSTANDER)
+    assert (rows[-1]["now"]["value"], rows[-1]["damaged"], limits) == ("green", False, "")
+    assert asked("log", folders / condition, "--key", BYSTANDER)[1] == ""
+    assert asked("log", folders / condition, "--group", 1)[1] == ""
+
+
+@pytest.mark.parametrize(
+    ("condition", "doubt"),
+    [("stale-minority", "^$"), ("one-behind", "is behind"), ("fork", FORK), ("old-group", OLD)],
+)
+def test_one_peer_gets_only_the_doubts_that_the_disks_beside_it_show(folders: Path, condition: str, doubt: str) -> None:
+    peer = folders / condition / "server-2-1"
+    for verb, *words in (["history", KEY], ["log"], ["log", "--stats"], ["get", KEY], ["scan"], ["timeline"]):
+        assert re.search(doubt, asked(verb, peer, *words)[1]), verb
+    assert "is behind" not in asked("log", peer, "--to", 2)[1]
+
+
+@pytest.mark.parametrize("catches_up", [True, False])
+def test_a_running_peer_is_behind_only_if_it_stays_so(folders, tmp_path, monkeypatch, catches_up: bool) -> None:
+    peer = shutil.copytree(folders / "one-behind", tmp_path / "cluster") / "server-2-1"
+
+    def receive(seconds: float) -> None:
+        if catches_up and seconds:
+            shutil.rmtree(peer)
+            shutil.copytree(folders / "healthy" / peer.name, peer)
+
+    def running(*arguments: object, read=survey._shape) -> tuple:
+        shape, *rest = read(*arguments)
+        return replace(shape, running=True), *rest
+
+    monkeypatch.setattr(survey, "_shape", running)
+    monkeypatch.setattr(doubts.time, "sleep", receive)
+    with in_this_process():
+        assert [doubt.kind for doubt in doubts.doubts_of_peer(AtHand(peer))] == ([] if catches_up else ["behind"])
+
+
+def test_the_history_of_a_key_asks_no_peer_the_same_twice(folders: Path, monkeypatch) -> None:
+    questions: Counter[str] = Counter()
+
+    def counted(verb: str, function_of=verbs._function_of) -> Callable:
+        def answer(*places: Path, **options: object) -> object:
+            questions[f"{verb} {places} {options}"] += 1
+            return function_of(verb)(*places, **options)
+
+        return answer
+
+    monkeypatch.setattr(verbs, "_function_of", counted)
+    assert history(folders / "healthy") == (True, "")
+    assert questions.most_common(1)[0][1] == 1
+
+
+def test_a_damaged_directory_does_not_spoil_the_answers_of_those_read_with_it(folders: Path) -> None:
+    answers = ask_each("heading", sorted((folders / "damage").iterdir()))
+    failed = [place.name for place, answer in answers.items() if isinstance(answer, Unreadable)]
+    assert failed == ["server-2-0", "server-2-2"]
+    assert all(answer["name"] == place.name for place, answer in answers.items() if place.name not in failed)
+
+
+def test_the_recent_past_is_advised_only_if_the_peer_has_one(folders: Path) -> None:
+    assert "--from 1" in asked("log", folders / "compacted" / "server-2-0")[1]
+    assert "has kept none" in asked("log", folders / "gap" / "server-2-0")[1]
+
+
+def test_deleted_logs_of_events_do_not_count_as_seen(folders: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(folders / "healthy", tmp_path / "cluster")
+    cluster = asked("info", folder / "server-1-0")[0][0]["cluster"]
+    (folder / "cluster.toml").write_text(f'cluster = "{cluster}"\n[groups]\n')
+    (folder / "server-1-0.toml").touch()  # which a mere copy of the disks lacks
+    (verdict,), _ = asked("verdict", folder)
+    assert verdict["result"] == "fine" and "no-log" in [finding["kind"] for finding in verdict["findings"]]
+
+
+def test_new_identifiers_survive_a_reader_of_json_that_has_only_floats(folders: Path) -> None:
+    entries = asked("log", folders / "healthy", "--kind", "identify")[0]
+    numbers = [operation["identity"] for entry in entries for operation in entry["operations"]]
+    group = GroupSpec.fresh(("a:1", "b:1", "c:1"))
+    assert numbers and max(*numbers, *group.incarnations, *_renewed(_renewed(group)).incarnations) < 2**53
+    assert min(_renewed(group, [2**62]).incarnations) > 2**62  # as drawn by earlier releases
+
+
+def test_a_peer_that_has_missed_only_an_election_gets_no_doubt(tmp_path: Path) -> None:
+    entries = [command(2, 2), noop(3, 3, 1)]
+    first, *_ = (Made(peer, entries[: last - 1], last).write(tmp_path) for peer, last in enumerate((2, 3, 3)))
+    assert asked("log", first)[1] == ""
+
+
+def test_an_old_copy_proves_nothing_after_a_move_that_it_lacks_although_it_has_gone_on(folders: Path) -> None:
+    folder = folders / "old-group-gone-on"
+    _, move = asked("config-history", folder)[0]
+    assert asked("log", folder, "--group", 2, "--last", 1)[0][0]["time_ms"] > move["in_force_ms"]
+    with in_this_process():
+        assert disks.cluster_state(folder, at=f"{move['posted_ms'] - 1}ms").limits == ()
+        assert OLD in disks.cluster_state(folder, at=f"{move['in_force_ms']}ms").limits[0]
+
+
+def test_a_minority_is_called_stale_only_if_it_lacks_a_finished_move(folders: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(folders / "old-group", tmp_path / "few", ignore=shutil.ignore_patterns("server-?-[12]"))
+    current, stale = asked("history", folder)[1].splitlines()
+    assert current.endswith("voters were read") and stale.endswith("is stale: it lacks a move of change 2")
+
+
+def test_the_history_of_a_key_names_a_doubt_once(folders: Path) -> None:
+    with in_this_process():
+        code, out, _ = run("history", folders / "compacted-fork", KEY)
+    assert (code, out.count("which history of group 2")) == (1, 1)
