@@ -19,7 +19,13 @@ KINDS = ("missing", "unreadable", "foreign", "empty")
 MAKE_THEIR_OWN = {"shardkv up", "shardkv inspect import", "shardkv restore"}
 """Their `--dir` or DIR need not exist."""
 
-WORDS = {"peer_name": "server-1-0", "peer": "server-1-0", "request": "00" * 16, "command": "true"}
+WORDS = {
+    "peer_name": "server-1-0",
+    "peer": "server-1-0",
+    "request": "00" * 16,
+    "command": "true",
+    "names": "put-49cb75d3b2adbea1-1769860800250+12",
+}
 """Values for required parameters, by their names. The others get one by their type."""
 
 MORE = {"shardkv delete": ["key"], "shardkv watch": ["key"], "shardkv recover": ["--empty"]}

@@ -202,7 +202,7 @@ def test_a_scan_takes_keys_as_it_shows_them_and_shows_when_they_expire(tmp_path:
 
     assert keys("--prefix", "0xff") == keys("--start", "0xff") == ["0xff", "0xffff"]
     assert keys("--start", "a", "--stop", "0xff") == ["a", "0xfe"]
-    assert keys("--start", "0xfe", "--limit", "2") == ["0xfe", "a"]  # the text goes first
+    assert keys("--start", "0xfe", "--limit", "2") == ["'0xfe'", "a"]  # the text goes first
     for verb, *rest in (["scan"], ["get", "0xffff"]):
         assert run(verb, directory, *rest, "--through-log")[1].count("expires at 2023-11-14 22:14:20.000") == 1
 
