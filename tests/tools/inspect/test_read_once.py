@@ -11,7 +11,7 @@ from shardkv.protocol import Put
 from shardkv.raftlog.storage import LOG_TABLES, index_key
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.demos.stories import flip_bit
-from shardkv.tools.inspect.read import history, traces
+from shardkv.tools.inspect.read import history, listing, traces
 from tests.tools.inspect.helpers import contents, in_this_process, run
 from tests.tools.inspect.made import Made, command, commands
 from tests.tools.inspect.played_peer import make_past
@@ -73,3 +73,13 @@ def test_a_fork_within_a_term_is_found_although_the_logs_end_alike(tmp_path: Pat
         Made(peer, [command(2, 2, Put(b"key", value)), *commands(3, 300, 2)], 300).write(tmp_path)
     rows = asked("log", tmp_path, "--to", 2, "--last", 2)[1]
     assert [(row["forked"], row["peers"]) for row in rows] == [(True, ["server-1-0"]), (True, ["server-1-1"])]
+
+
+def test_the_reader_formats_the_committed_entries_and_the_command_the_others(tmp_path: Path, monkeypatch) -> None:
+    for peer in range(3):
+        Made(peer, commands(2, 4 if peer else 6, 2), 3).write(tmp_path)
+    expected = asked("log", tmp_path, "--last", 9)  # the command formats all entries of a tail
+    formatted, line = [], listing.cluster_line
+    monkeypatch.setattr(listing, "cluster_line", lambda form, row: formatted.append(row["index"]) or line(form, row))
+    assert asked("log", tmp_path) == expected and len(expected[1]) == 6
+    assert formatted == [1, 2, 3, 4]
