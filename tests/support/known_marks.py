@@ -3,8 +3,9 @@
 Otherwise each worker of each suite of CI collects all tests. That takes seconds, and the larger process then pays more for
 each fork and each garbage collection.
 
-If FILE is missing, the run collects as usual, and writes the marks of all tests there. Later runs trust FILE, so delete it
-when a test changes. `.ci/run` uses a new one each time. A test file that it does not list is always collected.
+If FILE is missing, the run collects as usual, and writes the marks of all tests there. A test file that is newer than
+FILE, or not listed in it, is always collected. Marks can also come from other files, so use FILE only for one state of the
+checkout, as `.ci/run` does.
 """
 
 import json
@@ -24,9 +25,13 @@ def files_without_a_match(config: pytest.Config) -> set[str]:
     file, selection = config.getoption("--known-marks"), config.getoption("markexpr")
     if not (file and selection and Path(file).exists()):
         return set()
+    if "=" in selection:  # the arguments of marks are not noted
+        return set()
     matches = Expression.compile(selection).evaluate
     known = json.loads(Path(file).read_text(encoding="utf-8"))
-    return {path for path, tests in known.items() if not any(matches(marks.__contains__) for marks in tests)}
+    noted_ns = Path(file).stat().st_mtime_ns
+    unchanged = [path for path in known if Path(path).exists() and Path(path).stat().st_mtime_ns <= noted_ns]
+    return {path for path in unchanged if not any(matches(marks.__contains__) for marks in known[path])}
 
 
 def pytest_configure(config: pytest.Config) -> None:
