@@ -125,7 +125,10 @@ function drawTables() {
 function copyCommand(button) {
   const command = button.parentElement.querySelector("pre");
   getSelection().selectAllChildren(command);
-  navigator.clipboard?.writeText(command.textContent).then(() => { button.textContent = "Copied"; }, () => {});
+  navigator.clipboard?.writeText(command.textContent).then(() => {
+    button.textContent = "Copied";
+    setTimeout(() => { button.textContent = "Copy"; }, 1500);
+  }, () => {});
 }
 
 function stepToIncident(step) {

@@ -82,6 +82,14 @@ WRITES = {
     "batches of the same keys": (every(20, 8, lambda n: load(range(100))), None),
     "paced batches": (every(1000, 10, lambda n: load(range(n, 600, 10))), None),
     "a job every minute": (every(60_000, 4, lambda n: load(range(120))), None),
+    "an overwrite after loads of new keys": (
+        every(20_000, 4, lambda n: load(range(1000 - 200 * n, 1200 - 200 * n))),
+        "overwrote 200",
+    ),
+    "a delete of uneven speed": (
+        [*every(1000, 3, lambda n: delete(range(n, 30, 3))), (LATER + 3000, delete(range(30, 330)))],
+        "deleted 330",
+    ),
     "a fast queue": (queue(4), None),
     "a slow queue": (queue(300), None),
     "a queue's worker deletes much else": ([*queue(300), (LATER + 20_000, delete(range(200)))], "deleted 203"),
@@ -93,6 +101,13 @@ WRITES = {
 def test_only_writes_that_destroy_much_and_stand_out_are_incidents(tmp_path, name):
     writes, deed = WRITES[name]
     assert titles(write_group(tmp_path, FILLED + writes)) == ([f"One client {deed} keys"] if deed else [])
+
+
+def test_deletes_of_different_keys_are_no_habit(tmp_path):
+    writes = every(1, 4, lambda n: load(range(100), b"%d" % n), 10) + every(
+        20_000, 4, lambda n: delete(range(100), b"%d" % n)
+    )
+    assert titles(write_group(tmp_path, writes)) == ["One client deleted 100 keys"] * 4
 
 
 def test_steady_work_is_not_replayed(tmp_path, monkeypatch):

@@ -205,7 +205,7 @@ def test_events_stand_between_the_entries_and_the_chart_chooses_a_range(tab: Tab
     assert "1 crash on 1 of 1 peer, and 2 elections" in tab.text("#about-verdict")
     assert "22:13:20.040" in tab.text(".timed .ticks") and "22:13:20.030" in tab.text("#op-4")
     tab.click("#op-6")
-    assert "server-0-0 crashed or was killed" in tab.text("#details")
+    assert "server-0-0 is last seen here; it crashed or was killed" in tab.text("#details")
     tab.drag(".timed .ticks", 0.65, 0.35)
     assert (tab.value(listed), tab.text("#range")) == ("4 crash start election 5 6", "22:13:20.035 to 22:13:20.065 ✕")
     tab.click("#range")

@@ -45,6 +45,8 @@ def compare(history):
 
 def check_outages(history, listed):
     slack_ms = SLACK_MS + 1000 * SAMPLE_S
+    for time_ms in history.shutdowns:
+        assert not any(one.since_ms <= time_ms <= one.until_ms for one in listed), "a shutdown is an incident"
     for one in listed:
         around = [(a, b) for a, b in history.outages if a - slack_ms <= one.since_ms and one.until_ms <= b + slack_ms]
         assert around and one.groups == (0,), ("an outage is invented", one, history.outages)

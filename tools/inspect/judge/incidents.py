@@ -132,7 +132,7 @@ def _lost_contact(group: Journals, findings: Sequence[Finding]) -> Iterator[Inci
             yield Incident(
                 "lost-contact",
                 f"The leader of group {group.gid} lost contact with its followers",
-                f"{log.label} took {entries} that it could not commit, and {successor} was elected.",
+                f"{log.label} still ran and took {entries}, but reached no majority. {successor} was elected.",
                 (group.gid,),
                 (log.label,),
                 min(log.facts.last_ms or elected_ms, elected_ms),

@@ -1,19 +1,20 @@
 """Find the deletes and overwriting loads that stand out from their client's usual work.
 
-The counts of requests give *bursts*: a client's deletes, or its batches of puts, up to a pause. A burst that is large, and
-neither steady nor a habit, is a *suspect*. Only suspects are replayed, to see what they have destroyed.
+The counts of requests give *bursts*: a client's deletes, or its batches of puts, up to a pause. A burst that is large and
+not steady is a *suspect*, and so is a spike within a burst. Only suspects are replayed, to see what they have destroyed.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import islice, pairwise
 from operator import itemgetter
 from os.path import commonprefix
 from pathlib import Path
 from statistics import median
 
+from shardkv.shell import command
 from shardkv.tools.inspect.ask.activity import TICK_MS, Activity, Bulk
 from shardkv.tools.inspect.ask.group_history import GroupHistory
 from shardkv.tools.inspect.ask.peers import Peers
@@ -22,7 +23,7 @@ from shardkv.tools.inspect.ask.runs import BESIDE_MS, LOAD_PAUSE_MS, PAUSE_MS, W
 from shardkv.tools.inspect.judge.incident import Incident
 from shardkv.tools.inspect.judge.joint_ends import chains
 from shardkv.tools.inspect.judge.write_list import key_range
-from shardkv.tools.inspect.words import named, quoted, span
+from shardkv.tools.inspect.words import counted, named, quoted, span
 
 KEYS_MIN = 100
 """Fewer destroyed values are no incident."""
@@ -41,8 +42,10 @@ REPLAYS_MAX = 4
 class _Burst:
     """Requests of one kind and client, each with the time of its tick, and what the replay has shown of them."""
 
-    def __init__(self, requests: Sequence[tuple[int, Bulk]]) -> None:
+    def __init__(self, requests: Sequence[tuple[int, Bulk]], whole: _Burst | None = None) -> None:
         self.requests = requests
+        self.whole = whole
+        """The burst in which this is a spike."""
         self.kind, self.client, self.token = requests[0][1][:3]
         self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TICK_MS - 1
         self.keys = sum(one.keys for _, one in requests)
@@ -64,7 +67,7 @@ class _Burst:
         # The lower bound also catches the ends of a spike that began or ended within a second.
         high = (request for request in self.requests if seconds[request[0] // 1000] > 2 * usual)
         return [
-            _Burst(some)
+            _Burst(some, self)
             for some in chains(high, itemgetter(0), 1000)
             if max(seconds[time_ms // 1000] for time_ms, _ in some) >= SPIKE * usual
         ]
@@ -100,9 +103,12 @@ class _Burst:
         """Return its writes, unless they destroyed little, served a queue, or wrote the same keys again and again."""
         if (run := self.run) is None or run.destroyed < KEYS_MIN:
             return None
+        if self.whole and self.whole.accident():  # which includes this spike
+            return None
         created = sum(count for time_ms, count in self.created.items() if run.first_ms < time_ms < run.last_ms)
         is_queue = self.kind == "delete" and 2 * created >= run.removed
-        return None if is_queue or self.first_keys.total() >= HABIT * len(self.first_keys) else run
+        is_refresh = self.kind == "load" and self.first_keys.total() >= HABIT * len(self.first_keys)
+        return None if is_queue or is_refresh else run
 
 
 def _suspects(activity: Activity) -> list[_Burst]:
@@ -117,18 +123,22 @@ def _suspects(activity: Activity) -> list[_Burst]:
     bursts: list[_Burst] = []
     for (kind, _), requests in series.items():
         for burst in map(_Burst, chains(requests, itemgetter(0), LOAD_PAUSE_MS if kind == "load" else PAUSE_MS)):
-            bursts += burst.spikes() or ([] if burst.is_steady(whole_ms) else [burst])
-    # A job that is started again is a new client, so a habit belongs to a token and a range of keys.
-    sizes: dict[tuple[str, str, bytes], list[int]] = defaultdict(list)
-    for burst in sorted(bursts, key=lambda one: -one.keys):
-        sizes[burst.kind, burst.token, burst.range].append(burst.keys)
-
-    def is_habit(burst: _Burst) -> bool:
-        alike = sizes[burst.kind, burst.token, burst.range]
-        return len(alike) >= HABIT and 2 * alike[HABIT - 1] >= burst.keys
-
+            bursts += burst.spikes() + ([] if burst.is_steady(whole_ms) else [burst])
     # Up to half of a small load may be single puts.
-    return [one for one in bursts if one.keys >= KEYS_MIN // (2 if one.kind == "load" else 1) and not is_habit(one)]
+    return [one for one in bursts if one.keys >= KEYS_MIN // (2 if one.kind == "load" else 1)]
+
+
+def _is_habit(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
+    """Tell whether about as much was destroyed several times: in the same keys, or by this client under one prefix."""
+
+    def is_alike(other: _Burst) -> bool:
+        its = accidents[other]
+        # A job that is started again is a new client with the same token.
+        is_repeated = other.token == burst.token and its.lowest <= run.highest and run.lowest <= its.highest
+        is_continued = other.client == burst.client and other.range == burst.range != b""
+        return other.kind == burst.kind and 2 * its.destroyed >= run.destroyed and (is_repeated or is_continued)
+
+    return len(list(islice(filter(is_alike, accidents), HABIT))) == HABIT
 
 
 class _Watcher:
@@ -153,7 +163,7 @@ class _Watcher:
 def mass_incidents(
     peers: Peers, groups: Mapping[int, GroupHistory], activity: Activity, directory: Path
 ) -> tuple[list[Incident], list[str]]:
-    """Return the incidents, and what the replay could not see. `directory` is the cluster's, for the undo command."""
+    """Return the incidents, and what the search may have missed. `directory` is the cluster's, for the undo command."""
     if not (suspects := _suspects(activity)):
         return [], []
     limits: list[str] = []
@@ -164,8 +174,15 @@ def mass_incidents(
             written, peers.shards, names=peers.token_names, around=around, watcher=_Watcher(some)
         ).limits
     known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
-    found = [_incident(run, directory, known_ms) for suspect in suspects if (run := suspect.accident())]
-    return found, [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(limits)]
+    limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(limits)]
+    accidents = {suspect: run for suspect in suspects if (run := suspect.accident())}
+    found = [
+        _incident(run, directory, known_ms) for one, run in accidents.items() if not _is_habit(one, run, accidents)
+    ]
+    if usual := len(accidents) - len(found):
+        history = command("shardkv inspect history", directory)
+        limits.append(f"taken for usual work: {counted(usual, 'repeated mass write')}, which `{history}` lists")
+    return found, limits
 
 
 def _shared_replays(suspects: Sequence[_Burst]) -> Iterator[list[_Burst]]:

@@ -84,7 +84,7 @@ def _gaps(group: Journals, end_ms: int) -> Iterator[_Gap]:
         onset = min(_resignation(term, number), _desertion(group, number, trusts_crashes=False))
         for paused_ms, resumed_ms in _pauses(term):
             pause = _Onset(paused_ms, f"its leader was paused from {clock(paused_ms)} to {clock(resumed_ms)}")
-            if min(onset.time_ms, until_ms) <= resumed_ms + FIRST_COMMIT_MS:
+            if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_MS:
                 onset = min(onset, pause)
             else:
                 yield _Gap(
@@ -231,21 +231,20 @@ def _effect(gid: int) -> str:
 
 def _outage(group: Journals, gap: _Gap, since_ms: int, until_ms: int) -> Incident:
     ended = [run for run in group.runs if not run.is_running and since_ms < run.restart_ms]
-    stopped = {run.log.label for run in ended if run.has_stopped and gap.earliest_ms <= run.last_ms < until_ms}
+    # A disk that was replaced long before has no part in it.
+    ended = [run for run in ended if run.log.label in group.group.labels or run.last_ms >= gap.earliest_ms]
+    stopped = {run.log.label for run in ended if run.has_stopped and run.last_ms < until_ms}
     crashed = {
-        run.log.label
-        for run in ended
-        if run.has_crashed
-        and min(run.restart_ms, group.missed_ms(run)) <= until_ms
-        and (run.log.label in group.group.labels or run.last_ms >= gap.earliest_ms)
+        run.log.label for run in ended if run.has_crashed and min(run.restart_ms, group.missed_ms(run)) <= until_ms
     }
     fates = ((crashed, "crashed or got killed"), (stopped - crashed, "got stopped"))
     causes = [f"{listed(sorted(names))} {fate}." for names, fate in fates if names]
     end = "the whole cluster was stopped" if until_ms < gap.until_ms else gap.end
+    open_end = ", until the cluster was stopped" if until_ms < gap.until_ms else " or more" * (not gap.end)
     probably = " probably" if gap.onset.doubt else ""
     return Incident(
         "outage",
-        f"{subject(group.gid)}{probably} {_effect(group.gid)} for {span(until_ms - since_ms)}",
+        f"{subject(group.gid)}{probably} {_effect(group.gid)} for {span(until_ms - since_ms)}{open_end}",
         " ".join([*causes, "No leader had a majority."]),
         (group.gid,),
         tuple(sorted(crashed | stopped)),
@@ -254,6 +253,7 @@ def _outage(group: Journals, gap: _Gap, since_ms: int, until_ms: int) -> Inciden
         known_ms(gap.earliest_ms),
         known_ms(gap.latest_ms),
         ongoing=not gap.end,
+        advice="It is over. The peers' logs may say why they failed." if gap.end else "Start the group's peers.",
         doubt=gap.onset.doubt,
         evidence=(gap.onset.evidence, end or "no later election is recorded"),
         cause="" if len(crashed | stopped) >= group.blocking else "peers were paused, or could not reach each other",

@@ -82,7 +82,7 @@ class Cards:
         ]
         return Card(
             one.title,
-            f"Likely cause: {one.cause}." if one.finding == "forked" else one.text,
+            f"Writes may be lost. Likely cause: {one.cause}." if one.finding == "forked" else one.text,
             when + " · no end is recorded" * one.ongoing,
             _TONES.get(one.kind, "bad"),
             self._between(since_ms, until_ms) if since_ms else None,
@@ -159,8 +159,11 @@ class Cards:
 
     def _crashes(self, incidents: Sequence[Incident]) -> Iterator[Card]:
         crashes = Crashes(self.events)
+        damaged = {name for one in incidents if one.finding == "damaged" for name in one.peers}
         for event in crashes.events:
-            if not any(event.peer in one.peers and _overlaps(event, one) for one in incidents):
+            # The verdict may have no journal of a damaged disk, and then cannot name it among those that ended together.
+            is_unread = event.peer in damaged and not event.until_ms and not event.likely_until_ms
+            if not any((is_unread or event.peer in one.peers) and _overlaps(event, one) for one in incidents):
                 back = "" if event.until_ms or not event.is_interval else ", and its disk was not started again"
                 card = self._event(event, f"{event.peer} crashed or was killed{back}")
                 card = card._replace(when=_second(event.likely_until_ms or event.until_ms or event.time_ms))

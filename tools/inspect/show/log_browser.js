@@ -50,7 +50,7 @@ const wordsOf = (one) => one.words ??= [one.text, one.author, one.session, outco
 
 function outcomeOf({ entry, outcome }) {
   const text = entry.fate === "yes" ? outcome ?? "not known" : FATES[entry.fate];
-  return entry.forked ? `fork: ${text || "committed"}` : text;
+  return entry.forked && entry.fate !== "no" ? `fork: ${text || "committed"}` : text;
 }
 
 /* The places of an operation's keys that the filters ask for. */
@@ -155,7 +155,7 @@ function draw() {
   by("window").replaceChildren(...shown.slice(first, first + Math.ceil(list.clientHeight / ROW) + 1).map((one, at) => {
     const { time, gid, index } = one.entry, outcome = outcomeOf(one);
     const cells = [time ? clock(time).slice(11) : "-", gid, index, lineOf(one), outcome, one.author];
-    const row = element("div", cells.map((text) => element("span", text)),
+    const row = element("div", cells.map((text) => element("span", text, { title: text })),
       { id: `op-${first + at}`, className: "op", role: "option", ariaSelected: one === selected, onclick: () => selectItem(one.item) });
     row.dataset.time = (one.when - axis.zero) / 1000;
     row.classList.toggle("incident", one.event === "incident");

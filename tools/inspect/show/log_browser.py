@@ -74,6 +74,8 @@ def _story(events: Sequence[Event]) -> Iterator[list[object]]:
         # The script places events between the entries by their time, and 0 means that it is unknown.
         if event.kind in STORY and event.time_ms:
             text = f"records: {event.text}" if event.kind == "journal" else event.text
+            if event.kind == "crash" and event.is_interval:  # the row stands at a time at which the peer still ran
+                text = f"is last seen here; it {text}"
             peers[event.time_ms, event.gid, event.term, STORY[event.kind], text].append(event.peer)
     for (*fields, text), names in peers.items():
         who = names[0] if len(names) == 1 else f"each of {', '.join(sorted(names))}"

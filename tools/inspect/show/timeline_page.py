@@ -55,7 +55,7 @@ ROLE_AFTER = {
 SIGNS = (
     Kind("start", "starts", "sign", sign="►", minor=True),
     Kind("stop", "stops in good order", "sign", sign="■", minor=True),
-    Kind("crash", "ended, or missed", "sign", BAD, "✕"),
+    Kind("crash", "found gone", "sign", BAD, "✕"),
     Kind("error", "cannot start, or ends with an error", "sign", BAD, "!", minor=True),
     Kind("pause", "a leader is paused", "sign", BAD, "‖", minor=True),
     Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘", minor=True),
@@ -69,7 +69,7 @@ KINDS = (
     *SIGNS,
     Kind("deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True, minor=True),
     Kind("down", "down, or cut off", "dotted", BAD, told=True),
-    Kind("unknown", "no disk says", "dashed", QUIET, told=True),
+    Kind("unknown", "no disk says if it ran", "dashed", QUIET, told=True),
     Kind("silent", "keeps no journal", "dashed", QUIET, minor=True),
     Kind("gone", "has no directory that can be read", "faint", BAD, minor=True),
     Kind("removed", "is no member any more", "faint", QUIET, minor=True),
@@ -311,9 +311,7 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
             # A crash leaves no record. It probably lies between the last sign of life and when the peer was missed or
             # started again. Its sign is where it was noticed, since any earlier time would be a guess.
             missed = at(event.likely_until_ms or event.until_ms)
-            bars.append(
-                Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "idle, or down")
-            )
+            bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "no record"))
             # It is set if another peer has missed this one.
             if event.likely_until_ms:
                 bars.append(Span("down", missed, until, "is probably down, unless it is cut off"))

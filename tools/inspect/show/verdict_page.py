@@ -15,7 +15,7 @@ from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, readable_traces
 from shardkv.tools.inspect.judge.doubts import DisksAtHand, remarks
 from shardkv.tools.inspect.judge.findings import Verdict
-from shardkv.tools.inspect.judge.incident import ranked
+from shardkv.tools.inspect.judge.incident import Incident, ranked
 from shardkv.tools.inspect.judge.mass_incidents import mass_incidents
 from shardkv.tools.inspect.judge.timeline import Event, configurations, events
 from shardkv.tools.inspect.show.cards import Cards
@@ -30,12 +30,10 @@ from shardkv.tools.inspect.show.verdict_text import (
     heading,
     headline,
     title,
+    unseen_outages,
     what_was_seen,
 )
 from shardkv.tools.inspect.words import safe
-
-IN_HEADLINE = 2
-"""The headline names so many incidents."""
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
@@ -86,7 +84,12 @@ class Report:
             verdict=words,
             bad=bad,
             text=f"{headline(verdict)}\n{what_was_seen(replace(verdict, gaps=()))} {whole.text}",
-            doubts=[*whole.doubts, *map(safe, self.limits), *(f"In {gap}." for gap in verdict.gaps)],
+            doubts=[
+                *whole.doubts,
+                *unseen_outages(verdict),
+                *map(safe, self.limits),
+                *(f"In {gap}." for gap in verdict.gaps),
+            ],
             notes=notes,
             blocks=[*whole.blocks, peers],
         )
@@ -102,14 +105,26 @@ class Report:
         excerpt.limits += doubts
         browser = log_browser(excerpt, every, configs, found, verdict.incidents, self._paths)
         cards = Cards(time_axis(found, every), found, configs, excerpt.fork_times, self._paths)
-        worst = " ".join(f"{one.title}." for one in verdict.incidents[:IN_HEADLINE])
         return replace(
             page(traces, found, configs, browser, old, excerpt.forks, self._activity),
-            headline=worst or "The disks that were read show no incident.",
+            headline=_top_line(verdict.incidents),
             incidents=[cards.incident(one) for one in verdict.incidents],
             lists=cards.lists(verdict.incidents),
             doubts=doubts,
         )
+
+
+def _top_line(incidents: Sequence[Incident]) -> str:
+    """Name the worst incident, and the worst of another kind."""
+    if not incidents:
+        return "No incident was found on these disks."
+    first = incidents[0]
+    others = [one for one in incidents if one.kind != first.kind]
+    # How a run ended explains an unfinished change, but no earlier incident.
+    others = [one for one in others if not (one.kind == "ended-together" and one.ongoing) or first.kind == "not-served"]
+    named = [first, *others[:1]]
+    more = len(incidents) - len(named)
+    return " ".join(f"{one.title}." for one in named) + f" And {more} more." * (more > 1)
 
 
 def _paths(places: Sequence[Path]) -> list[Path]:

@@ -132,10 +132,17 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
         yield f"incident  and {more} more, which --json and --html list"
 
 
+def unseen_outages(verdict: Verdict) -> list[str]:
+    """Warn if peers run: without a majority they save nothing, so their disks look like idle ones."""
+    is_running = any(peer.running and peer.last for peer in verdict.peers)
+    return ["An outage that still goes on may not be on the disks yet: see `shardkv status`."] if is_running else []
+
+
 def lines(verdict: Verdict, further: str | None = None) -> Iterator[str]:
     """Yield the whole verdict, for a terminal. `further` is the command that looks for mass writes, if this one has not."""
     yield headline(verdict)
     yield from _incident_lines(verdict)
+    yield from unseen_outages(verdict)
     if further:
         yield f"Not looked for: mass deletes and overwriting loads. `{further}` finds them."
     needs_space = True
