@@ -124,7 +124,9 @@ def _of_cluster(path: Path, disks: DisksAtHand, question: Question, progress: Pr
     # Damage may hide a batch.
     if errors or disks.errors or answer.damaged or _may_be_in_a_mass_write(answer.operations, histories):
         answer.writes = runs_of_peers(disks, question.shards, key=question.key, progress=part_of(progress, 1, 2))
-        answer.writes.limits = [limit for limit in answer.writes.limits if limit not in answer.limits]
+        # The list calls such a group incomplete anyway. Its other limits must stay, because they qualify "complete".
+        named = {doubt.text for doubt in doubts if doubt.kind in ("fork", "old")}.intersection(answer.limits)
+        answer.writes.limits = [limit for limit in answer.writes.limits if limit not in named]
     else:
         answer.writes = RunList()
     return answer
