@@ -18,6 +18,7 @@ from shardkv.tools.inspect.read.history import _Subject
 from shardkv.tools.inspect.read.lazy_replay import Replay, SkippingReplay
 from shardkv.tools.inspect.read.state import Player
 from shardkv.tools.inspect.read.write_counts import write_counts
+from tests.mutants.planting import Edit, changed
 from tests.shardkv.boxes import Box, move
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.flushed_peer import KEYS, SHARDS, Logged, seeded_peer
@@ -124,10 +125,11 @@ BUGS = [  # the story, the arguments of `Logged.write`, a function, a part of it
 
 
 def plant(monkeypatch, function, right: str, wrong: str) -> None:
-    source, made = dedent(inspect.getsource(function)), {}
-    assert source.count(right) == 1
-    exec(source.replace(right, wrong), function.__globals__, made)  # tidy: our own source, with a planted bug
-    monkeypatch.setattr(function, "__code__", made[function.__name__].__code__)
+    """Plant a bug as `tests.mutants` does, but in one function that is loaded already."""
+    source = changed(dedent(inspect.getsource(function)), [Edit(function.__module__, right, wrong)])
+    constants = compile(source, "<planted>", "exec").co_consts
+    (code,) = (one for one in constants if inspect.iscode(one) and one.co_name == function.__name__)
+    monkeypatch.setattr(function, "__code__", code)
 
 
 @pytest.mark.medium
