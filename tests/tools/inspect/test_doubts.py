@@ -270,3 +270,8 @@ def test_the_history_of_a_key_names_a_doubt_once(folders: Path) -> None:
     with in_this_process():
         code, out, _ = run("history", folders / "compacted-fork", KEY)
     assert (code, out.count("which history of group 2")) == (1, 1)
+
+
+def test_a_key_in_place_of_the_directory_is_not_called_a_missing_key() -> None:
+    code, _, said = run("history", "price/tea")
+    assert code == 3 and "the first argument is a directory" in said

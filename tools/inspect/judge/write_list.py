@@ -8,12 +8,12 @@ from heapq import nlargest, nsmallest
 from itertools import pairwise
 from math import inf
 from operator import attrgetter
-from os.path import commonprefix
+from os.path import commonprefix, lexists
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE, fail
 from shardkv.tools.inspect.ask.mass_writes import mass_runs_of_key
-from shardkv.tools.inspect.ask.reader import Unreadable
+from shardkv.tools.inspect.ask.reader import Unreadable, is_address
 from shardkv.tools.inspect.ask.runs import PAUSE_MS, Groups, RunList, Watcher, WriteRun, list_runs
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster
@@ -49,6 +49,8 @@ def write_list(
         for place, head in heads.items():
             if head.store == "kvsrv":  # or a folder of `shardkv.open`
                 fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
+        if errors and not lexists(path) and not is_address(path):  # it may be a key, given without a directory
+            fail(f"{errors[0].message}: the first argument is a directory, such as shardkv-data", errors[0].exit_code)
         # A peer that could not be read may be of a shard group, so its error comes first.
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
 
