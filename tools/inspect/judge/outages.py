@@ -30,6 +30,7 @@ LONG_MS = 2000
 """A shorter gap is an ordinary election."""
 FIRST_COMMIT_MS = 500
 """The time that is allowed for a leader's first commit, after a majority follows it."""
+_START = "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down."
 
 
 class _Onset(NamedTuple):
@@ -253,7 +254,7 @@ def _outage(group: Journals, gap: _Gap, since_ms: int, until_ms: int) -> Inciden
         known_ms(gap.earliest_ms),
         known_ms(gap.latest_ms),
         ongoing=not gap.end,
-        advice="It is over. The peers' logs may say why they failed." if gap.end else "Start the group's peers.",
+        advice="It is over. The peers' logs may say why they failed." if gap.end else _START,
         doubt=gap.onset.doubt,
         evidence=(gap.onset.evidence, end or "no later election is recorded"),
         cause="" if len(crashed | stopped) >= group.blocking else "peers were paused, or could not reach each other",
@@ -270,5 +271,5 @@ def _present_outage(group: Journals, gap: _Gap, down: Sequence[str]) -> Incident
         since_ms=None if gap.onset.doubt else known_ms(gap.onset.time_ms),
         earliest_ms=known_ms(gap.earliest_ms),
         ongoing=True,
-        advice="Start these peers.",
+        advice=_START,
     )
