@@ -20,7 +20,7 @@ FLUSHED_S = 5
 @pytest.fixture(scope="module")
 def moments(tmp_path_factory):
     """Write the disks before and after a late keep of shard 0, which change 2 has left with its owner."""
-    folder = tmp_path_factory.mktemp("frozen")
+    folder = tmp_path_factory.mktemp("moments")
 
     async def body(world):
         def write(moment):

@@ -327,7 +327,8 @@ def test_with_three_logs_gone_each_tool_says_it_once_and_inspect_names_a_rebuild
     shutil.copytree(originals("three"), operator.folder)
     lose(operator.folder, "server-0-[12]/log")
     lose(operator.folder, "server-1-0/log")
-    renew, up, rebuild = re.findall(r"`(shardkv [^`]*)`", call("inspect", operator.folder).stdout)[:3]
+    faults = call("inspect", operator.folder).stdout.partition("FAULT")[2]
+    renew, up, rebuild = re.findall(r"`(shardkv [^`]*)`", faults)[:3]
     assert "--lost 1" in rebuild
     by_up = operator.run(up)
     assert by_up.count("ctrl renew") == 1 and "peer replace" not in by_up
