@@ -164,7 +164,8 @@ def test_a_group_that_ran_on_old_copies_stays_a_loss(tmp_path: Path, again: Any,
         own_log(tmp_path, peer.name, start(0, 3), stop, start(20 + n * apart_ms, **again))
     assert faults(tmp_path) == [("rolled-back", ("server-1-0", "server-1-1", "server-1-2"))] * lost
     assert run("diff", tmp_path)[0] == lost
-    assert ("not known: group 1: all its peers were started on old copies" in run("lost", tmp_path)[1]) == lost
+    doubt = "not known: which writes group 1 has lost: all its peers were started on old copies"
+    assert (doubt in run("lost", tmp_path)[1]) == lost
     assert ("it was started on an old copy" in run(tmp_path)[1]) == (apart_ms == 100)
 
 
