@@ -226,12 +226,20 @@ def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> Non
         await trio.sleep(3)
         await cluster.client().delete_many(KEYS, check=True)
         await show_life(cluster)
+        await trio.sleep(3)
+        write_directories(cluster._raft_groups(), tmp_path / "early")
+        await trio.sleep(10)
+        await show_life(cluster)
+        await trio.sleep(3)
 
     folder = played(tmp_path / "new", story, replicas=3)
     delete = names(folder)[-1]
     for peer in (1, 2):
         shutil.rmtree(folder / f"server-1-{peer}")
+        shutil.rmtree(tmp_path / "early" / f"server-1-{peer}")
     assert undone(folder, delete).values.keys() == {*KEYS}
+    # For all that this follower knows, the run went on.
+    assert "most of its peers" in undone(tmp_path / "early", delete, code=1).end["limits"][0]
     shutil.rmtree(folder / "server-1-0")
     for name, advice in (("server-1-0", "most of its peers"), ("server-1-1", "old copies")):
         shutil.copytree(tmp_path / "old" / name, folder / name)

@@ -21,7 +21,7 @@ from shardkv.tools.inspect.ask.group_moment import SKEW_MS
 from shardkv.tools.inspect.ask.key_writes import KeyWrite, KeyWrites
 from shardkv.tools.inspect.ask.reader import maybe_each
 from shardkv.tools.inspect.ask.run_names import RunName
-from shardkv.tools.inspect.ask.runs import RunList
+from shardkv.tools.inspect.ask.runs import PAUSE_MS, RunList
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.configs import Configuration
 from shardkv.tools.inspect.judge.doubts import DisksAtHand
@@ -150,7 +150,7 @@ class Undo:
                 way = (
                     "give most of its peers" if self._is_minority(gid) else "they may be old copies, unless it was idle"
                 )
-                yield f"the disks of group {gid} end at {iso(end_ms)}, before the runs do: {way}"
+                yield f"the disks of group {gid} end at {iso(end_ms)}, perhaps before the runs do: {way}"
 
     def _is_minority(self, gid: int) -> bool:
         return any(doubt.kind == "minority" and doubt.gid == gid for doubt in self._doubts)
@@ -162,6 +162,10 @@ class Undo:
     def _needed_until_ms(self, gid: int) -> int:
         """Return the time that a group's disks must reach, to have all its writes of the runs."""
         last_ms = max(name.last_ms for name in self._request.names)
+        if self._is_minority(
+            gid
+        ):  # the names may be from this very disk, so only a pause shows that the runs have ended
+            last_ms += PAUSE_MS
         if self._configs and gid not in self._configs[-1].shards:
             left = [after.in_force_ms for config, after in pairwise(self._configs) if gid in config.shards]
             last_ms = min(last_ms, max((time_ms or last_ms for time_ms in left), default=last_ms))
