@@ -110,6 +110,13 @@ def test_deletes_of_different_keys_are_no_habit(tmp_path):
     assert titles(write_group(tmp_path, writes)) == ["One client deleted 100 keys"] * 4
 
 
+def test_a_delete_of_the_rest_is_no_repetition_of_narrower_ones(tmp_path):
+    writes = every(1, 5, lambda n: load(range(100), b"%d" % n), 10)
+    writes += every(20_000, 3, lambda n: delete(range(100), b"%d" % (n + 1)))
+    writes += every(1, 2, lambda n: delete(range(100), b"%d" % (4 * n)), LATER + 60_000)
+    assert titles(write_group(tmp_path, writes))[0] == "One client deleted 200 keys"
+
+
 def test_steady_work_is_not_replayed(tmp_path, monkeypatch):
     monkeypatch.delattr(mass_incidents, "list_runs")
     assert titles(write_group(tmp_path, queue(300) + WRITES["paced batches"][0])) == []

@@ -7,7 +7,7 @@ not steady is a *suspect*, and so is a spike within a burst. Only suspects are r
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice, pairwise
 from operator import itemgetter
 from os.path import commonprefix
@@ -131,14 +131,18 @@ def _suspects(activity: Activity) -> list[_Burst]:
 def _is_habit(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
     """Tell whether about as much was destroyed several times: in the same keys, or by this client under one prefix."""
 
-    def is_alike(other: _Burst) -> bool:
-        its = accidents[other]
-        # A job that is started again is a new client with the same token.
-        is_repeated = other.token == burst.token and its.lowest <= run.highest and run.lowest <= its.highest
-        is_continued = other.client == burst.client and other.range == burst.range != b""
-        return other.kind == burst.kind and 2 * its.destroyed >= run.destroyed and (is_repeated or is_continued)
+    def first_like_it(belongs: Callable[[_Burst, WriteRun], bool]) -> list[WriteRun]:
+        found = (its for other, its in accidents.items() if other.kind == burst.kind and belongs(other, its))
+        return list(islice((its for its in found if 2 * its.destroyed >= run.destroyed), HABIT))
 
-    return len(list(islice(filter(is_alike, accidents), HABIT))) == HABIT
+    if len(first_like_it(lambda other, _: other.client == burst.client and other.range == burst.range != b"")) == HABIT:
+        return True
+    # A job that is started again is a new client with the same token.
+    repeats = first_like_it(
+        lambda other, its: other.token == burst.token and its.lowest <= run.highest and run.lowest <= its.highest
+    )
+    # They must overlap each other too: one wide delete does not repeat several narrow ones.
+    return len(repeats) == HABIT and max(its.lowest for its in repeats) <= min(its.highest for its in repeats)
 
 
 class _Watcher:
