@@ -141,6 +141,21 @@ def test_only_a_thread_that_syncs_for_a_request_is_paused() -> None:
     assert ".save, at" in play.points(AT_FILES)[number - 1].where and {IN_A_THREAD, ABANDONED} <= play.gaps
 
 
+def test_a_sync_after_a_message_that_gets_no_reply_is_a_gap() -> None:
+    async def take(stream):
+        await stream.receive_some()
+        await trio.to_thread.run_sync(sync, ".")
+        await trio.sleep_forever()
+
+    async def test(world):
+        world.host("server", trio.serve_tcp, take, 7)
+        await trio.sleep(0.1)
+        with trio.move_on_after(1):
+            await send(b"a")
+
+    assert "a message that is never answered" in swept(test, kinds=["pause"]).summary()
+
+
 def test_a_thread_in_the_background_goes_on_when_the_host_has_answered() -> None:
     async def test(world):
         async def answer(stream):

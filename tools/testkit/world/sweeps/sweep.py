@@ -191,6 +191,8 @@ class Sweep:
         if self.first != Ending():
             return
         self.gaps |= first.gaps
+        if any(reply is not None and not reply.is_set() for reply in first.replies.values()):
+            self.gaps.add("pauses of a thread that syncs after a message that is never answered")
         self.problem = _without_points(first) or self._kinds_without_points(first)
         if self.problem:
             return
