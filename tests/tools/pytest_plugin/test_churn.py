@@ -55,6 +55,8 @@ def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardk
         await cluster.kill("server-1-0")
         with pytest.raises(ClusterError, match="but server-1-0 is down"):
             await cluster.churn(1)
+        with pytest.raises(ClusterError, match=r"could not begin.* Still in force: server-1-0 is down"):
+            await cluster.churn(0)
         await cluster.start("server-1-0")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.churn, 0)

@@ -239,7 +239,9 @@ class CheckingClients:
         with trio.move_on_after(limit_s):
             await self._prepare(prefix)
         if silent := self._unanswered(limit_s):
-            raise ClusterError(f"{NOTHING}: it could not begin, because {silent}")
+            faults = ", ".join(self._cluster._active_faults())
+            hint = f". Still in force: {faults}" if faults else ""
+            raise ClusterError(f"{NOTHING}: it could not begin, because {silent}{hint}")
         rng = self._cluster._workload_rng()
         if reconfigure:
             self._mover = ShardMover(self._cluster.controller_client(), rng, lambda: self._cluster._settling > 0)
