@@ -23,6 +23,7 @@ The files of a database:
     read_guard      tells a reader whether a writer may have overwritten what it has read
     data_file       checks data.mdb for damage before LMDB opens it
     lock_file       gives lock.mdb its disk space, so that a read on a full disk does not kill the process
+    semaphores      frees and removes the locks that a killed process leaves on macOS
     stamp           says to which cluster, group and peer a database belongs
     scrub           reads all records in the background, to find damage early
     rescue          copies an open database whose files were deleted or replaced

@@ -33,6 +33,7 @@ from shardkv.store.directory import (
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lock_file import is_mapped
 from shardkv.store.process_local import file_identity
+from shardkv.store.semaphores import HAS_SEMAPHORES, free_abandoned, remove_unused
 
 Identity = tuple[int, int] | None
 """The device and the inode of a file; None if there is no file."""
@@ -54,6 +55,7 @@ class HeldFiles:
         """Open the files, right before LMDB does. `owner` is the descriptor of owner.lock. Close `until` after the
         database. Raises `OSError` or `CannotOpen`."""
         _refuse_if_read_here(path)
+        remove_unused(path)
         self._path = path
         self.parent = identity_at(path.parent)
         """The directory in which the database was found."""
@@ -61,7 +63,7 @@ class HeldFiles:
         self.data = _hold(path / DATA_FILE, 0, until)
         """A descriptor of data.mdb, for reading."""
         with inheriting_owner(path / LOCK_FILE):
-            self._lock = _hold(path / LOCK_FILE, os.O_CREAT, until)
+            self._lock = _hold(path / LOCK_FILE, os.O_CREAT | (os.O_RDWR if HAS_SEMAPHORES else 0), until)
         self.places = places_of(path)
         self.identities: list[Identity] = [directory, *map(file_identity, (self.data, self._lock, owner))]
         """Those of the `places`. No other file can get one of them while its descriptor is open."""
@@ -78,6 +80,22 @@ class HeldFiles:
         """Return whether a lock file was deleted, moved or replaced."""
         return are_gone(self.places[2:], self.identities[2:])
 
+    def free_lmdb_locks(self) -> bool:
+        """Free the locks of a killed process, where the kernel does not. Return False if lock.mdb must be replaced.
+
+        Only for the owner, before LMDB opens the files. Raises `OSError` or `CannotOpen`."""
+        if HAS_SEMAPHORES:
+            self._claim_alone()
+        return free_abandoned(self._lock)
+
+    def _claim_alone(self) -> None:
+        """Keep other writers off both files, on macOS. owner.lock does not, because it may have been replaced."""
+        try:
+            fcntl.flock(self.data, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, CLAIMS)  # there `flock` would meet LMDB's locks
+        except BlockingIOError:
+            raise self._used_with_other_files() from None
+
     def hold_lmdb_locks(self, *shared: int) -> None:
         """Double LMDB's two locks on its lock file, and claim the files. Call it after the first read transaction, which
         takes the second lock. `shared` is a sharer's owner.lock. Raises `OSError` or `CannotOpen`.
@@ -92,6 +110,8 @@ class HeldFiles:
                 fcntl.lockf(self._lock, fcntl.LOCK_SH, 1, byte)  # LMDB's exclusive one would keep out even this process
                 lock_range(self._lock, fcntl.F_RDLCK, byte, 1)
             self._claim(self.data, self._lock, *shared)
+        elif HAS_SEMAPHORES:
+            self._claim_alone()  # again, because a failed attempt of LMDB to open the lock file has closed it
 
     def _claim(self, *handles: int) -> None:
         """Lock, in each file, the byte that stands for the inodes of all `places`.
@@ -102,10 +122,13 @@ class HeldFiles:
         for handle in handles:
             lock_range(handle, fcntl.F_RDLCK, byte, 1)
             if _has_other_claim(handle, byte):
-                raise CannotOpen(
-                    f"{self._path} is in use by another process, and some of its files were deleted or replaced since that "
-                    "one opened it: try again in a second, or stop that process"
-                )
+                raise self._used_with_other_files()
+
+    def _used_with_other_files(self) -> CannotOpen:
+        return CannotOpen(
+            f"{self._path} is in use by another process, and some of its files were deleted or replaced since that "
+            "one opened it: try again in a second, or stop that process"
+        )
 
 
 class WriterFiles(Enum):
@@ -150,6 +173,6 @@ def _hold(file: Path, flags: int, until: ExitStack) -> int:
 def _refuse_if_read_here(path: Path) -> None:
     """Raise `CannotOpen` if this process reads the database. py-lmdb would refuse too, but then closing our descriptor of
     lock.mdb would end that reader's locks."""
-    with suppress(OSError):  # only Linux lists what a process has mapped
+    with suppress(OSError):  # only Linux and macOS can tell
         if is_mapped(path) and path.resolve() not in inherited.abandoned:
             raise CannotOpen(f"{path} is already open in this process")

@@ -44,4 +44,7 @@ def become(system):
                 vars(module).pop(name, None)
     if system == "win32":
         sys.modules.update(dict.fromkeys(("fcntl", "resource", "pwd", "grp", "termios")))
+    else:
+        control, fcntl.F_FULLFSYNC = fcntl.fcntl, 51
+        fcntl.fcntl = lambda fd, command, *rest: os.fsync(fd) if command == 51 else control(fd, command, *rest)
     sys.platform = system

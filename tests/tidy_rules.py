@@ -47,6 +47,7 @@ LMDB_TESTS = (
     "tests/measure/compare_turns.py",
     "tests/measure/bare_decoder.py",
     "tests/store/",
+    "tests/macos/",
     "tests/tools/testkit/check_crashes/corpus.py",
     "tests/tools/testkit/world/test_surviving_objects.py",
     "tests/tools/testkit/world/test_crashes.py",

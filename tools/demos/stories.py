@@ -7,7 +7,6 @@ the peers had committed them.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.state import Follower
 from shardkv.raftlog.storage import LOG_TABLES, index_key, read_entries
 from shardkv.raftlog.types import EntryKind
-from shardkv.store.directory import DATA_FILE
+from shardkv.store.directory import DATA_FILE, sync_descriptor
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import seal
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -47,7 +46,7 @@ def flip_bit(environment: Path, table: str, key: bytes, payload: bytes) -> int:
         stream.seek(at)
         stream.write(bytes([data[at] ^ 0x10]))
         stream.flush()
-        os.fsync(stream.fileno())
+        sync_descriptor(stream.fileno())
     return at
 
 

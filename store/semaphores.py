@@ -1,0 +1,165 @@
+"""LMDB's two locks on macOS, which are named semaphores. On other systems, this module does nothing.
+
+One guards the table of readers, and the other one write transactions. The first process that opens a database creates
+them, and writes their names into lock.mdb. The last one that closes it removes them. The kernel does nothing for a killed
+process: what it held stays taken, and the names stay until the next boot. macOS has a fixed number of them.
+
+**The rule**: touch only the semaphores that were made for this very lock file. A copy of it has the names of its original.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, TypeVar
+
+from shardkv.store.directory import LOCK_FILE, is_open_here
+from shardkv.store.process_local import file_identity
+
+HAS_SEMAPHORES = sys.platform == "darwin"
+
+_NAMES = re.compile(rb".{8}(/MDBr([!-~]{10}))\0.+?(/MDBw\2)\0", re.DOTALL)
+_HEAD_BYTES = 256
+_TAKE_TRIES, _TAKE_PAUSE_S = 200, 0.005
+_OPEN_TRIES = 8
+
+T = TypeVar("T")
+
+
+def remove_unused(path: Path) -> None:
+    """Remove the semaphores that killed processes have left of a database, unless a process has it open. Raises nothing.
+
+    Call it before the database is deleted, and before it is opened: LMDB may then choose other names, and forget these."""
+    with suppress(OSError):
+        # A process does not see its own locks, and would lose them by closing the file.
+        if not HAS_SEMAPHORES or is_open_here(path / LOCK_FILE):
+            return
+        with (path / LOCK_FILE).open("rb", buffering=0) as file:
+            # Never lock a copy: a process that waits for the lock then trusts the names, and removes them at its end.
+            if not (names := _existing_names(file.fileno())) or not _is_made_for(names[0], file.fileno()):
+                return
+            checked = file_identity(file.fileno())
+        with (path / LOCK_FILE).open("r+b", buffering=0) as file:
+            if file_identity(file.fileno()) != checked:
+                return
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)  # each user of the database has a lock on this byte
+            for name in names:
+                _library().sem_unlink(name)
+
+
+def remove_unused_below(folder: Path) -> None:
+    """Call `remove_unused` for each database in a folder, at any depth."""
+    if HAS_SEMAPHORES:
+        for directory, _, files in os.walk(folder):
+            if LOCK_FILE in files:
+                remove_unused(Path(directory))
+
+
+def free_abandoned(lock_file: int) -> bool:
+    """Free the semaphores that a killed process has left taken. Return False if the lock file must be replaced.
+
+    The caller must have excluded all other writers, and not have opened the database yet."""
+    if not HAS_SEMAPHORES or not (names := _existing_names(lock_file)):
+        return True
+    if not _is_made_for(names[0], lock_file):
+        return False
+    freed = [name for name in names if _free(name)]
+    # The table of readers may be held by a reader that is only paused. Its semaphore then lets two in from now on.
+    return not any(name.startswith(b"/MDBr") for name in freed)
+
+
+def open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
+    """Open a database. One that arrives while the semaphores are being removed waits for that, and then misses them."""
+    for _ in range(_OPEN_TRIES - 1 if HAS_SEMAPHORES else 0):
+        try:
+            return open_it()
+        except failure as error:
+            if type(error) is not failure:  # py-lmdb has subclasses for damage and the like
+                raise
+        time.sleep(os.urandom(1)[0] / 10_000)  # up to 25 ms: LMDB makes new ones only for a process that is alone
+    return open_it()
+
+
+def _free(name: bytes) -> bool:
+    """Leave a semaphore free, and return whether it had stayed taken. A running reader holds one only for a moment."""
+    with _opened(name) as semaphore:
+        if semaphore is None:
+            return False
+        for _ in range(_TAKE_TRIES):  # macOS has neither `sem_timedwait` nor `sem_getvalue`
+            if not (is_taken := bool(_library().sem_trywait(semaphore))):
+                break
+            time.sleep(_TAKE_PAUSE_S)
+        _library().sem_post(semaphore)
+        return is_taken
+
+
+def _existing_names(lock_file: int) -> list[bytes]:
+    found = _NAMES.match(os.pread(lock_file, _HEAD_BYTES, 0))
+    names = []
+    for name in found.group(1, 3) if found else ():
+        with _opened(name) as semaphore:
+            if semaphore is not None:
+                names.append(name)
+    return names
+
+
+@contextmanager
+def _opened(name: bytes) -> Iterator[int | None]:
+    semaphore = _library().sem_open(name, 0)
+    if semaphore in (-1, 0):  # SEM_FAILED of macOS, and of the C library on which the tests imitate it
+        yield None
+        return
+    try:
+        yield semaphore
+    finally:
+        _library().sem_close(semaphore)
+
+
+@cache
+def _library() -> Any:
+    import ctypes  # slow to load
+
+    library = ctypes.CDLL(None)
+    library.sem_open.restype = ctypes.c_ssize_t
+    for call in (library.sem_trywait, library.sem_post, library.sem_close):
+        call.argtypes = [ctypes.c_ssize_t]
+    return library
+
+
+# --- whose name it is ------------------------------------------------------------------------------------------------
+
+_DIGITS = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz!#$%&()*+-;<=>?@^_`{|}~"  # of RFC 1924
+_FNV_START, _FNV_PRIME, _MASK = 0xCBF29CE484222325, 0x100000001B3, (1 << 64) - 1
+_FNV_INVERSE = pow(_FNV_PRIME, -1, 1 << 64)
+
+
+def _is_made_for(name: bytes, lock_file: int) -> bool:
+    """Return whether LMDB has derived a semaphore's name from this file. One in 2**32 other names passes too.
+
+    The name is the FNV-1a hash of the device (4 bytes), 4 bytes of padding, and the inode (8 bytes). The padding is not
+    initialized, so the name cannot be computed. Instead, this runs the hash forwards over the device and backwards over the
+    inode, and looks for a padding that joins the two."""
+    status = os.fstat(lock_file)
+    before, after = _FNV_START, _hash_in(name)
+    for byte in (status.st_dev & 0xFFFF_FFFF).to_bytes(4, sys.byteorder):
+        before = (before ^ byte) * _FNV_PRIME & _MASK
+    for byte in reversed(status.st_ino.to_bytes(8, sys.byteorder)):
+        after = (after * _FNV_INVERSE & _MASK) ^ byte
+    # The third byte of the padding can make the lowest 8 bits anything, so only the others must meet.
+    ends = {((after * _FNV_INVERSE ^ fourth) * _FNV_INVERSE & _MASK) >> 8 for fourth in range(256)}
+    starts = [(before ^ first) * _FNV_PRIME & _MASK for first in range(256)]
+    return any(((start ^ second) * _FNV_PRIME & _MASK) >> 8 in ends for start in starts for second in range(256))
+
+
+def _hash_in(name: bytes) -> int:
+    """Decode a name. It ends with the five lowest base-85 digits of the hash, and those of the hash's upper half."""
+    number = sum(_DIGITS.find(digit) * 85**place for place, digit in enumerate(name[-10:]))
+    upper, remainder = divmod(number, 85**5)
+    return int((upper << 32) + (remainder - (upper << 32)) % 85**5)
