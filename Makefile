@@ -6,7 +6,7 @@ SHARDKV := .venv/bin/shardkv
 
 # Debian packages that only the tests marked `system` use.
 SYSTEM_PACKAGES := btrfs-progs chromium etcd-client etcd-server fuse3 gcc golang-etcd-server-dev golang-go iproute2 jq mount \
-	openssl prometheus python3-dev python3-venv redis-server redis-tools strace systemd uwsgi-plugin-python3 wrk xfsprogs
+	openssl patch prometheus python3-dev python3-venv redis-server redis-tools strace systemd uwsgi-plugin-python3 wrk xfsprogs
 
 # Python packages that only some tests use.
 OTHER_TOOLS := debugpy pyfakefs time-machine
@@ -78,7 +78,7 @@ COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-medium test-changed test-processes test-virtual test-rest test-slow test-tools \
-	test-forking test-system pins new-python test-new-python test-unpinned \
+	test-forking test-macos test-system pins new-python test-new-python test-unpinned \
 	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants explore chaos compare slowdown figures format clean
 
 help: ## Show this list
@@ -125,6 +125,10 @@ test-forking: setup ## Of the same tests, run those that fork pytest's own proce
 
 test-rest: setup ## Run all tests that those five leave out, except the `long` ones
 	$(PY) -m pytest -m "not forking and $(REMAINING_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+
+# One test at a time: each counts all named semaphores.
+test-macos: setup ## Run the tests of the port to macOS, in an imitation on Linux; needs root and `make test-tools`
+	tests/macos/imitate pytest tests/macos $(ARGS)
 
 test-slow: setup ## Run the tests marked `slow`
 	$(PY) -m pytest -m "slow and not system and not scenario" -n $(WORKERS) --dist loadgroup $(ARGS)
@@ -194,6 +198,7 @@ lint: setup
 
 types: setup
 	$(PY) -m mypy
+	$(PY) -m mypy --platform darwin --cache-dir .mypy_cache/darwin -p shardkv
 	$(PY) -m mypy docs/examples/client/count_runs.py docs/examples/client/notes.py docs/examples/controllers/test_controllers.py
 
 smoke: setup ## Start a real cluster, use it, stop it, and verify what it left on disk

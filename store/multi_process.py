@@ -340,7 +340,7 @@ def _allocate_readers(path: Path) -> int:
     prepare_lock_file(path)
     try:
         with (path / LOCK_FILE).open("r+b") as table:
-            os.posix_fallocate(table.fileno(), 0, _table_bytes(MAX_READERS))
+            os.posix_fallocate(table.fileno(), 0, _table_bytes(MAX_READERS))  # type: ignore[attr-defined, unused-ignore]
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             return DEFAULT_READERS

@@ -76,7 +76,7 @@ class DiskFiles:
             with suppress(OSError):
                 handle = os.open(self._path(number), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
                 try:
-                    os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
+                    os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)  # type: ignore[attr-defined, unused-ignore]
                 finally:
                     os.close(handle)
 

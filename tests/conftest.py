@@ -62,7 +62,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.import_plugin("tests.any_speed")
     config.addinivalue_line("markers", "real_starts: its programs are not forks; see tests/support/forks.py")
     config.addinivalue_line("markers", "forking: forks pytest's own process many times; see `make test-forking`")
-    if not config.getoption("--real-starts"):
+    if sys.platform != "linux":
+        config.pluginmanager.import_plugin("tests.macos.needs_linux")
+    elif not config.getoption("--real-starts"):
         config.pluginmanager.register(ForkedPrograms())
     gc.set_threshold(10_000)  # with Python's 700, a twentieth of the CPU time goes into looking for cycles
     if config.getoption("--no-skips"):
@@ -180,6 +182,10 @@ _kept = [0]
 
 
 def _pages() -> int:
+    if sys.platform != "linux":
+        import psutil
+
+        return psutil.Process().memory_info().rss // 4096
     return int(Path("/proc/self/statm").read_text().split()[1])
 
 

@@ -12,7 +12,7 @@ from tests.tidy_rules import Source, Tree, is_name
 LAYERS = {
     "shardkv": (
         "user_files shell",
-        "version errors systems places",
+        "version errors systems channel places",
         "config compiled",
         "limits",
         "codes shard_copy",

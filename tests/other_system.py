@@ -13,7 +13,7 @@ import time
 
 import trio  # noqa: F401
 
-NOT_ON_MACOS = {
+NOT_ON_EACH_UNIX = {
     os: "O_PATH O_DIRECT O_TMPFILE O_NOATIME fdatasync posix_fallocate posix_fadvise pipe2 sched_getaffinity pidfd_open "
     "eventfd memfd_create getrandom copy_file_range splice getxattr setxattr waitid",
     time: "CLOCK_BOOTTIME CLOCK_TAI",
@@ -31,20 +31,17 @@ NOT_ON_WINDOWS = {
 
 
 def become(system):
-    """`system` is "darwin" or "win32"."""
+    """`system` is "freebsd14" or "win32". macOS has a closer imitation, in `tests.macos`."""
     import asyncio  # noqa: F401  # these choose by `sys.platform` when they are loaded
     import ssl  # noqa: F401
     import uuid  # noqa: F401
 
     import click  # noqa: F401
 
-    for missing in (NOT_ON_MACOS, *([NOT_ON_WINDOWS] if system == "win32" else [])):
+    for missing in (NOT_ON_EACH_UNIX, *([NOT_ON_WINDOWS] if system == "win32" else [])):
         for module, names in missing.items():
             for name in names.split():
                 vars(module).pop(name, None)
     if system == "win32":
         sys.modules.update(dict.fromkeys(("fcntl", "resource", "pwd", "grp", "termios")))
-    else:
-        control, fcntl.F_FULLFSYNC = fcntl.fcntl, 51
-        fcntl.fcntl = lambda fd, command, *rest: os.fsync(fd) if command == 51 else control(fd, command, *rest)
     sys.platform = system

@@ -25,7 +25,7 @@ if [ "$1" = "$LEAVES" ]; then setsid /bin/sleep 250 & echo $! >>pids; fi
 case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;; esac
 """
 PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
-STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke", "test-forking"}
+STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke", "test-forking", "test-macos"}
 STEPS |= {"test", "test-medium", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
 
 
@@ -99,7 +99,9 @@ def test_nothing_runs_without_the_set_up(tmp_path: Path) -> None:
 def test_a_named_step_runs_alone_after_what_it_needs(step: str, tmp_path: Path) -> None:
     with start(tmp_path, step) as ci:
         last_line = ci.communicate()[0].splitlines()[-1]
-    needs = ["setup", "test-tools"] if step in ("test-processes", "test-rest", "test-forking") else ["setup"]
+    needs = (
+        ["setup", "test-tools"] if step in ("test-processes", "test-rest", "test-forking", "test-macos") else ["setup"]
+    )
     assert [call.split()[0] for call in lines(tmp_path / "calls")] == list(dict.fromkeys([*needs, step]))
     assert ci.returncode == 0 and last_line.endswith(f"only these steps were asked for: {step}")
 

@@ -5,11 +5,12 @@ import sys
 
 import pytest
 
-from shardkv.tools.cli.main import NEED_LINUX
+from shardkv.tools.cli.main import NEED_LINUX, NEED_LINUX_OR_MACOS
 from tests.support.pages import ROOT, Shell
 
 pytestmark = pytest.mark.real_starts
 
+ON_BSD = "and this system is freebsd14: the client, the embedded store and the commands that talk to a cluster run here"
 USE = """
 def use(kv):
     with kv, kv.lock("lock", ttl=30):
@@ -38,10 +39,12 @@ def on(system, program, folder):
 
 @pytest.mark.medium
 def test_a_folder_works_on_another_unix_and_what_needs_linux_says_so(tmp_path):
-    program = f"use(shardkv.open_sync('notes'))\nfor name in {NEED_LINUX}: cli(name)\nimport shardkv.testing"
-    refusals = [f"3 shardkv: `shardkv {name}` needs Linux, and this system is darwin" for name in NEED_LINUX]
-    last = "ImportError: shardkv's simulated worlds need Linux, and this system is darwin"
-    assert on("darwin", program, tmp_path) == ["works", *refusals, last]
+    names = NEED_LINUX + NEED_LINUX_OR_MACOS
+    program = f"use(shardkv.open_sync('notes'))\nfor name in {names}: cli(name)\nimport shardkv.testing"
+    refusals = [f"3 shardkv: `shardkv {name}` needs Linux, {ON_BSD}" for name in NEED_LINUX]
+    refusals += [f"3 shardkv: `shardkv {name}` needs Linux or macOS, {ON_BSD}" for name in NEED_LINUX_OR_MACOS]
+    last = "ImportError: shardkv's simulated worlds need Linux, macOS or WSL 2, and this system is freebsd14"
+    assert on("freebsd14", program, tmp_path) == ["works", *refusals, last]
 
 
 @pytest.mark.slow
@@ -61,12 +64,13 @@ def test_the_client_works_everywhere(tmp_path):
         )
         program = f"{client}for line in {commands}: cli(*line.split())\n"
         program += "import shardkv.disks\nshardkv.disks.open('shardkv-data').verdict()"
-        first, *codes, last = on("darwin", program, tmp_path)
+        first, *codes, last = on("freebsd14", program, tmp_path)
         assert (first, [line[:2] for line in codes]) == ("works", ["0 "] * len(commands))
-        assert last.endswith("reading a peer's disk needs Linux, and this system is darwin")
+        assert last.endswith(f"reading a peer's disk needs Linux or macOS, {ON_BSD}")
         assert on("win32", f"{client}cli('get', 'key')\nshardkv.open_sync('notes')", tmp_path) == [
             "works",
-            "3 shardkv: `shardkv get` needs Linux, and this system is win32",
+            "3 shardkv: `shardkv get` needs Linux or macOS, and this system is win32: only the Python client runs here, "
+            "so use WSL 2",
             "ImportError: a database of shardkv needs Linux or another Unix, and this system is win32",
         ]
     finally:

@@ -21,7 +21,7 @@ from tests.tidy_rules import Tree
 
 ROOT = Path(__file__).resolve().parent.parent
 LIMIT_S = 240.0
-PROGRAMS = "awk cat cksum dirname env flock git grep mkdir make mv readlink rm sh sleep tail"
+PROGRAMS = "awk cat cksum dirname env git grep mkdir make mv readlink rm sh sleep tail"
 """What the set-up may use: there is no compiler."""
 
 PYTHON = """#!/bin/sh

@@ -62,6 +62,7 @@ def tune(stream: trio.SocketStream, silence_s: float) -> None:
     stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
         ("TCP_KEEPIDLE", 10),
+        ("TCP_KEEPALIVE", 10),  # the same on macOS
         ("TCP_KEEPINTVL", 5),
         ("TCP_KEEPCNT", 3),
         ("TCP_USER_TIMEOUT", int(silence_s * 1000)),

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -48,6 +47,7 @@ from shardkv.limits import LOCK_WAIT_S
 from shardkv.protocol import Check, Method, Step, Turn
 from shardkv.raftlog.codec import CodecError
 from shardkv.replies import OK_FIELDS, Reply, Versioned, code_in, decode_reply, number_of
+from shardkv.systems import boot_clock
 
 RETRY_S = 0.1
 """How long to wait if the servers cannot take the request, for example because their disks are full."""
@@ -201,16 +201,6 @@ class Lock:
         return False
 
 
-def _machine_s() -> float:
-    """Read a clock that also counts while the machine is suspended.
-
-    Where Linux's is missing, the monotonic one is the best."""
-    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
-        if hasattr(time, name):
-            return time.clock_gettime(getattr(time, name))
-    return time.monotonic()
-
-
 class _Moment(NamedTuple):
     """A moment on the clock of the client's loop, and on the machine's. Any thread may ask for its age."""
 
@@ -222,12 +212,12 @@ class _Moment(NamedTuple):
     def age_s(self) -> float:
         """Return the seconds since then, by the clock that has counted more."""
         age_s = self.clock.current_time() - self.loop_s
-        return age_s if self.machine_s is None else max(age_s, _machine_s() - self.machine_s)
+        return age_s if self.machine_s is None else max(age_s, boot_clock() - self.machine_s)
 
 
 def _now() -> _Moment:
     clock = trio.lowlevel.current_clock()
-    return _Moment(clock, clock.current_time(), None if getattr(clock, "is_virtual", False) else _machine_s())
+    return _Moment(clock, clock.current_time(), None if getattr(clock, "is_virtual", False) else boot_clock())
 
 
 def _way_here() -> Callable[[Callable[[], None]], object]:

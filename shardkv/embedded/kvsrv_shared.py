@@ -39,6 +39,7 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.store.records import OVERHEAD_BYTES, open_record, seal, u16, u64
 from shardkv.store.writer import _NoSpace
+from shardkv.systems import boot_clock
 
 T = TypeVar("T")
 
@@ -54,20 +55,15 @@ _RING = 64
 _SLOT_BYTES = 2 + OVERHEAD_BYTES + MAX_KEY_BYTES
 
 
-def boot_s() -> float:
-    """Read a monotonic clock that counts suspends, and is the same in all processes."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
 class SharedClock(GroupClock):
     """The clock of all sharers. Only `advance` moves it towards the wall clock."""
 
     def __init__(self, engine: MultiProcessEngine, wall_ms: Callable[[], int], own: GroupClock) -> None:
-        """The caller holds the write lock. `own` runs on `boot_s`, and has the time with which the first sharer begins."""
+        """The caller holds the write lock. `own` runs on `boot_clock`, and has the first sharer's starting time."""
         self._engine, self._own = engine, own
         if not engine.read_scratch(0, 1):
             self._publish()
-        super().__init__(boot_s, wall_ms, own._stored)
+        super().__init__(boot_clock, wall_ms, own._stored)
 
     def _publish(self) -> bool:
         return self._engine.write_scratch(0, seal("clock", b"", _TIME.pack(*self._own._known)))
@@ -104,7 +100,7 @@ class SharedCommon(Common):
     clock: SharedClock
 
     def __init__(self, engine: MultiProcessEngine, wall_ms: Callable[[], int]) -> None:
-        super().__init__(engine, wall_ms, boot_s)
+        super().__init__(engine, wall_ms, boot_clock)
         self.clock = SharedClock(engine, wall_ms, self.clock)
         self.writable = engine
         self._catching_up = threading.Lock()

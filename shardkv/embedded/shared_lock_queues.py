@@ -14,10 +14,11 @@ from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
-from shardkv.embedded.kvsrv_shared import POLL_S, boot_s
+from shardkv.embedded.kvsrv_shared import POLL_S
 from shardkv.peer.lock_queues import LockQueues, _Queue, _Waiter
 from shardkv.store.directory import lock_range, locked_by_others
 from shardkv.store.multi_process import MultiProcessEngine
+from shardkv.systems import boot_clock
 
 STARVED_S = 0.05
 """A queue gives way only to a waiter that has waited this long. Passing a lock to another process takes a poll."""
@@ -55,7 +56,7 @@ class SharedLockQueues(LockQueues):
         if queue.offered is None and first is not None:
             since = self._free_since.setdefault(key, now)
             until = min(since + GIVE_WAY_S, (since + first.deadline) / 2)
-            start, stop = _ticket(key, 0), min(self._tickets[key][1], _ticket(key, boot_s() - STARVED_S))
+            start, stop = _ticket(key, 0), min(self._tickets[key][1], _ticket(key, boot_clock() - STARVED_S))
             if now < until and locked_by_others(self._engine.owner, start, stop - start):
                 self._gave_way = True
                 return min(until, now + POLL_S)
@@ -66,7 +67,7 @@ class SharedLockQueues(LockQueues):
         if key in self._tickets and self._tickets[key][0] is not first:
             self._set(fcntl.F_UNLCK, self._tickets.pop(key)[1])
         if key not in self._tickets and first is not None:
-            self._tickets[key] = first, _ticket(key, boot_s())
+            self._tickets[key] = first, _ticket(key, boot_clock())
             self._set(fcntl.F_RDLCK, self._tickets[key][1])
 
     def _set(self, kind: int, ticket: int) -> None:

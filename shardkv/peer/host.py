@@ -42,6 +42,7 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.systems import need_linux
 
 
 class Service(Protocol):
@@ -225,6 +226,7 @@ class _Host:
             return self._replica.machine.records(txn, shards)
 
     async def _serve_redis(self, address: Address) -> None:
+        need_linux("a Redis port")
         from shardkv.redis.server import RedisServer, clients_of  # few peers need it
 
         replica, settings = self._replica, self._replica.settings

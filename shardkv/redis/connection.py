@@ -19,7 +19,7 @@ from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles
 from shardkv.redis.actions import Action, Queued, RedisError, size_of
 from shardkv.redis.protocol import CommandReader, encode
 
-READABLE, WRITABLE = select.EPOLLIN, select.EPOLLOUT
+READABLE, WRITABLE = select.POLLIN, select.POLLOUT  # epoll has the same numbers, but macOS lacks its names
 TOGETHER, TOGETHER_BYTES = 64, 256 << 10
 """The most commands of one connection, and their bytes, that are done together."""
 UNREAD_TIMES = 8
@@ -102,7 +102,7 @@ class Unread(Kept):
 class Port(Protocol):
     """What a connection uses of its `RedisServer`."""
 
-    epoll: select.epoll
+    epoll: select.epoll  # type: ignore[name-defined, unused-ignore]
     troubles: Troubles
     arriving: Kept
     unread: Unread
@@ -203,7 +203,7 @@ class Connection:
 
     def on_events(self, events: int) -> None:
         """Handle a socket that is ready or broken."""
-        if events & (select.EPOLLHUP | select.EPOLLERR):
+        if events & (select.POLLHUP | select.POLLERR):
             self.close()
         elif events & WRITABLE:
             self.go_on()

@@ -254,7 +254,7 @@ class RedisServer:
         """Listen until cancelled. Raises `OSError` if it cannot listen."""
         listeners = await trio.open_tcp_listeners(address[1], host=address[0])
         task_status.started((address[0], listeners[0].socket.getsockname()[1]))
-        with select.epoll() as self.epoll:
+        with select.epoll() as self.epoll:  # type: ignore[attr-defined, unused-ignore]
             async with trio.open_nursery() as self._nursery:
                 self._nursery.start_soon(self._read)
                 self._nursery.start_soon(self._continue)

@@ -182,7 +182,7 @@ def _timed_syncs(file: Path) -> list[float]:
         until = time.perf_counter() + PROBE_S
         while len(times) < PROBES and (began := time.perf_counter()) < until:
             os.pwrite(descriptor, os.urandom(4096), 4096 * (len(times) % 64))
-            os.fdatasync(descriptor)
+            os.fdatasync(descriptor)  # type: ignore[attr-defined, unused-ignore]
             times.append(time.perf_counter() - began)
         return times
     finally:
@@ -210,7 +210,7 @@ def facts(folder: Path) -> dict[str, object]:
     load, _, _ = os.getloadavg()
     return {
         "processor": _processor(),
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": len(os.sched_getaffinity(0)),  # type: ignore[attr-defined, unused-ignore]
         "memory_gb": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 1e9, 1),
         "kernel": platform.release(),
         "file_system": file_system(folder),

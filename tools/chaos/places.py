@@ -85,7 +85,7 @@ class SmallDisk(Place):
         handle = os.open(self._filler, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             with suppress(OSError):  # others may have written meanwhile: then it is full enough
-                os.posix_fallocate(handle, 0, max(size, 1))
+                os.posix_fallocate(handle, 0, max(size, 1))  # type: ignore[attr-defined, unused-ignore]
         finally:
             os.close(handle)
 
@@ -163,11 +163,11 @@ class ForgetfulDisk(Place):
         """Lose each block that was not synced with probability `share`. Returns how many were lost. The peer must be
         dead."""
         before = self._lost()
-        os.setxattr(self.directory, "user.forget", f"{share}:{rng.getrandbits(32)}".encode())
+        os.setxattr(self.directory, "user.forget", f"{share}:{rng.getrandbits(32)}".encode())  # type: ignore[attr-defined, unused-ignore]
         return self._lost() - before
 
     def _lost(self) -> int:
-        return int(os.getxattr(self.directory, "user.lost"))
+        return int(os.getxattr(self.directory, "user.lost"))  # type: ignore[attr-defined, unused-ignore]
 
 
 def _tried(place: Place, otherwise: str) -> str:

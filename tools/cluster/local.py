@@ -47,6 +47,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
 from shardkv.store.space import DISK_RESERVE_BYTES, RESERVE_BYTES
+from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, foreign_text, ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.files.manifest import ManifestCache
@@ -345,6 +346,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def prepare(self, layout: Layout) -> Manifest:
         """Create the cluster, or finish what a crash interrupted. Starts nothing. Afterwards each peer's directory
         was created exactly once, and `cluster.toml` says so. The caller must hold the lock."""
+        if layout.redis:
+            need_linux("a Redis port")
         manifest = read_manifest(self.folder)
         new = manifest is None
         if layout.source is not None and (manifest is None or manifest.source == layout.source_hash):
@@ -626,12 +629,15 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def down(self) -> list[str]:
         """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are
         already on the disks."""
+        from shardkv.store.semaphores import remove_unused_below  # a get or a put starts faster without it
+
         if not self.manifest.local:
             async with open_cluster(self.manifest) as remote:
                 return await remote.stop(await remote.addresses())
         async with self._in_turn():
             names = self.running()
             await self._end(names)
+            remove_unused_below(self.folder)  # of the peers that were killed earlier
         return names
 
     async def kill_all(self) -> None:

@@ -307,13 +307,13 @@ def test_threads_that_share_a_lock_object_exclude_each_other(tmp_path: Path) -> 
 
 
 def test_a_suspend_counts_and_ends_the_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine_s = locks._machine_s
+    machine_s = locks.boot_clock
 
     async def work() -> None:
         async with shardkv.open(tmp_path) as kv:
             with pytest.raises(LockLost), trio.fail_after(20):
                 async with kv.lock("job", ttl=600) as lock:
-                    monkeypatch.setattr(locks, "_machine_s", lambda: machine_s() + 600)
+                    monkeypatch.setattr(locks, "boot_clock", lambda: machine_s() + 600)
                     assert lock.lost
                     await trio.sleep_forever()
 
@@ -324,7 +324,7 @@ def test_asyncio_enters_only_with_the_lock_and_leaves_none_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(time, "CLOCK_BOOTTIME")
-    machine_s, keep, got = locks._machine_s, locks._Hold._keep, threading.Semaphore(0)
+    machine_s, keep, got = locks.boot_clock, locks._Hold._keep, threading.Semaphore(0)
     monkeypatch.setattr(locks._Hold, "_keep", lambda hold: got.release() or keep(hold))
 
     async def work() -> None:
@@ -342,7 +342,7 @@ def test_asyncio_enters_only_with_the_lock_and_leaves_none_behind(
             async with kv.lock("job", ttl=600, deadline_s=20):
                 assert got.acquire(timeout=20)
             entering = await begun()
-            monkeypatch.setattr(locks, "_machine_s", lambda: machine_s() + 600)
+            monkeypatch.setattr(locks, "boot_clock", lambda: machine_s() + 600)
             assert not (await entering).lost
             await lock.__aexit__(None, None, None)
 

@@ -15,6 +15,7 @@ from typing import get_args
 import click
 
 from shardkv.shell import command
+from shardkv.store.directory import sync_descriptor
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect.commands import DIRECTORY, key_hex, progress_bar
@@ -129,7 +130,7 @@ def _save(found: Undo, file: Path) -> None:
                     if old is not None:
                         stream.write(json.dumps(json_row(key, old.value, old.version, old.expires_ms)) + "\n")
                 stream.flush()
-                os.fsync(descriptor)  # soon it may be the only copy of these values
+                sync_descriptor(descriptor)  # soon it may be the only copy of these values
             Path(part).replace(file)
         finally:
             Path(part).unlink(missing_ok=True)

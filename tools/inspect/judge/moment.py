@@ -7,6 +7,7 @@ pages of a running peer, and nothing is shown before every shard has been found.
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from heapq import merge
 from itertools import repeat
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import NamedTemporaryFile, TemporaryFile
 from typing import IO, NamedTuple
 
 from shardkv.ctrler.config_store import unpack_grants
@@ -83,9 +84,10 @@ def cluster_at(
 ) -> Iterator[ClusterAt]:
     """Read directories as of a time, or of their end, or read one backup. `for_backup`: entries that are not known to be
     committed count too, and the shards of the groups in `without` may be missing. Raises `Failure` and `OSError`."""
-    with TemporaryFile(dir=usual_folder()) as file:
+    has_proc = sys.platform == "linux"  # then the file needs no name, and a kill leaves nothing behind
+    with TemporaryFile(dir=usual_folder()) if has_proc else NamedTemporaryFile(dir=usual_folder()) as file:
         if for_backup or not any(map(is_backup, paths)):
-            name = f"{Path('/proc/self').resolve()}/fd/{file.fileno()}"  # no name is left behind by a kill
+            name = f"{Path('/proc/self').resolve()}/fd/{file.fileno()}" if has_proc else file.name
             yield _Directories(paths, Question(at_ms, keys, shards or 0, name, for_backup), set(without)).read(file)
         elif len(paths) > 1 or at_ms is not None:
             fail("a backup has only one state: give it alone, and without a time", USAGE)

@@ -204,7 +204,7 @@ class Injector:
         the fault. `pid` is the leader of the program's process group, and `position` is the present length of the recorded
         trace of the program's system calls, by which the call is found in that trace later."""
         if self._listener < 0:
-            (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]
+            (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]  # type: ignore[attr-defined, unused-ignore]
             self._stack.callback(os.close, self._listener)
         elif request := receive(self._listener):
             call = None
@@ -218,7 +218,7 @@ class Injector:
             verb, path = _ON_PATHS[name][0], _path(request)
             flags = _open_flags(request) if verb == "open" else 0
             is_new = not os.path.lexists(path) and os.path.isdir(os.path.dirname(path))  # noqa: PTH112, PTH120
-            if (flags & os.O_CREAT and is_new) or flags & os.O_TMPFILE == os.O_TMPFILE:
+            if (flags & os.O_CREAT and is_new) or flags & os.O_TMPFILE == os.O_TMPFILE:  # type: ignore[attr-defined, unused-ignore]
                 verb = "create"
             needs_space = verb == "create" or (verb in ("mkdir", "link") and is_new)
             is_inside = is_in(self._folder, path) and not (path == self._folder and verb == "mkdir")

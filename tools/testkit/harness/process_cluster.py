@@ -30,6 +30,7 @@ from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.store.data_file import table_names
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import release_reserve
+from shardkv.store.semaphores import remove_unused_below
 from shardkv.tools.cluster.cut_file import DISK_ERROR, CutFile, Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.claim import REMOVED as REMOVED_SUFFIX
@@ -321,6 +322,7 @@ class ProcessCluster(Cluster):
         return has_data(self.folder / name)
 
     def _wipe(self, name: str) -> None:
+        remove_unused_below(self.folder / name)
         shutil.rmtree(self.folder / name)
 
     def _flip_bit(self, name: str, part: str, choose: Chooser) -> bool:

@@ -244,9 +244,9 @@ def test_descriptors_are_closed_and_locks_released(how) -> None:
         finally:
             os.close(fd)
 
-    before = sorted(Path("/proc/self/fd").iterdir())
+    before = sorted(Path("/dev/fd").iterdir())
     restarted(program, fds := [], how=how)
-    assert len(fds) == 4 and sorted(Path("/proc/self/fd").iterdir()) == before
+    assert len(fds) == 4 and sorted(Path("/dev/fd").iterdir()) == before
 
 
 def test_a_dead_program_changes_nothing(tmp_path) -> None:
