@@ -162,6 +162,7 @@ def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
 
 MARKED = {
     "plain": "def test_it(): pass",
+    "edited": "def test_it(): pass",
     "case": "@pytest.mark.parametrize('n', [0, pytest.param(1, marks=pytest.mark.slow)])\ndef test_it(n): pass",
     "by_hook": "@pytest.mark.mostly_slow\n@pytest.mark.parametrize('n', [0, 1])\ndef test_it(n): pass",
     "both": "pytestmark = pytest.mark.long\n@pytest.mark.slow\ndef test_it(): pass",
@@ -186,7 +187,8 @@ def test_known_marks_save_imports_and_lose_no_test(tmp_path: Path) -> None:
     assert imported_and_passed("test_each.py::test_long") == ({"each"}, {"each"})  # it sees only a part of the file
     assert imported_and_passed("-m", "not slow") == ({*MARKED}, {*MARKED} - {"both"})
     write("unlisted", MARKED["case"])
-    wanted = {"case", "by_hook", "each", "unlisted"}
+    write("edited", MARKED["case"])
+    wanted = {"case", "by_hook", "each", "unlisted", "edited"}
     assert imported_and_passed("-m", "slow and not long", "-p", "xdist", "-n", "1") == (wanted, wanted)
 
 
