@@ -32,6 +32,9 @@ from shardkv.raftlog import features
 from shardkv.replies import decode_reply, reason_of
 from shardkv.store.records import u16
 
+IDENTITY_BITS = 53
+"""The size of a new identity. JavaScript and jq would round a longer one."""
+
 GroupOf = Callable[[int, tuple[str, ...]], ShardGroup]
 """A function that returns a client of a group, given its gid and the addresses of its peers."""
 
@@ -122,7 +125,7 @@ class GroupDirectory:
             self._proposals += 1
             random = blake2b(b"%d %d %b" % (gid, self._proposals, self._nonce), digest_size=8).digest()
             shards = (await self._records.current(newest=False))[0].shards_of(gid)
-            proposal = int.from_bytes(random, "big") >> 11 | 1  # 53 bits, because JavaScript and jq round more
+            proposal = int.from_bytes(random, "big") >> (64 - IDENTITY_BITS) | 1
             command = encode_command(Identify(proposal, b"".join(map(u16, shards))))
             group = self.group_at(gid, tuple(addresses.values()))
             body = await group.command(command, deadline_s=deadline_s, attempt_s=attempt_s)

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 import trio
 
-from shardkv.ctrler import api
+from shardkv.ctrler import api, directory
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.config_store import LocalStore
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
@@ -25,6 +25,12 @@ from tests.ctrler.served import started
 pytestmark = pytest.mark.virtual
 
 PINNED = Path(__file__).with_name("wire.txt")
+
+
+@pytest.fixture(autouse=True)
+def identities_as_pinned(monkeypatch):
+    """The random identities in the file have the 63 bits that releases up to 0.10.0 drew."""
+    monkeypatch.setattr(directory, "IDENTITY_BITS", 63)
 
 
 class Wire:
