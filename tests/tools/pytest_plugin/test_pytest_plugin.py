@@ -102,8 +102,10 @@ def failures(output: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.process
-def test_a_request_that_a_bug_has_failed_fails_the_test_of_its_cluster(tmp_path: Path) -> None:
-    fixture = fixtures.shardkv_cluster.__wrapped__(Mock(), tmp_path)  # type: ignore[attr-defined]
+def test_a_request_that_a_bug_has_failed_fails_the_test_of_its_cluster(
+    tmp_path: Path, pytestconfig: pytest.Config
+) -> None:
+    fixture = fixtures.shardkv_cluster.__wrapped__(Mock(config=pytestconfig), tmp_path)  # type: ignore[attr-defined]
     with next(fixture)(ctrl_peers=1, groups=1, replicas=1) as cluster:
         log = cluster._local.process("server-1-0").log_file
     log.write_text(json.dumps({"event": "trouble", "text": f"{FAILED} (method 1)"}))
