@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -88,7 +89,8 @@ class Cluster:
             async with TcpRpcClient(token=token) as rpc:
                 self.redis: list[int] = []
                 self.redis_servers: list[RedisServer] = []
-                for seed, node in enumerate(((1, self._serve), None)):  # the seed makes the numbers of their sessions
+                nodes = ((1, self._serve), None) if sys.platform == "linux" else ()  # only Linux has the Redis port
+                for seed, node in enumerate(nodes):  # the seed makes the numbers of their sessions
                     clients = partial(clients_of, rpc, [f"{host}:{port}"], Random(seed))
                     redis = RedisServer(
                         clients,
