@@ -282,7 +282,7 @@ def test_the_recipe_undoes_a_mass_delete_and_an_overwrite_in_a_running_cluster(u
         look = shlex.split(call("inspect", "history", folder, "u/99").stdout.splitlines()[-1])
         lines = call(*look[1:]).stdout.splitlines()
         delete = next(at for at, line in enumerate(lines) if "delete: removed" in line)
-        words = shlex.split(pasted := next(line for line in lines[delete:] if line.startswith("shardkv")))
+        words = shlex.split(pasted := next(line for line in lines[delete:] if line.startswith("shardkv inspect scan")))
         at = words[words.index("--at") + 1]
         subprocess.run(["sh", "-c", f"{shlex.quote(sys.executable)} -m {pasted}"], cwd=tmp_path, check=True)
         assert "u/lock" in file.read_text()
