@@ -62,9 +62,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.import_plugin("tests.any_speed")
     config.addinivalue_line("markers", "real_starts: its programs are not forks; see tests/support/forks.py")
     config.addinivalue_line("markers", "forking: forks pytest's own process many times; see `make test-forking`")
-    if sys.platform != "linux":
-        config.pluginmanager.import_plugin("tests.macos.needs_linux")
-    elif not config.getoption("--real-starts"):
+    config.addinivalue_line("markers", "linux(what): needs this, which only Linux has; skipped on other systems")
+    if sys.platform == "linux" and not config.getoption("--real-starts"):
         config.pluginmanager.register(ForkedPrograms())
     gc.set_threshold(10_000)  # with Python's 700, a twentieth of the CPU time goes into looking for cycles
     if config.getoption("--no-skips"):
@@ -115,6 +114,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.process)
         if item.get_closest_marker("virtual") and not any(map(item.get_closest_marker, ("process", "system"))):
             assert "cluster_directory" not in fixtures, f"{item.nodeid} starts real peers, so it cannot be `virtual`"
+        if needs := item.get_closest_marker("linux"):
+            item.add_marker(pytest.mark.skipif(sys.platform != "linux", reason=f"only Linux has {needs.args[0]}"))
         if item.get_closest_marker("mostly_slow"):
             test = item.nodeid.partition("[")[0]
             if test in seen:

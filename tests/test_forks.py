@@ -16,7 +16,7 @@ from tests.support.clusters import running
 from tests.support.forks import ROOT, SCRIPT
 from tests.support.pages import Shell, words_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.linux("/proc")]
 
 SHARDKV = [sys.executable, "-m", "shardkv"]
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}

@@ -3,7 +3,6 @@
     imitate       runs a command in the imitation
     imitation     what it changes in each Python
     apple.h       what it changes in LMDB
-    needs_linux   the tests that `make test` leaves out there, and on a Mac
 
 docs/operating/systems.md lists what it cannot show.
 """

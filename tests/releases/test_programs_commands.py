@@ -94,7 +94,16 @@ def test_each_old_failpoint_and_planted_bug_has_a_successor() -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["", "up", "status", "powercut", "inspect log", "inspect history", "inspect replay"]
+    "command",
+    [
+        "",
+        "up",
+        "status",
+        pytest.param("powercut", marks=pytest.mark.linux("shardkv powercut")),
+        "inspect log",
+        "inspect history",
+        "inspect replay",
+    ],
 )
 def test_help_shows_nothing_old(command: str) -> None:
     done = CliRunner().invoke(cli, [*command.split(), "--help"])

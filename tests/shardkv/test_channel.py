@@ -18,6 +18,7 @@ def stream(monkeypatch):
         yield made
 
 
+@pytest.mark.linux("SOCK_SEQPACKET")
 def test_a_packet_has_the_form_that_running_peers_of_older_releases_send():
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:

@@ -342,6 +342,7 @@ def test_a_closed_engine_leaves_no_lock_even_if_another_process_has_its_descript
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.linux("open file description locks")
 def test_a_kernel_without_locks_of_descriptors_still_has_those_of_lmdb(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,7 +63,7 @@ def lock_inode(path):
 
 
 @pytest.mark.parametrize("commits", [1, 2])
-@pytest.mark.parametrize("open_it", [alone, join])
+@pytest.mark.parametrize("open_it", [alone, pytest.param(join, marks=pytest.mark.linux("shared=True"))])
 def test_the_sole_writer_replaces_it_and_loses_no_commit(path, open_it, commits):
     with beside_a_stale_lock_file(path, commits) as rows, closing(open_it(path)) as engine:
         put(engine, "a", (b"next", b"paid"))
@@ -120,7 +120,10 @@ def test_a_database_whose_path_is_the_end_of_an_open_one_is_not_taken_for_it(pat
         assert content(engine, "a") == {}
 
 
-@pytest.mark.parametrize("lock_file", ["kept", "replaced before", "replaced after"])
+@pytest.mark.parametrize(
+    "lock_file",
+    ["kept", pytest.param("replaced before", marks=pytest.mark.linux("open file description locks")), "replaced after"],
+)
 def test_a_readers_guard_holds_over_a_commit_only_if_the_writer_has_the_same_lock_file(path, lock_file):
     def replace_if(now):
         if lock_file == now:

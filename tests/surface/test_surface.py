@@ -28,7 +28,7 @@ def check(*words: str) -> subprocess.CompletedProcess[str]:
     "part",
     [
         pytest.param("python", marks=pytest.mark.pure),  # compiled functions do not tell their arguments
-        "commands",
+        pytest.param("commands", marks=pytest.mark.linux("all commands")),
         pytest.param("runs", marks=[pytest.mark.process, pytest.mark.slow]),
         pytest.param("slow", marks=[pytest.mark.process, pytest.mark.system]),
     ],

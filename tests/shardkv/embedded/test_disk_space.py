@@ -20,10 +20,11 @@ from shardkv.store.held_files import HeldFiles
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import CLOSED_BYTES
 from tests.shardkv.embedded.conftest import store_of
+from tests.shardkv.embedded.modes import MODES
 from tests.support.client_programs import said
 from tests.support.small_disks import MIB, small_disk
 
-both_modes = pytest.mark.parametrize("shared", [False, True], ids=["exclusive", "shared"])
+both_modes = pytest.mark.parametrize("shared", MODES)
 
 
 def taken(folder):
@@ -201,6 +202,7 @@ def test_a_kill_between_the_steps_of_giving_space_back_is_harmless(folder, share
     assert taken(folder) < MIB // 4
 
 
+@pytest.mark.linux("shared=True")
 def test_the_table_of_readers_is_not_cut_under_a_reader(folder):
     with shardkv.open_sync(folder, shared=True) as kv:
         kv.put("k", b"")

@@ -27,6 +27,7 @@ from shardkv.store.data_file import FAILED_FILE, read_file_sizes
 from shardkv.store.failpoints import Failpoint, arm
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.turns import SharedEngine
+from tests.shardkv.embedded.modes import MODES
 from tests.store.helpers import disarm_all
 from tests.support.waiting import growing_deadlines, until
 
@@ -41,7 +42,7 @@ def kv(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[shardkv.SyncC
             disarm_all()
 
 
-also_shared = pytest.mark.parametrize("kv", [False, True], ids=["exclusive", "shared"], indirect=True)
+also_shared = pytest.mark.parametrize("kv", MODES, indirect=True)
 
 
 def server_of(kv: shardkv.SyncClient) -> Any:

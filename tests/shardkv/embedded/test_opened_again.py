@@ -15,11 +15,12 @@ from shardkv.embedded import database
 from shardkv.store.directory import has_owner
 from shardkv.store.failpoints import arm
 from shardkv.store.space import SpaceMonitor
+from tests.shardkv.embedded.modes import MODES
 from tests.store.helpers import disarm_all
 from tests.support.waiting import until
 
 
-@pytest.fixture(params=[False, True], ids=["exclusive", "shared"])
+@pytest.fixture(params=MODES)
 def shared(request):
     return request.param
 
@@ -183,6 +184,7 @@ def test_a_process_may_fork_while_another_thread_opens_the_store(tmp_path):
     subprocess.run([sys.executable, "-c", FORK_WHILE_OPENING, tmp_path], check=True, timeout=120)
 
 
+@pytest.mark.linux("shared=True")
 def test_the_clients_of_a_process_must_agree_on_sharing(tmp_path, shared):
     kv = shardkv.open_sync(tmp_path, shared=shared)
     kv.add("n")

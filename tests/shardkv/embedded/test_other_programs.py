@@ -20,11 +20,12 @@ from shardkv.embedded.kvsrv_direct import RESERVE_BYTES
 from shardkv.store.directory import has_owner
 from shardkv.tools.cli.main import cli
 from tests.shardkv.embedded.conftest import store_of
+from tests.shardkv.embedded.modes import MODES
 from tests.support.small_disks import filled, small_disk
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
-both_modes = pytest.mark.parametrize("shared", [False, True], ids=["exclusive", "shared"])
+both_modes = pytest.mark.parametrize("shared", MODES)
 FILES = ("data.mdb", "lock.mdb", "owner.lock")
 ROOTS = r"/notes\S* belongs to .* root"
 

@@ -17,6 +17,7 @@ PAGE = (ROOT / "docs/guide/embedded.md").read_text(encoding="utf-8")
 FILES = dict(re.findall(r"Save it as `(\S+)`:\n\n```python\n(.*?)```", PAGE, re.DOTALL))
 
 
+@pytest.mark.linux("shared=True")
 def test_a_notebook_cell_runs_again_while_its_old_clients_live(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cell.py").write_text(FILES["cell.py"])

@@ -22,7 +22,7 @@ from shardkv.tools.cli.main import cli
 from tests.shardkv.embedded.conftest import store_of
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.linux("shared=True")]
 
 
 def test_exclusive_and_shared_keep_each_other_out_and_name_the_option(folder, other):

@@ -147,6 +147,7 @@ async def test_no_second_process_starts_from_old_files_beside_one_that_is_about_
     assert find_disk(peer.directory).copy
 
 
+@pytest.mark.linux("open file description locks")
 def test_a_start_does_not_wait_for_an_flock_on_its_directory(tmp_path):
     """As in `flock DIRECTORY shardkv serve`."""
 

@@ -13,7 +13,7 @@ import pytest
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.common import one_line_errors, printable
-from shardkv.tools.cli.main import cli
+from shardkv.tools.cli.main import NEED_LINUX, cli
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.common.failure import Failure
@@ -36,7 +36,11 @@ def commands(group: click.Group = cli, *path: str) -> Iterator[tuple[list[str], 
 ALL = list(commands())
 
 
-@pytest.mark.parametrize("words", [words for words, _ in ALL], ids=" ".join)
+def case(words: list[str]) -> object:
+    return pytest.param(words, marks=[pytest.mark.linux(f"shardkv {words[0]}")] if words[0] in NEED_LINUX else [])
+
+
+@pytest.mark.parametrize("words", [case(words) for words, _ in ALL], ids=" ".join)
 def test_every_command_has_help_with_an_example(words: list[str]) -> None:
     result = call(*words, "--help")
     assert result.exit_code == 0
@@ -44,7 +48,7 @@ def test_every_command_has_help_with_an_example(words: list[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    "words", [words for words, command in ALL if not isinstance(command, click.Group)], ids=" ".join
+    "words", [case(words) for words, command in ALL if not isinstance(command, click.Group)], ids=" ".join
 )
 def test_every_command_has_json_with_its_keys_told(words: list[str]) -> None:
     result = call(*words, "--help")

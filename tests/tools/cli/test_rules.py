@@ -108,7 +108,7 @@ def test_one_key_is_not_taken_for_a_list_of_keys(notes):
         (["get", "k", "--dir", ""], "it is empty"),
         (["get", "k", "--deadline", "nan"], "nan is not a number"),
         (["put", "k", "v", "--ttl", "inf"], "too long"),
-        (["lock", "k", "--ttl", "inf", "true"], "too long"),
+        pytest.param(["lock", "k", "--ttl", "inf", "true"], "too long", marks=pytest.mark.linux("shardkv lock")),
         (["ctrl", "leave", "9" * 30], "too large"),
         (["demo", "--html", "none/page.html"], "there is no folder none"),
     ],

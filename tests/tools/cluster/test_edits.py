@@ -37,6 +37,7 @@ def test_up_leaves_an_edited_file_as_it_is(file, capsys):
     assert file.read_bytes() == before and not capsys.readouterr().err
 
 
+@pytest.mark.linux("the Redis port")
 def test_comments_stay_when_values_change(file):
     manifest_file = file.parent / "cluster.toml"
     edit(manifest_file, "redis = 0", "# the shop\nredis = 0  # later")
@@ -112,6 +113,7 @@ def test_a_new_incarnation_changes_one_value_also_behind_links(file, tmp_path):
     assert file.is_symlink() and file.read_text() == before.replace(str(old.incarnation), "7")
 
 
+@pytest.mark.linux("the Redis port")
 def test_no_group_makes_files_that_cannot_be_read_again(file):
     made, group = up(file.parent, redis=6379), GroupSpec.fresh(("127.0.0.1:9",))
     with pytest.raises(SettingsError, match="at most 2147483647"):

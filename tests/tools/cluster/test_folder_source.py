@@ -330,12 +330,14 @@ def test_the_command_is_killed_before_another_can_get_the_lock() -> None:
     assert SURE + GRACE < 0.9  # the group's time may run a tenth faster
 
 
+@pytest.mark.linux("shardkv lock")
 def test_what_nohup_ignores_the_command_ignores_too(copied: Copied) -> None:
     script = "kill -HUP $PPID; kill -HUP $$; exit 7"
     words = ("lock", "job", "--dir", str(copied.folder), "--", "sh", "-c", script)
     assert outcome(started(*words, before=("nohup",)))[0] == 7
 
 
+@pytest.mark.linux("shardkv lock")
 def test_a_command_that_does_not_start_has_the_exit_codes_of_a_shell(copied: Copied) -> None:
     no_program = str(copied.folder / "cluster.toml")
     for command, code, why in (

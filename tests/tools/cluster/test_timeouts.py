@@ -61,6 +61,7 @@ def test_they_reach_the_later_files_of_a_cluster_of_init(tmp_path: Path) -> None
     assert need_manifest(tmp_path).election_timeout_ms == 1000
 
 
+@pytest.mark.linux("the Redis port")
 def test_up_follows_the_file_of_the_cluster_and_keeps_own_values(tmp_path: Path) -> None:
     up(tmp_path, **FAR)
     edit(tmp_path / "server-1-1.toml", "heartbeat_ms = 200 #", "heartbeat_ms = 100 # mine, not")

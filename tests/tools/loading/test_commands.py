@@ -149,6 +149,7 @@ def test_a_pipe_gets_its_warnings_even_if_it_fails(monkeypatch, end, code):
     assert said.count("line 2: quotes are removed") == 1 and stored() == {"a": "é"}
 
 
+@pytest.mark.linux("shared=True")
 def test_a_store_is_created_although_another_load_has_just_opened_it(monkeypatch):
     monkeypatch.setattr(load, "has_store", lambda folder: False)  # the other one came after this look
     with shardkv.open_sync("store", shared=True) as kv:

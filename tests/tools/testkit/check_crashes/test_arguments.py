@@ -5,6 +5,7 @@ import pytest
 from shardkv.testing import NotSimulated, check_crashes
 
 
+@pytest.mark.linux("strace")
 def test_without_strace_it_says_what_to_install(folder, monkeypatch):
     monkeypatch.setenv("PATH", str(folder))
     with pytest.raises(NotSimulated, match="apt-get install strace"):

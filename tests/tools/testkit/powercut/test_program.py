@@ -126,6 +126,7 @@ class TestWithStrace:
             assert (ended, text in output) == (code, True), output
 
 
+@pytest.mark.linux("strace")
 def test_without_strace_one_line_says_what_to_install(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     which = shutil.which
     monkeypatch.setattr(shutil, "which", lambda name, **more: None if name == "strace" else which(name, **more))

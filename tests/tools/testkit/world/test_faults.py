@@ -104,6 +104,7 @@ def test_a_cut_in_one_direction_loses_only_the_answers() -> None:
 
 
 @pytest.mark.parametrize(("option", "least_s", "most_s"), [(0, 900, 930), (3000, 2.9, 3.1)])
+@pytest.mark.linux("TCP_USER_TIMEOUT")
 def test_unanswered_data_ends_the_connection(option: int, least_s: float, most_s: float) -> None:
     async def main(world: World) -> None:
         world.host("server", echo_server)
@@ -119,6 +120,7 @@ def test_unanswered_data_ends_the_connection(option: int, least_s: float, most_s
     play(main)
 
 
+@pytest.mark.linux("TCP_KEEPIDLE")
 def test_keep_alive_finds_out_that_the_other_side_is_gone() -> None:
     async def main(world: World) -> None:
         server = world.host("server", echo_server)

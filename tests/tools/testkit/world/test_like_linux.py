@@ -21,6 +21,8 @@ from shardkv.tools.testkit.world import World
 from shardkv.tools.testkit.world.net import tcp
 from tests.support.campaigns import seed_ranges
 
+pytestmark = pytest.mark.linux("the sockets that a world is compared with")
+
 EVENTS = select.POLLIN | select.POLLOUT | select.POLLRDHUP
 OPTIONS = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE),

@@ -17,6 +17,8 @@ import trio
 from shardkv.tools.testkit.world import World
 from shardkv.tools.testkit.world.net.sockets import Socket
 
+pytestmark = pytest.mark.linux("the sockets that a world is compared with")
+
 ATTACH_FILTER, DETACH_FILTER = 26, 27
 PATIENCE_S = 100
 SMALL = (socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
