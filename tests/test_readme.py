@@ -22,9 +22,9 @@ pytestmark = pytest.mark.real_starts
 NOTE = ROOT / "docs/examples/note/test_note.py"
 
 
-def saved(name: str) -> str:
-    """A file of the README."""
-    return dict(SAVED.findall((ROOT / "README.md").read_text()))[name]
+def saved(name: str, page: str = "README.md") -> str:
+    """A file that the page tells its reader to save."""
+    return dict(SAVED.findall((ROOT / page).read_text()))[name]
 
 
 def shell_in(folder: Path) -> Shell:
@@ -43,16 +43,13 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
     targets = (ROOT / "Makefile").read_text()
     assert made and all(f"\n{line.split()[1]}:" in targets for line in made)  # run by .ci/run and test_setup
     lines = [line for line in lines if line not in made]
-    assert any("peer kill" in line for line in lines) and any("inspect" in line for line in lines)
-    assert {"pytest -qs test_crash.py", "pytest test_orders.py", "python visits.py"} <= set(lines)
+    assert any("inspect" in line for line in lines)
+    assert {"pytest -qs test_crash.py", "pytest test_orders.py"} <= set(lines)
     shell = shell_in(tmp_path)
     for name, text in SAVED.findall(page):
         (tmp_path / name).write_text(text)
     try:
-        printed = shell.run("shardkv demo --peers 3")
-        for line in lines:
-            output = shell.run(line, code=int("verdict.html" in line or "test_orders" in line))
-            printed += output.removesuffix("\n") + "\n"  # `get` ends its line only on a terminal
+        printed = "".join(shell.run(line, code=int("verdict.html" in line or "test_orders" in line)) for line in lines)
         for sample in blocks(page, "text"):
             assert_is_excerpt(sample, printed, RUN)
         assert "server-1-2" in (tmp_path / "verdict.html").read_text()
@@ -88,11 +85,12 @@ def test_its_commit_survives_with_the_setting_that_it_names(tmp_path: Path) -> N
 
 def test_its_public_bugs_are_in_the_lists_that_it_links() -> None:
     page = (ROOT / "README.md").read_text()
-    lists = "".join((ROOT / name).read_text() for name in re.findall(r"\((\S+)#public-bugs", page))
-    bugs = re.findall(r"^\| (\S+) (\d[\d.]+) \|", page, re.MULTILINE)
+    links = re.findall(r"\[([^]]+)\]\((\S+)#public-bugs", page)
+    bugs = [(name, *bug) for text, name in links for bug in re.findall(r"(\S+) (\d[\d.]+)", text)]
     assert len(bugs) == 4
-    for package, version in bugs:
-        assert re.search(rf"^\| \[{package}\b.*\| {re.escape(version)} \|", lists, re.MULTILINE), package
+    for name, package, version in bugs:
+        listed = (ROOT / name).read_text()
+        assert re.search(rf"^\| \[{package}\b.*\| {re.escape(version)} \|", listed, re.MULTILINE), package
 
 
 def test_the_body_of_its_crash_test_is_short() -> None:
@@ -116,17 +114,18 @@ def test_it_leads_from_an_empty_folder_to_the_demo_and_its_examples(tmp_path: Pa
     for name, text in SAVED.findall(page):
         (folder / name).write_text(text)
     (folder / NOTE.name).write_text(NOTE.read_text())
-    lines += ["command -v shardkv pytest", f"pytest test_crash.py {NOTE.name}", "python visits.py"]
+    (folder / "first.py").write_text(saved("first.py", "docs/guide/embedded.md"))
+    lines += ["shardkv demo", "command -v shardkv pytest", f"pytest test_crash.py {NOTE.name}", "python first.py"]
     said = "".join(shell.run(f"{activate} && {line}") for line in lines)
     assert said.count(f"{folder}/.venv/bin/") >= 2 and said.count("... Passed --") == 2 and "3 passed" in said
-    assert "visit number 1" in said
+    assert "b'Ada'" in said
 
 
 def test_its_figures_are_those_of_the_pages_that_it_links() -> None:
     section = (ROOT / "README.md").read_text().partition("\n[Measured](")[2].partition("\n## ")[0]
     measured = (ROOT / section.partition("#")[0]).read_text()
-    claims = [line for line in section.splitlines() if line.startswith(("| ", "When "))][1:]
-    assert len(claims) == 4
+    claims = [line for line in section.splitlines() if "puts/s" in line or line.startswith("When ")]
+    assert len(claims) == 2
     for claim in claims:
         figures = re.findall(r"\d[\d,.]*\d", claim)
         assert figures and set(figures) <= set(re.findall(r"\d[\d,.]*\d", measured)), claim

@@ -157,23 +157,18 @@ def headlines(page: str) -> str:
     rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in as_printed(python).splitlines()]
     found = {(source, call, beside): (rate, spread) for source, call, rate, beside, _, _, spread in rows}
 
-    def row(title: str, source: str, beside: str) -> str:
-        cells = [
-            f"{rate} | {spread} times {beside}" for rate, spread in (found[source, call, beside] for call in calls)
-        ]
-        return f"| {title} | {' | '.join(cells)} |\n"
+    def speed(source: str, call: str) -> str:
+        rate, spread = found[source, call, "etcd"]
+        return f"{rate} {call}s/s ({spread} times etcd)"
 
-    calls = ("put", "get")
+    many, one = "asyncio, 64 tasks", "asyncio, one task"
     versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
     cores = " and ".join(dict.fromkeys(re.findall(r"(\d+) cores", python + pauses)))
     (pause,) = re.findall(r"\| is killed \| median (\d+ ms)", pauses)
     return (
         f"[Measured]({PERFORMANCE}#from-a-python-program) on {cores} cores with version {versions}, three peers in a group, "
-        "and every write synced. etcd is called through aetcd.\n\n"
-        "| client | puts/s | ratio | gets/s | ratio |\n|---|--:|---|--:|---|\n"
-        f"{row('64 asyncio tasks', 'asyncio, 64 tasks', 'etcd')}"
-        f"{row('one asyncio task', 'asyncio, one task', 'etcd')}"
-        f"{row('embedded store', 'a folder', 'SQLite')}\n"
+        "and every write synced:\n"
+        f"64 asyncio tasks reach {speed(many, 'put')} and {speed(many, 'get')}, one task {speed(one, 'put')}.\n"
         f"When a leader is killed, [writes pause]({PERFORMANCE}#recovery) for {pause} (the median)."
     )
 
