@@ -47,5 +47,5 @@ def test_a_slowdown_is_named_and_one_noisy_round_is_not():
 
 
 def test_the_default_is_the_last_release():
-    page = " ".join((ROOT / "docs/reference/compatibility.md").read_text().split())
+    page = " ".join((ROOT / "docs/reference/older-versions.md").read_text().split())
     assert re.search(r"The releases so far.*?`(\w+)` \([\d.]+\)\. ", page)[1] == LAST_RELEASE
