@@ -14,7 +14,7 @@ SERVICES := gunicorn uvloop gevent
 OLD_TIME_MACHINE := time-machine==2.16.0 python-dateutil==2.9.0.post0 six==1.17.0
 
 PINS := .ci/constraints.txt
-BASE_PYTHON = "$$(readlink -f $(PY))"
+BASE_PYTHON = "$$($(PY) -ISc 'import os, sys; print(os.path.realpath(sys.executable))')"
 INSTALL := install -qq --root-user-action=ignore
 
 # `$(call want,NAME,VERSION)` puts a package into .venv.
