@@ -4,28 +4,34 @@ One guards the table of readers, and the other one write transactions. The first
 them, and writes their names into lock.mdb. The last one that closes it removes them. The kernel does nothing for a killed
 process: what it held stays taken, and the names stay until the next boot. macOS has a fixed number of them.
 
+macOS cannot list the names, and lock.mdb may be deleted, replaced or overwritten at any time. So each opening makes a hard
+link to it in the user's temporary folder, named after the semaphores. LMDB's file locks show through the link whether the
+file is still in use.
+
 **The rule**: touch only the semaphores that were made for this very lock file. A copy of it has the names of its original.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import re
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from shardkv.store.directory import LOCK_FILE, is_open_here
+from shardkv.store.directory import LOCK_FILE, descriptor_of, identity_at, is_open_here
 from shardkv.store.process_local import file_identity
 
 HAS_SEMAPHORES = sys.platform == "darwin"
 
-_NAMES = re.compile(rb".{8}(/MDBr([!-~]{10}))\0.+?(/MDBw\2)\0", re.DOTALL)
+_NAMES = re.compile(rb".{8}/MDBr([!-~]{10})\0.+?/MDBw\1\0", re.DOTALL)
 _HEAD_BYTES = 256
 _TAKE_TRIES, _TAKE_PAUSE_S = 200, 0.005
 _OPEN_TRIES = 8
@@ -34,39 +40,68 @@ T = TypeVar("T")
 
 
 def remove_unused(path: Path) -> None:
-    """Remove the semaphores that killed processes have left of a database, unless a process has it open. Raises nothing.
+    """Remove the semaphores that killed processes have left of a database, and of all lock files that were deleted.
 
-    Call it before the database is deleted, and before it is opened: LMDB may then choose other names, and forget these."""
-    with suppress(OSError):
-        # A process does not see its own locks, and would lose them by closing the file.
-        if not HAS_SEMAPHORES or is_open_here(path / LOCK_FILE):
-            return
-        with (path / LOCK_FILE).open("rb", buffering=0) as file:
-            # Never lock a copy: a process that waits for the lock then trusts the names, and removes them at its end.
-            if not (names := _existing_names(file.fileno())) or not _is_made_for(names[0], file.fileno()):
-                return
-            checked = file_identity(file.fileno())
-        with (path / LOCK_FILE).open("r+b", buffering=0) as file:
-            if file_identity(file.fileno()) != checked:
-                return
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)  # each user of the database has a lock on this byte
-            for name in names:
-                _library().sem_unlink(name)
+    Those of a lock file that a process has open stay. Raises nothing. Call it before the database is opened: LMDB may then
+    choose other names, and forget these."""
+    if HAS_SEMAPHORES:
+        _remove_unused([path / LOCK_FILE])
 
 
 def remove_unused_below(folder: Path) -> None:
-    """Call `remove_unused` for each database in a folder, at any depth."""
+    """Do what `remove_unused` does, for each database in a folder at any depth. The folder may be gone."""
     if HAS_SEMAPHORES:
-        for directory, _, files in os.walk(folder):
-            if LOCK_FILE in files:
-                remove_unused(Path(directory))
+        _remove_unused([Path(directory, LOCK_FILE) for directory, _, files in os.walk(folder) if LOCK_FILE in files])
+
+
+def _remove_unused(lock_files: list[Path]) -> None:
+    asked = set()
+    for lock_file in lock_files:
+        with suppress(OSError):
+            asked.add(identity_at(lock_file))
+            _remove_if_unused(lock_file, b"")
+    links = _links()
+    counts = Counter(status.st_ino for status in links.values())
+    for link, status in links.items():
+        with suppress(OSError, ValueError):  # another process has removed the link, or it is a stray file
+            ending = bytes.fromhex(link.stem)
+            # No other lock file: a thread may be opening its database, and would lose its locks when we close the file.
+            if status.st_nlink <= counts[status.st_ino] or (status.st_dev, status.st_ino) in asked:
+                _remove_if_unused(link, ending)
+            _drop_if_stale(link, ending)
+
+
+def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
+    """Remove a lock file's semaphores: those that it names, and those with the ending that its link has `noted`.
+
+    Raises `OSError` if another process uses the file."""
+    if is_open_here(lock_file):  # a process does not see its own locks, and would lose them by closing the file
+        return
+    with lock_file.open("rb", buffering=0) as file:
+        own = noted or _ending_in(file.fileno())
+        # Never lock a copy: a process that waits for the lock then trusts the names, and removes them at its end.
+        if not _existing_names(own) or not _is_made_for(own, file.fileno()):
+            return
+        checked = file_identity(file.fileno())
+    with lock_file.open("r+b", buffering=0) as file:
+        if file_identity(handle := file.fileno()) != checked:
+            return
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)  # each user of the database has a lock on this byte
+        names = _existing_names(own)
+        if (now := _ending_in(handle)) and now != own:
+            if _is_made_for(now, handle):  # another process has opened the database since, and was killed too
+                names += _existing_names(now)
+            else:  # a copy was written over the file, so hide its names from a process that waits
+                os.pwrite(handle, os.pread(handle, _HEAD_BYTES, 0).replace(now, own), 0)
+        for name in names:
+            _library().sem_unlink(name)
 
 
 def free_abandoned(lock_file: int) -> bool:
     """Free the semaphores that a killed process has left taken. Return False if the lock file must be replaced.
 
     The caller must have excluded all other writers, and not have opened the database yet."""
-    if not HAS_SEMAPHORES or not (names := _existing_names(lock_file)):
+    if not HAS_SEMAPHORES or not (names := _existing_names(_ending_in(lock_file))):
         return True
     if not _is_made_for(names[0], lock_file):
         return False
@@ -75,9 +110,19 @@ def free_abandoned(lock_file: int) -> bool:
     return not any(name.startswith(b"/MDBr") for name in freed)
 
 
-def open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
+def open_database(path: Path, open_it: Callable[[], T], failure: type[Exception]) -> T:
+    """Open a database with `open_it`, and keep a link to its lock file. `failure` is the base of LMDB's errors."""
+    if not HAS_SEMAPHORES:
+        return open_it()
+    opened = _open_with_retries(open_it, failure)
+    with suppress(OSError):  # it has a link already, or is on another volume
+        _link(path / LOCK_FILE)
+    return opened
+
+
+def _open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
     """Open a database. One that arrives while the semaphores are being removed waits for that, and then misses them."""
-    for _ in range(_OPEN_TRIES - 1 if HAS_SEMAPHORES else 0):
+    for _ in range(_OPEN_TRIES - 1):
         try:
             return open_it()
         except failure as error:
@@ -100,10 +145,15 @@ def _free(name: bytes) -> bool:
         return is_taken
 
 
-def _existing_names(lock_file: int) -> list[bytes]:
+def _ending_in(lock_file: int) -> bytes:
+    """Read the ending that the two names in a lock file share. It is empty if the file has none."""
     found = _NAMES.match(os.pread(lock_file, _HEAD_BYTES, 0))
+    return found[1] if found else b""
+
+
+def _existing_names(ending: bytes) -> list[bytes]:
     names = []
-    for name in found.group(1, 3) if found else ():
+    for name in (b"/MDBr" + ending, b"/MDBw" + ending) if ending else ():
         with _opened(name) as semaphore:
             if semaphore is not None:
                 names.append(name)
@@ -112,8 +162,14 @@ def _existing_names(lock_file: int) -> list[bytes]:
 
 @contextmanager
 def _opened(name: bytes) -> Iterator[int | None]:
+    import ctypes
+
+    ctypes.set_errno(0)
     semaphore = _library().sem_open(name, 0)
-    if semaphore in (-1, 0):  # SEM_FAILED of macOS, and of the C library on which the tests imitate it
+    # On macOS the result is a descriptor, which may be 0, or else -1. The C library of the tests' imitation fails with 0.
+    if semaphore in (-1, 0) and (number := ctypes.get_errno()):
+        if number in (errno.EMFILE, errno.ENFILE):  # the semaphore may well exist
+            raise OSError(number, os.strerror(number))
         yield None
         return
     try:
@@ -126,11 +182,47 @@ def _opened(name: bytes) -> Iterator[int | None]:
 def _library() -> Any:
     import ctypes  # slow to load
 
-    library = ctypes.CDLL(None)
+    library = ctypes.CDLL(None, use_errno=True)
     library.sem_open.restype = ctypes.c_ssize_t
     for call in (library.sem_trywait, library.sem_post, library.sem_close):
         call.argtypes = [ctypes.c_ssize_t]
     return library
+
+
+# --- the links -------------------------------------------------------------------------------------------------------
+
+_CS_DARWIN_USER_TEMP_DIR = 65537
+
+
+def _links_folder() -> Path:
+    """Return a place that is private, and the same for all processes of this user whatever their TMPDIR. Raises `OSError`."""
+    if not (temporary := os.confstr(_CS_DARWIN_USER_TEMP_DIR)):
+        raise FileNotFoundError("this user has no temporary folder")
+    return Path(temporary, "shardkv-lock-files")
+
+
+def _link(lock_file: Path) -> None:
+    # Through LMDB's own descriptor, because closing another one would end its locks. A reader without locks has none.
+    if (handle := descriptor_of(lock_file)) is not None and (ending := _ending_in(handle)):
+        (folder := _links_folder()).mkdir(0o700, exist_ok=True)
+        (folder / ending.hex()).hardlink_to(lock_file)  # in hex, because APFS ignores case
+
+
+def _links() -> dict[Path, os.stat_result]:
+    found = {}
+    with suppress(OSError):
+        for link in _links_folder().iterdir():
+            with suppress(FileNotFoundError):
+                found[link] = link.lstat()
+    return found
+
+
+def _drop_if_stale(link: Path, ending: bytes) -> None:
+    if not _existing_names(ending):
+        # A process may have just made the same names again, and found this link. So free its name, and then look again.
+        moved = link.rename(link.with_suffix(f".{os.getpid()}"))
+        if not _existing_names(ending):
+            moved.unlink()
 
 
 # --- whose name it is ------------------------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 * The names that only Linux has are gone, also from the C library.
 * A Unix socket refuses SOCK_SEQPACKET, holds 8 KiB, and cannot be shut down once its other end is closed.
-* `fcntl` knows F_GETPATH and F_FULLFSYNC.
+* `fcntl` knows F_GETPATH and F_FULLFSYNC, and `confstr` the user's temporary folder.
 
 The kernel stays Linux. So Trio still waits with epoll, and psutil still reads Linux's table of processes.
 """
@@ -49,6 +49,7 @@ MISSING_IN_C = (
     "sem_getvalue",
 )
 F_GETPATH, F_FULLFSYNC = 50, 51
+CS_DARWIN_USER_TEMP_DIR = 65537
 LINUX_SELECT, WAITID = SimpleNamespace(**vars(select)), os.waitid
 
 
@@ -139,11 +140,21 @@ def change_fcntl():
     fcntl.fcntl, fcntl.F_GETPATH, fcntl.F_FULLFSYNC = control, F_GETPATH, F_FULLFSYNC
 
 
+def change_confstr():
+    real = os.confstr
+
+    def confstr(name):
+        return "/dev/.tmp/" if name == CS_DARWIN_USER_TEMP_DIR else real(name)
+
+    os.confstr = confstr
+
+
 if __name__ == "macos_imitation":  # the name that `imitate` gives it
     sysconfig.get_config_vars()  # the name of their file has the platform in it
     selectors.select = LINUX_SELECT
     sys.meta_path.insert(0, LoadedForLinux())
     change_sockets()
     change_fcntl()
+    change_confstr()
     remove_names()
     sys.platform = "darwin"

@@ -69,6 +69,7 @@ def test_a_cluster_is_used_killed_inspected_and_stopped(shell, monkeypatch):
     peer = peers_in(shell.folder / "shardkv-data")[-1]
     os.kill(peer.pid(), signal.SIGKILL)
     trio.run(until, lambda: not peer.is_running())
+    (peer.folder / peer.name / "log/lock.mdb").unlink()
     shell.run("shardkv down")
     assert semaphores() <= before
     assert "green" in shell.run("shardkv inspect get shardkv-data colour --at end")

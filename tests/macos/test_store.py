@@ -15,7 +15,7 @@ import pytest
 
 import shardkv
 from shardkv.store.data_file import online_copy, open_to_read, verify_pages
-from shardkv.store.directory import sync_file
+from shardkv.store.directory import has_writer, hold_directory, locked_directory, sync_file
 from shardkv.store.semaphores import remove_unused, remove_unused_below
 from tests.macos.named import semaphores, value_of
 
@@ -115,8 +115,6 @@ def test_a_live_writer_keeps_its_lock_although_its_files_are_replaced(start, fil
     with pytest.raises(shardkv.Unavailable, match="in use by another process"):
         append(b"b")
     assert values() == [1, 0]
-    for name in names() if "lock.mdb" in files else ():
-        name.unlink()  # they belong to a file that is gone
 
 
 def test_a_copy_neither_frees_nor_removes_the_semaphores_of_its_original(start, monkeypatch):
@@ -151,6 +149,68 @@ def test_the_next_opening_removes_what_a_kill_has_left(start, use):
     left = names()
     use()
     assert names() != left and not set(left) & semaphores()
+
+
+LOSSES = {
+    "folder deleted": lambda: shutil.rmtree("notes"),
+    "file deleted": lambda: (STATE / "lock.mdb").unlink(),
+    "file replaced": lambda: Path(shutil.copy(STATE / "lock.mdb", "new")).replace(STATE / "lock.mdb"),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_any_opening_removes_the_semaphores_of_a_lost_lock_file_once_its_last_user_is_killed(start, loss):
+    users, ours = [start(WRITER), start(READER)], set(names())
+    LOSSES[loss]()
+    for user in users:
+        append(b"a", "other")
+        assert len(ours & semaphores()) == 2
+        kill(user)
+    append(b"a", "other")
+    assert not ours & semaphores()
+
+
+def test_a_lock_file_that_was_overwritten_loses_its_own_semaphores_and_not_those_that_it_names(start):
+    append(b"a", "other")
+    start(WRITER.replace("notes", "other"))
+    before = semaphores()
+    kill(start(WRITER))
+    shutil.copy("other/state/lock.mdb", STATE)
+    remove_unused(STATE)
+    assert semaphores() == before
+    assert not before & set(names())
+
+
+def test_a_kill_in_a_shrink_leaves_no_semaphore_and_no_link(start):
+    before = semaphores()
+    stop_at_the_swap = "from pathlib import Path\nPath.replace = lambda *_: input('\\n')"
+    kill(start(stop_at_the_swap + WRITER.replace("write()", "shrink()")))
+    assert len(semaphores() - before) == 2 and not (STATE / "lock.mdb").exists()
+    remove_unused(STATE)
+    assert semaphores() == before
+    assert not list(Path("/dev/.tmp/shardkv-lock-files").iterdir())
+
+
+def test_the_removal_finds_names_that_were_made_just_before_it_took_the_lock(start, monkeypatch):
+    before, real = semaphores(), fcntl.lockf
+    kill(start(READER))
+    monkeypatch.setattr(fcntl, "lockf", lambda *arguments: (kill(start(READER)), real(*arguments)))
+    remove_unused(STATE)
+    assert semaphores() == before
+
+
+def test_a_directory_has_one_holder_who_can_still_lock_it(tmp_path):
+    with hold_directory(tmp_path) as first, locked_directory(tmp_path), hold_directory(tmp_path) as second:
+        assert (first, second) == (True, False)
+
+
+def test_a_writer_is_noticed_without_its_lock_files(start):
+    writer = start(WRITER)
+    for name in ("owner.lock", "lock.mdb"):
+        (STATE / name).unlink()
+    assert has_writer(STATE)
+    kill(writer)
+    assert not has_writer(STATE)
 
 
 def test_an_opening_that_meets_the_removal_of_the_semaphores_tries_again(start, monkeypatch):
