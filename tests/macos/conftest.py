@@ -11,9 +11,11 @@ collect_ignore_glob = [] if IS_IMITATED else ["test_*.py"]
 
 
 @pytest.fixture(autouse=True)
-def no_semaphore_is_left():
+def no_semaphore_is_left(request):
     if not IS_IMITATED:  # the file was named on the command line
         pytest.skip("run it with tests/macos/imitate")
+    if hasattr(request.config, "workerinput"):
+        pytest.skip("it would count the semaphores of the other workers: run `make test-macos`")
     before = semaphores()
     yield
     assert semaphores() <= before

@@ -21,9 +21,10 @@ from shardkv.store.data_file import check_structure, online_copy
 from shardkv.store.engine import CommitFailed, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from tests.store.boxes import STAMP, TABLES, content, looking, nothing, opened, put, raw, the_line
+from tests.support.systems import LMDB_PAGE_BYTES
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-PAGE = 4096
+PAGE = LMDB_PAGE_BYTES
 
 
 # --- creation --------------------------------------------------------------------------------------------------------

@@ -9,8 +9,9 @@ from shardkv.store.data_file import check_structure, read_file_sizes, verify_pag
 from shardkv.store.engine import DamagedFile
 from shardkv.store.lmdb_engine import LmdbEngine
 from tests.store.boxes import STAMP, TABLES, content, looking, opened, put, raw, the_line
+from tests.support.systems import LMDB_PAGE_BYTES
 
-PAGE = 4096
+PAGE = LMDB_PAGE_BYTES
 
 
 def fill(path: Path) -> None:
@@ -83,7 +84,7 @@ def test_a_file_cut_off_inside_a_large_value_is_refused_and_left_as_it_is(path: 
     data = path / "data.mdb"
     whole = data.read_bytes()
     cut = whole[: whole.rindex(bytes(range(256)) * 20)]
-    cut = cut[: len(cut) // 4096 * 4096]
+    cut = cut[: len(cut) // PAGE * PAGE]
     data.write_bytes(cut)
     assert "a part of a long value" in verify_pages(path)[0]
     assert "cut off" in the_line(lambda: LmdbEngine.open(path, TABLES, STAMP), DamagedFile)

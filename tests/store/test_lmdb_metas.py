@@ -13,12 +13,13 @@ from shardkv.store.data_file import check_meta_pages, note_failure
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
+from tests.support.systems import LMDB_PAGE_BYTES
 
 pytestmark = pytest.mark.virtual
 
 TABLES = ("meta", "rows", "more")
 STAMP = Stamp("state", bytes(16), 1, 0, 100)
-PAGE = 4096
+PAGE = LMDB_PAGE_BYTES
 
 
 def numbers(path: Path) -> list[int]:

@@ -329,6 +329,10 @@ def test_who_gets_no_thread_is_told_and_may_try_again(tmp_path: Path, monkeypatc
                 with pytest.raises(RuntimeError, match="can't start new thread"):
                     call()
         assert kv.add("n") == 1
+
+
+@pytest.mark.linux("epoll")
+def test_a_loop_that_cannot_start_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("select.epoll")
     with pytest.raises(RuntimeError, match=r"cannot start: .*epoll"):
         Loop().started()

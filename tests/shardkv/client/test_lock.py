@@ -323,7 +323,7 @@ def test_a_suspend_counts_and_ends_the_block(tmp_path: Path, monkeypatch: pytest
 def test_asyncio_enters_only_with_the_lock_and_leaves_none_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(time, "CLOCK_BOOTTIME")
+    monkeypatch.delattr(time, "CLOCK_BOOTTIME", raising=False)
     machine_s, keep, got = locks.boot_clock, locks._Hold._keep, threading.Semaphore(0)
     monkeypatch.setattr(locks._Hold, "_keep", lambda hold: got.release() or keep(hold))
 

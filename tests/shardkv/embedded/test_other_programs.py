@@ -22,6 +22,7 @@ from shardkv.tools.cli.main import cli
 from tests.shardkv.embedded.conftest import store_of
 from tests.shardkv.embedded.modes import MODES
 from tests.support.small_disks import filled, small_disk
+from tests.support.systems import BOOT_CLOCK
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -196,7 +197,7 @@ def rows(kv):
 def skip(kv, seconds):
     """Move the clock of all sharers."""
     clock = store_of(kv)._clock
-    clock._own._known = (clock.time_ms() + 1000 * seconds, time.clock_gettime(time.CLOCK_BOOTTIME))
+    clock._own._known = (clock.time_ms() + 1000 * seconds, time.clock_gettime(BOOT_CLOCK))
     clock._publish()
 
 

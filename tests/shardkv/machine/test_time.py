@@ -24,6 +24,7 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from tests.support.systems import BOOT_CLOCK
 
 HOUR_S = 3600.0
 
@@ -340,7 +341,7 @@ class Machine:
         time_ns, gettime = time.time_ns, time.clock_gettime
         monkeypatch.setattr(time, "time_ns", lambda: time_ns() + int(1e9 * (self.set_by_s + self.suspended_s)))
         monkeypatch.setattr(
-            time, "clock_gettime", lambda which: gettime(which) + self.suspended_s * (which == time.CLOCK_BOOTTIME)
+            time, "clock_gettime", lambda which: gettime(which) + self.suspended_s * (which == BOOT_CLOCK)
         )
 
 

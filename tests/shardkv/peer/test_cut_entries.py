@@ -14,6 +14,7 @@ from shardkv.store.engine import DamagedFile, StoreError
 from shardkv.store.stamp import TooNew
 from shardkv.tools.cluster.files.peer_directory import set_aside
 from tests.support.cut_log import BEHIND, DAMAGED, PUTS, damage_entry, logged_behind, make_damaged, saves, start
+from tests.support.systems import before_each_sync
 
 
 @pytest.fixture
@@ -77,13 +78,12 @@ def test_a_damaged_save_of_the_same_entries_is_neither_trusted_nor_overwritten(p
 
 @pytest.mark.parametrize(("code", "advice"), [(errno.ENOSPC, "Free 1 MiB"), (errno.EIO, "Remove the cause")])
 def test_a_start_that_cannot_save_cuts_nothing_and_its_advice_works(peer, monkeypatch, code, advice):
-    def fsync(handle, real=os.fsync):
+    def fail():
         if (peer / "cut-entries.new").exists():
             raise OSError(code, os.strerror(code))
-        real(handle)
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "fsync", fsync)
+        before_each_sync(patch, fail)
         with pytest.raises(StoreError, match=f"not cut. {advice}"):
             start(peer)
     assert (logged_behind(peer), sorted(path.name for path in peer.iterdir())) == (BEHIND, ["log", "state"])

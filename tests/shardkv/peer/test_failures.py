@@ -211,6 +211,7 @@ async def test_a_bug_closes_only_the_connection_of_a_monitor(tmp_path: Path, mon
         (1, "server._finish_actions", b"GET k", b""),
     ],
 )
+@pytest.mark.linux("the Redis port")
 def test_at_the_redis_port_a_bug_fails_its_command_or_connection(
     port: int, broken: str, command: bytes, reply: bytes
 ) -> None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import trio
 import trio.testing
@@ -22,7 +23,6 @@ from shardkv.peer import disk_views
 from shardkv.peer.calls import Checker
 from shardkv.peer.disk_views import PAGE_BYTES, VIEWS_MAX, DiskViews
 from shardkv.protocol import Method
-from shardkv.tools.cluster.processes import open_process
 from tests.support.processes import children
 
 
@@ -118,7 +118,7 @@ async def test_no_process_stays(tmp_path: Path, how: str, monkeypatch: pytest.Mo
     assert children(os.getpid()) <= others
 
 
-TELLS = "print(os.getpid(), open(f'/proc/{os.getppid()}/stat').read().split()[3], flush=True)"
+TELLS = "import psutil; print(os.getpid(), psutil.Process(os.getppid()).ppid(), flush=True)"
 """Prints the ids of the view's process and of the reader."""
 STAYS = f"{TELLS}; time.sleep(1000)"
 
@@ -136,12 +136,13 @@ async def opened(found: DiskViews, *words: str) -> tuple[int, int, int]:
 
 async def ended(*pids: int) -> None:
     for pid in pids:
-        with suppress(ProcessLookupError), os.fdopen(open_process(pid)) as process, trio.fail_after(60):
-            await trio.lowlevel.wait_readable(process)
+        with suppress(psutil.NoSuchProcess), trio.fail_after(60):
+            while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+                await trio.sleep(0.01)
 
 
 def exists(pid: int) -> bool:
-    return Path(f"/proc/{pid}").exists()
+    return psutil.pid_exists(pid)
 
 
 async def test_all_views_are_forks_of_one_reader_and_each_ends_alone(tmp_path: Path) -> None:

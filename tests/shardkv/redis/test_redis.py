@@ -44,6 +44,8 @@ from shardkv.tools.cluster.files.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
 
+pytestmark = pytest.mark.linux("the Redis port")
+
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:

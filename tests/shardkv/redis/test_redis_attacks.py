@@ -37,6 +37,8 @@ from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.linux("the Redis port")
+
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:

@@ -245,6 +245,7 @@ def test_what_redis_benchmark_prints_is_read() -> None:
         redis.read_output("Could not connect to Redis at 127.0.0.1:1")
 
 
+@pytest.mark.linux("shardkv bench")
 def test_the_time_of_a_process_is_what_it_used() -> None:
     used, found = sum(os.times()[:2]), usage(os.getpid())
     assert found is not None and abs(found.cpu_s - used) < 1.0

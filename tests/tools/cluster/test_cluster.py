@@ -27,6 +27,7 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
 from shardkv.tools.cluster.processes import PORTS, LockHeld, PeerProcess, free_ports, is_locked, take_lock, write_pid
+from tests.support.systems import before_each_sync
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=2)
 
@@ -65,7 +66,10 @@ def test_a_crash_while_the_manifest_is_written_leaves_the_old_one(
             raise Killed
 
         with monkeypatch.context() as patch:
-            patch.setattr(os if call == "fsync" else Path, call, killed)
+            if call == "fsync":
+                before_each_sync(patch, killed)
+            else:
+                patch.setattr(Path, call, killed)
             with pytest.raises(Killed):
                 write_manifest(tmp_path, replace(old, published=True))
         assert read_manifest(tmp_path) == old
@@ -75,18 +79,14 @@ def test_the_manifest_is_synced_before_and_its_folder_after_the_renaming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
-    fsync, rename = os.fsync, Path.replace
-
-    def watched_fsync(descriptor: int) -> None:
-        done.append("sync")
-        fsync(descriptor)
+    rename = Path.replace
 
     def watched_rename(path: Path, target: Path) -> Path:
         done.append("rename")
         return rename(path, target)
 
     write_manifest(tmp_path, manifest())  # the tokens' files too
-    monkeypatch.setattr(os, "fsync", watched_fsync)
+    before_each_sync(monkeypatch, lambda: done.append("sync"))
     monkeypatch.setattr(Path, "replace", watched_rename)
     write_manifest(tmp_path, manifest())
     assert done == ["sync", "rename", "sync"]
@@ -146,6 +146,7 @@ def test_a_cluster_is_made_once(tmp_path: Path) -> None:
         assert read_settings(cluster.folder / f"{name}.toml").name == name
 
 
+@pytest.mark.linux("the Redis port")
 def test_an_existing_cluster_gets_ports_for_redis(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "data")
     with cluster.locked():

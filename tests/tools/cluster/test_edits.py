@@ -66,6 +66,7 @@ def test_what_up_has_written_follows_the_manifest_until_its_comment_is_removed(t
     assert [(one.lease_reads, one.keep_exports) for one in found] == [(False, 3), (True, 3)]
 
 
+@pytest.mark.linux("the Redis port")
 def test_the_option_redis_beats_the_file_and_routes_are_not_stored(file):
     edit(file, "gid = 1", "gid = 1\nredis = '127.0.0.1:7'")
     made = up(file.parent, redis=6379)

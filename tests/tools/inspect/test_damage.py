@@ -18,12 +18,13 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.judge.verdict import findings, verify_places
 from shardkv.tools.inspect.read.directory import environments, open_peer
+from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.small_peer import MEMBERS, STATE_TABLES, stamp
 
 Damage = Callable[[random.Random, bytearray, bytes], None]
 """What is done to a file; the last is the same file of another peer of the group."""
-PAGE = 4096
+PAGE = LMDB_PAGE_BYTES
 
 
 def flip_anywhere(rng: random.Random, data: bytearray, other: bytes) -> None:

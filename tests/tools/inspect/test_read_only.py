@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 import shardkv
@@ -29,10 +30,11 @@ from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from tests.measure.long_log import make_long_log
 from tests.store.other_process import READER, other_process
 from tests.support.processes import youngest
+from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.small_peer import LAST, entry, make_peer
 
-PAGE = 4096
+PAGE = LMDB_PAGE_BYTES
 START = """
 import sys
 from pathlib import Path
@@ -294,7 +296,8 @@ def test_follow_changes_nothing_until_the_peer_starts_and_then_uses_the_table_of
                 append_entries(txn, [entry(LAST + 1)])
             assert next(indexes) == LAST + 1
             readers = youngest(os.getpid()) - others
-            assert any("log/lock.mdb" in Path(f"/proc/{pid}/maps").read_text() for pid in readers)
+            files = [file.path for pid in readers for file in psutil.Process(pid).open_files()]
+            assert any(file.endswith("log/lock.mdb") for file in files)
 
 
 # --- damage ----------------------------------------------------------------------------------------------------------

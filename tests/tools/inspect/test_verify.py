@@ -16,11 +16,12 @@ from shardkv.store.map_size import DEFAULT_BYTES
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.judge.verdict import findings
 from tests.measure.long_log import make_long_log
+from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import change
 from tests.tools.inspect.played_peer import make_past
 from tests.tools.inspect.small_peer import damage_record, make_peer
 
-PAGE = 4096
+PAGE = LMDB_PAGE_BYTES
 
 
 def test_a_wrong_record_is_told_with_what_it_was(tmp_path: Path) -> None:

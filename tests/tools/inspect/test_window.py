@@ -202,6 +202,7 @@ def test_the_past_gives_way_when_the_disk_is_short_of_space(tmp_path, monkeypatc
         assert list(files.sizes()) == left and keeper.size_bytes == 1000 * len(left)
 
 
+@pytest.mark.linux("posix_fadvise")
 def test_only_finished_files_are_written_back_and_a_refusal_does_no_harm(tmp_path, monkeypatch):
     files, sizes = DiskFiles(tmp_path / "past"), []
 

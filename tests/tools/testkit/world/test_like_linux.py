@@ -11,6 +11,7 @@ import errno
 import select
 import socket
 import struct
+import sys
 from contextlib import ExitStack
 from random import Random
 
@@ -21,7 +22,8 @@ from shardkv.tools.testkit.world import World
 from shardkv.tools.testkit.world.net import tcp
 from tests.support.campaigns import seed_ranges
 
-pytestmark = pytest.mark.linux("the sockets that a world is compared with")
+if sys.platform != "linux":  # a mark would come too late for the constants below
+    pytest.skip("only Linux has the sockets that a world is compared with", allow_module_level=True)
 
 EVENTS = select.POLLIN | select.POLLOUT | select.POLLRDHUP
 OPTIONS = (

@@ -9,6 +9,7 @@ import ctypes
 import errno
 import socket
 import struct
+import sys
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
@@ -17,7 +18,8 @@ import trio
 from shardkv.tools.testkit.world import World
 from shardkv.tools.testkit.world.net.sockets import Socket
 
-pytestmark = pytest.mark.linux("the sockets that a world is compared with")
+if sys.platform != "linux":  # a mark would come too late for the constants below
+    pytest.skip("only Linux has the sockets that a world is compared with", allow_module_level=True)
 
 ATTACH_FILTER, DETACH_FILTER = 26, 27
 PATIENCE_S = 100

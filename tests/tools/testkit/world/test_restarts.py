@@ -110,8 +110,12 @@ def mapped():
 @pytest.mark.parametrize(
     ("opens", "write"),
     [
-        (mapped, lambda data: data.write(b"2")),
-        (lambda: memoryview(mapped())[:1], lambda data: data.__setitem__(0, 50)),
+        pytest.param(mapped, lambda data: data.write(b"2"), marks=pytest.mark.linux("a list of a process's maps")),
+        pytest.param(
+            lambda: memoryview(mapped())[:1],
+            lambda data: data.__setitem__(0, 50),
+            marks=pytest.mark.linux("a list of a process's maps"),
+        ),
         (lambda: io.FileIO("data", "r+"), lambda data: data.write(b"2")),
     ],
 )
