@@ -33,6 +33,10 @@ class LogId(NamedTuple):
 ZERO = LogId(0, 0)
 """The position before the first entry."""
 
+RESTORED_AT = LogId(1, 2)
+"""The base of a group that was created with keys in its state. Term 1 has no leader, so no entry has this position, and
+no log of an empty peer matches it."""
+
 
 class EntryKind(IntEnum):
     """The kind of data in an entry."""

@@ -9,9 +9,14 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.peer.replica import wall_ms
+from shardkv.raftlog.types import RESTORED_AT
+from shardkv.tools.backup.floor import floor_for
 from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.procedures import backups
 from shardkv.tools.inspect.write.export import restore_peer
 from tests.releases.stored import FIRST, RELEASES, call, expected, unpack, use
+from tests.support.restores import lasting_state
 
 WITHOUT_A_FLOOR = (FIRST, "68f5d17", "e46a157", "1c59ec7")
 WITH_A_BACKUP = [release for release in RELEASES if release not in (*WITHOUT_A_FLOOR, "0df18e5")]
@@ -113,13 +118,27 @@ def test_a_backup_becomes_a_folder(top):
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("top", WITH_A_BACKUP, indirect=True)
-def test_a_backup_becomes_a_cluster(top, monkeypatch):
-    folder = upgraded(top, "restored", monkeypatch)
-    try:
+def test_a_backup_becomes_the_same_cluster_through_raft_and_directly(top, monkeypatch):
+    now_ms = wall_ms()
+    monkeypatch.setattr(backups, "floor_for", lambda num, changes, _, above: floor_for(num, changes, now_ms, above))
+
+    def restore(name, *, is_direct):
+        cluster = LocalCluster(upgraded(top, name, monkeypatch))
+        stack.callback(call, "down", "--dir", cluster.folder)
         call("restore", top / "cluster.backup", "--tokens", "--ctrl-peers", 1, "--replicas", 1)
-        trio.run(use_cluster, LocalCluster(folder), expected(top, "exports") | {"jumps": True})
-    finally:
-        call("down")
+        states = {"tokens": call("token", "list")}
+        for gid in cluster.manifest.groups.keys() - {0}:
+            base, states[gid] = lasting_state(cluster.folder / f"server-{gid}-0", now_ms + 3_600_000)
+            assert (base == RESTORED_AT) == is_direct
+        return cluster, states
+
+    with ExitStack() as stack:
+        with monkeypatch.context() as patch:
+            patch.delattr(backups.Restore, "create_group")
+            _, through_raft = restore("through-raft", is_direct=False)
+        cluster, direct = restore("restored", is_direct=True)
+        assert direct == through_raft
+        trio.run(use_cluster, cluster, expected(top, "exports") | {"jumps": True})
 
 
 @pytest.mark.medium

@@ -23,6 +23,18 @@ main()
 """
 
 
+def killed_before(module: str, name: str) -> str:
+    """A program that is the command `shardkv`, and is killed when it calls this function of `shardkv.tools.MODULE`."""
+    return f"""
+import os
+import shardkv.tools.{module} as module
+from shardkv.tools.cli.main import main
+assert module.{name}
+module.{name} = lambda *arguments: os.kill(os.getpid(), 9)
+main()
+"""
+
+
 class Load:
     """Each writer counts in keys of its own, and must read what it has written. No call may fail."""
 

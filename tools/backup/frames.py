@@ -8,14 +8,19 @@ import zlib
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from shardkv.store.engine import CannotOpen, FormatMismatch
+
+if TYPE_CHECKING:
+    from concurrent.futures import Executor, Future
 
 BODY_MAX_BYTES = 16 << 20
 """The longest body of a frame. A longer one is refused before it is read."""
 
 _HEAD = struct.Struct(">cI")
+_THREAD_BYTES = 256 << 10
+"""A shorter frame is hashed faster than it is handed to a thread."""
 
 
 class BadFile(CannotOpen):
@@ -46,9 +51,11 @@ class FrameWriter:
 
 class FrameReader:
     """Reads frames from a stream. `what` is the kind of file that begins with `magic`, such as "an export". Raises
-    `BadFile`."""
+    `BadFile`. A `hasher` computes the SHA-256 of each large frame while the caller works on that frame."""
 
-    def __init__(self, stream: IO[bytes], name: str, magic: bytes, what: str) -> None:
+    def __init__(self, stream: IO[bytes], name: str, magic: bytes, what: str, hasher: Executor | None = None) -> None:
+        self._hasher = hasher
+        self._hashing: Future[None] | None = None
         self._stream = stream
         self._name = name
         self._sha = sha256()
@@ -61,9 +68,22 @@ class FrameReader:
             raise BadFile(f"{name} is not {what} of shardkv{why}")  # its bytes may be those of a token
         self._pass(found)
 
-    def _pass(self, data: bytes) -> None:
-        self._sha.update(data)
-        self._offset += len(data)
+    def _pass(self, *parts: bytes) -> None:
+        self._wait_for_hash()
+        size = sum(map(len, parts))
+        self._offset += size
+        if self._hasher is not None and size >= _THREAD_BYTES:
+            self._hashing = self._hasher.submit(self._hash, parts)
+        else:
+            self._hash(parts)
+
+    def _hash(self, parts: tuple[bytes, ...]) -> None:
+        for part in parts:
+            self._sha.update(part)
+
+    def _wait_for_hash(self) -> None:
+        if self._hashing is not None:
+            self._hashing.result()
 
     def _bad(self, what: str, offset: int | None = None) -> BadFile:
         return BadFile(f"{self._name}, offset {self._offset if offset is None else offset}: {what}")
@@ -81,9 +101,9 @@ class FrameReader:
         if crc != _crc(self._offset, head, body):
             raise self._bad("the frame's checksum is wrong: the file is damaged")
         if kind == b"Z":
+            self._wait_for_hash()
             self._before = self._sha.copy()
-        for part in (head, body, crc):
-            self._pass(part)
+        self._pass(head, body, crc)
         return kind, body
 
     def _header(self) -> bytes:

@@ -312,6 +312,8 @@ def _warn_of_clock(began_ms: int) -> None:
 
 def _read(file: Path, shards: int | None, progress: Progress) -> Spool:
     """All keys of the backup, checked. By default they are in as many shards as they were."""
+    from concurrent.futures import ThreadPoolExecutor
+
     from shardkv.peer.replica import wall_ms
     from shardkv.store.engine import FormatMismatch
     from shardkv.tools.backup.file import BackupReader
@@ -319,8 +321,11 @@ def _read(file: Path, shards: int | None, progress: Progress) -> Spool:
     from shardkv.tools.backup.spool import Spool
 
     try:
-        with nullcontext(sys.stdin.buffer) if file == STANDARD else file.open("rb") as stream:
-            reader = BackupReader(stream, "standard input" if file == STANDARD else str(file), progress)
+        with (
+            nullcontext(sys.stdin.buffer) if file == STANDARD else file.open("rb") as stream,
+            ThreadPoolExecutor(1) as hasher,
+        ):
+            reader = BackupReader(stream, "standard input" if file == STANDARD else str(file), progress, hasher)
             return Spool(reader, shards or (reader.header.shards if reader.header.cluster else USUAL_SHAPE[3]), wall_ms)
     except (BadFile, FormatMismatch) as error:
         fail(f"{error}. Nothing was restored", USAGE)

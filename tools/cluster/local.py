@@ -366,7 +366,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         self._check_source(manifest, layout)
         missing = [gid for gid, group in manifest.groups.items() if not group.created]
         for gid in missing:
-            self._create_data(manifest, gid, LEVEL if new else self._first_level(manifest, gid))
+            level = LEVEL if new else self._first_level(manifest, gid)
+            if gid and layout.source is not None:
+                layout.source.create_group(self._new_peers(manifest, gid, level), _first_groups(manifest))
+            self._create_data(manifest, gid, level)
             manifest = manifest.with_group(gid, replace(manifest.groups[gid], created=True))
         if missing:
             sync_directory(self.folder)
@@ -414,13 +417,15 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def _planned(self, layout: Layout) -> Manifest:
         return layout._local_manifest(self._port_locks)
 
+    def _new_peers(self, manifest: Manifest, gid: int, level: int) -> list[PeerSettings]:
+        return [replace(manifest.settings(self.folder, gid, peer), level=level) for peer in manifest.groups[gid].peers]
+
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
         from shardkv.ctrler.service import create_controller
         from shardkv.peer.raft_replica import create_peer
 
-        for peer in manifest.groups[gid].peers:
-            settings = replace(manifest.settings(self.folder, gid, peer), level=level)
+        for settings in self._new_peers(manifest, gid, level):
             if not (settings.directory / _last_made(manifest, settings.name)).exists():
                 self.tell(f"making {settings.name}")
                 (create_peer if gid else create_controller)(settings)

@@ -18,6 +18,7 @@ from shardkv.raftlog.net.address import is_loopback, parse_address
 
 if TYPE_CHECKING:
     from shardkv.ctrler.controller import Controller
+    from shardkv.peer.settings import PeerSettings
     from shardkv.peer.tokens import Grant
     from shardkv.raftlog.net.base import RpcClient
     from shardkv.tools.backup.restore import Groups
@@ -37,6 +38,9 @@ class Source:
 
     def check(self) -> None:
         """Raise if the keys are damaged. The cluster's directory exists, but no peer has been made or started."""
+
+    def create_group(self, peers: Sequence[PeerSettings], groups: Groups) -> None:
+        """Create all peers of one of the `groups` with their keys, or none. Peers that are missing then begin empty."""
 
     async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
         """Do what must be done before any client can find a group."""

@@ -130,6 +130,8 @@ class Facts:
     """Whether it runs a user's state machine, whose state was checked only by checksums."""
     last_ms: int = 0
     """The time of the last entry in its log that has one. 0 if that is unknown, as in the answer of an older peer."""
+    past_reaches_restore: bool = False
+    """Whether its recent past begins with the state that a restore has written. Only `verify` tells it."""
 
     def has_removed(self, peer: int) -> bool:
         """Return whether the removal of this peer is committed here."""

@@ -101,3 +101,5 @@ class GroupAt:
     undecided: int = 0
     shards: tuple[ShardAt, ...] = ()
     earliest_ms: int | None = None
+    is_before_restore: bool = False
+    """Whether `earliest_ms` is the time of the restore that has created the group."""

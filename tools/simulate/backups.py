@@ -3,6 +3,7 @@
 A backup must have each shard as of one moment after its start. Its keys also go into the history, as gets that took as
 long as the backup. A restored cluster has another shape, loses peers while it is filled, and must have the backup's keys.
 No version that it gives out may have been given out before, by the original or by the first restore.
+The first restore goes through Raft, and the second writes the peers' states before they start.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from shardkv.config import shard_of
 from shardkv.errors import Maybe, Unavailable
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.versioned import StoredRow, decode_row
+from shardkv.raftlog.storage import LOG_TABLES
+from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import BackupReader, Header
+from shardkv.tools.backup.first_state import FirstState, fill_restored_log
 from shardkv.tools.backup.floor import SINCE_MS, floor_for, number_for
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.backup.restore import Installer, first_config, publish
@@ -32,6 +36,7 @@ from shardkv.tools.simulate.ledger import Ledger
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.history.history import History, Op
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.hardware import empty_state
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 SHARE = 0.2
@@ -70,6 +75,7 @@ class Backups:
         self._ledger = ledger
         self._rng = nemesis.world.rng("backups")
         self._router = nemesis.cluster.client(own_controller=None if shape.service else True)._router
+        self._has_restored = False
         self._taken: list[Taken] = []
         self._chosen = Taken(0.0, b"", {})
         self._small_page = max(shape.page_bytes, shape.rows * (shape.value_bytes + 50) // 4)
@@ -128,6 +134,11 @@ class Backups:
         taken, cluster = self._chosen, self._new_cluster(name)
         with closing(Spool(BackupReader(BytesIO(taken.data), "a backup"), cluster._shards, self._wall_ms)) as keys:
             floor = floor_for(keys.totals.header.num, keys.totals.changes, self._wall_ms())
+            if self._has_restored:
+                self._write_disks(cluster, keys, floor)
+            self._has_restored = True
+            for group in cluster._raft_groups():
+                group.start()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_crash_one, cluster, self._world.rng("restore", name))
                 with trio.move_on_after(self._rng.expovariate(1 / (0.2 + 5 * self._shape.disk.commit_s[1]))):
@@ -154,8 +165,19 @@ class Backups:
         for group in cluster._raft_groups():
             group.names = {peer: f"{host}-{name}" for peer, host in group.names.items()}
             group._watched, group._controllers = False, cluster.store._addresses
-            group.start()
         return cluster
+
+    def _write_disks(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
+        config = first_config(keys.shards, {gid: cluster._servers(gid) for gid in cluster._groups}, number_for(floor))
+        for gid, group in cluster._groups.items():
+            state = FirstState(keys, keys.shards, config.shards_of(gid), floor, self._wall_ms)
+            for name in group.names.values():  # no simulated time passes, so their states are equal
+                disk = self._world._disks[name, "state"] = empty_state(group._machine())
+                with closing(MemoryEngine(disk)) as engine:
+                    state.write(engine, group._membership)
+                    state.verify(engine)
+                with MemoryEngine(self._world._disk(name, "log", LOG_TABLES)[0]).write() as txn:
+                    fill_restored_log(txn, group._membership)
 
     async def _fill(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
         groups = {gid: cluster._servers(gid) for gid in cluster._groups}

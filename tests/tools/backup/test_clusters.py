@@ -2,9 +2,10 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -17,7 +18,9 @@ import shardkv
 from shardkv.config import shard_of
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.tokens import ASK_S
+from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
 from shardkv.store.engine import CannotOpen
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.backup.file import open_backup
 from shardkv.tools.backup.floor import floor_for, number_for
 from shardkv.tools.backup.restore import announce
@@ -27,10 +30,12 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.old_keys import Exports, outside_controller
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.inspect.moments import iso
 from shardkv.tools.inspect.write.export import export_peer, restore_peer
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import check_history
+from tests.support.disasters import killed_before
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -158,16 +163,52 @@ async def test_a_restore_that_is_killed_goes_on_and_never_touches_a_cluster_in_u
     file = await folder_backup(tmp_path)
     async with ended(tmp_path / "new") as new:
         words = ["restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 1, "--replicas", 1]
-        with subprocess.Popen([sys.executable, "-m", "shardkv", *map(str, words)]) as first:
-            log = new.folder / "server-1-0/log/data.mdb"
-            while first.poll() is None and not (log.exists() and log.stat().st_size > 1 << 20):
-                await trio.sleep(0.002)
-            first.kill()
+        for step in (("backup.first_state", "FirstState.verify"), ("cluster.procedures.backups", "publish")):
+            killed = await trio.run_process([sys.executable, "-c", killed_before(*step), *map(str, words)], check=False)
+            assert killed.returncode == -9
+            assert "restore was interrupted" in await do("up", "--detach", "--dir", new.folder, code=3)
+            verdict = await do("inspect", new.folder, code=1)
+            assert "restore was interrupted" in verdict and "is missing" not in verdict
         begun = new.manifest.source
-        assert "restore was interrupted" in await do("up", "--detach", "--dir", new.folder, code=3)
         assert begun.endswith(f":{(await do(*words, '--json'))['floor']}")
         assert len(await all_of(new.folder)) == 200
         assert "has a cluster already" in await do(*words, code=2)
+
+
+async def test_the_past_of_a_restored_cluster_begins_with_the_restore_also_after_a_compaction(tmp_path):
+    file, before = await folder_backup(tmp_path, 5), iso(wall_ms())
+    async with ended(tmp_path / "new") as new:
+        await do("restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 1, "--replicas", 2)
+        await do("put", "k1", "x", "--dir", new.folder)
+        await new.down()
+        assert "log begins with a restore" in await do("inspect", "log", new.folder / "server-1-0")
+        for _ in range(2):
+            verdict = await do("inspect", new.folder)
+            assert verdict.startswith("Fine") and "compacted" not in verdict
+            assert "past begins with a restore" in await do("inspect", "history", new.folder, "k1")
+            assert "past begins with a restore" in await do("inspect", "get", new.folder, "k1", "--at", before, code=3)
+            assert "complete only after" not in await do("inspect", "history", new.folder)
+            assert "incomplete" not in await do("inspect", "timeline", new.folder)
+            for name in new.manifest.names(1):
+                compact(new.folder / name)
+        shutil.rmtree(new.folder / "server-1-0/past")
+        assert "a fork among them may go unseen" in await do("inspect", new.folder)
+
+
+def compact(directory):
+    with closing(LmdbEngine.open(directory / "state", ("meta",), None)) as state, state.read() as txn:
+        applied, membership, _ = read_applied(txn)
+    with closing(LmdbEngine.open(directory / "log", LOG_TABLES, None)) as log, log.write() as txn:
+        write_compaction(txn, applied, membership)
+
+
+async def test_a_new_member_of_a_restored_group_gets_the_keys_that_no_log_has(tmp_path):
+    file = await folder_backup(tmp_path, 5)
+    async with ended(tmp_path / "new") as new:
+        await do("restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 1, "--replicas", 1)
+        await do("peer", "add", "server-1-1", "--dir", new.folder)
+        await new.down()
+        assert ", 30000 bytes" in await do("inspect", "history", new.folder / "server-1-1", "k0")
 
 
 async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_come_back_if_asked_for(tmp_path):

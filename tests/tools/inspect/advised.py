@@ -73,9 +73,9 @@ class Advised:
     def do(self, *words: object) -> str:
         return self.run([*map(str, words), "--dir", str(self.home)])
 
-    def do_until_killed(self, *words: object) -> None:
-        """It is killed when it has installed one shard."""
-        command = [sys.executable, "-c", KILLED_AFTER_ONE_SHARD, *map(str, words), "--dir", str(self.home)]
+    def do_until_killed(self, *words: object, program: str = KILLED_AFTER_ONE_SHARD) -> None:
+        """By default it is killed when it has installed one shard."""
+        command = [sys.executable, "-c", program, *map(str, words), "--dir", str(self.home)]
         done = subprocess.run(command, env=child_environment(), capture_output=True, timeout=LIMIT_S)
         assert done.returncode == -9, done.stderr
 

@@ -27,6 +27,7 @@ from shardkv.tools.inspect.show.verdict_text import headline
 from shardkv.user_files import read_toml
 from tests.releases.stored import unpack
 from tests.support.cli import call
+from tests.support.disasters import killed_before
 from tests.support.disks import LOG, faults, own_log, set_hard, start, write
 from tests.support.waiting import until
 from tests.tools.inspect.advised import KEYS, Advised
@@ -309,7 +310,9 @@ def test_a_killed_restore_is_finished(site: Advised) -> None:
     site.do("backup", "backup")
     site.do("down")
     site.folder.rename("before")
-    site.do_until_killed("restore", "backup")
+    site.do_until_killed("restore", "backup", program=killed_before("backup.first_state", "FirstState.verify"))
+    site.verdict("unfinished")
+    site.do_until_killed("restore", "backup", program=killed_before("cluster.procedures.backups", "publish"))
     site.verdict("unfinished")
     site.follow("unfinished", BACKUP="backup")
     site.verdict(lost={})

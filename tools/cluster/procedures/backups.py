@@ -7,7 +7,7 @@ the controllers run, and for clusters below level 6.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import SystemRandom
@@ -22,13 +22,18 @@ from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S
 from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
+from shardkv.peer.settings import PeerSettings
 from shardkv.places import SECRET_FILE
 from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.types import LEVEL
 from shardkv.replies import OK_FIELDS, decode_reply, level_in, reason_of, statuses_of
+from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import Progress, quiet
+from shardkv.tools.backup.first_state import FirstState
 from shardkv.tools.backup.floor import floor_for, number_for
+from shardkv.tools.backup.peer_directories import create_restored_group
 from shardkv.tools.backup.restore import Groups, Installer, announce, first_config, publish
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
@@ -75,6 +80,21 @@ class Restore(Source):
         if self.floor < above:
             raise WrongCall(f"--above {above}: this restore has begun with {self.floor}; use a new cluster")
         self.hash = str(Origin("restore", name, self.floor))
+
+    def create_group(self, peers: Sequence[PeerSettings], groups: Groups) -> None:
+        """See `Source`. `fill` then finds these shards installed. Raises `ClusterError`."""
+        if peers[0].level != LEVEL:  # an earlier release has begun this cluster
+            return
+        gid = peers[0].gid
+        owned = first_config(self.shards, groups, number_for(self.floor)).shards_of(gid)
+        try:
+            create_restored_group(
+                peers, FirstState(self._keys, self.shards, owned, self.floor, wall_ms, self._progress)
+            )
+        except (StoreError, OSError) as error:
+            raise ClusterError(
+                f"group {gid} is not restored: {error}. A rerun with the same backup finishes it"
+            ) from error
 
     async def announce(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int) -> Groups:
         """`restore.announce`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""

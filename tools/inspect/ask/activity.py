@@ -69,7 +69,7 @@ def _read_group(group: GroupHistory, found: Activity) -> None:
         except Unreadable as error:
             problem = error.message
             continue
-        if trace.first > done + 1:
+        if trace.first > max(done, trace.origin) + 1:
             found.compacted.add(group.gid)
         if trace.gaps:
             found.limits.append(f"the writes in the damaged entries of {trace.name} are not counted")

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from shardkv.peer.cut_entries import is_cut_file
 from shardkv.places import peer_directories, split_name
+from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.inspect.ask.group_history import GroupHistory, gaps_in
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address, log_lines, maybe, maybe_each
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -130,6 +131,8 @@ class AtHand:
         """Return the options of `listing.log` for the entries from `first` on (0: the log only), and what is missing."""
         if self.head is None or max(first, 1) > (base := self.head.base.index):
             return {}, []
+        if self.head.base == RESTORED_AT:  # its log has all entries that there ever were
+            return {}, []
         if not first:
             gone = self.head.first.index - 1 if self.head.first else base
             if not gone:
@@ -142,7 +145,7 @@ class AtHand:
         kept = maybe("kept", self.place)  # a running peer before 0.7.0 has kept nothing
         oldest = kept["first"] if kept.get("last") else base + 1
         problems = {self.head.name: kept.get("problem", "")}
-        not_wanted = (0, first - 1)
+        not_wanted = (0, max(first - 1, RESTORED_AT.index if kept.get("restored") else 0))
         return {"kept": oldest <= base}, gaps_in(self.head.gid, [not_wanted, (oldest, base)], base, problems)
 
 

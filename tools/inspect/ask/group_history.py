@@ -327,9 +327,9 @@ class GroupHistory:
         """Return limits for the entries that no peer has: the compacted ones and, if asked, the `damaged` ones."""
         compacted = max((one.base for one in self.traces.values()), default=0)
         problems = {name: one.problem for name, one in self.traces.items()}
-        return self.uncompared() + gaps_in(
-            self.gid, [run[:2] for run in self.runs if damaged or run.first <= compacted], compacted, problems
-        )
+        spans = [run[:2] for run in self.runs if damaged or run.first <= compacted]
+        never_written = [(0, trace.origin) for trace in self.traces.values()]
+        return self.uncompared() + gaps_in(self.gid, [*never_written, *spans], compacted, problems)
 
     def forks(self, style: Row) -> Iterator[Fork]:
         """Yield the forks, with the entries of each side. `style` has options of `listing.log`."""

@@ -56,6 +56,7 @@ class GroupDisks:
         self.shards: dict[int, ShardAt] = {}
         self.problems: list[str] = []
         self.earliest_ms: int | None = None
+        self.is_before_restore = False
 
     @property
     def sees_every_commit(self) -> bool:
@@ -73,6 +74,7 @@ class GroupDisks:
                 continue
             if found.earliest_ms is not None:
                 self.earliest_ms = min(found.earliest_ms, self.earliest_ms or found.earliest_ms)
+                self.is_before_restore |= found.is_before_restore
             elif found.passed or self._commitment.through(self._log) >= self._commitment.last.index:
                 self.found, self.shards = found, {copy.shard: copy for copy in found.shards}
                 return

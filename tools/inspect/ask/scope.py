@@ -42,6 +42,8 @@ class ClusterFolder:
     controllers: Mapping[str, str] = field(default_factory=dict)
     unstarted: tuple[int, ...] = ()
     """See `shardkv.tools.cluster.remote.unfinished.Situation`."""
+    unfilled: frozenset[int] = frozenset()
+    """The shard groups whose directories are still being created, for the keys of `source`."""
 
     @property
     def local(self) -> bool:
@@ -128,6 +130,7 @@ class _Search:
 
     def _sort_out(self, peers: list[Path], folders: list[ClusterFolder]) -> list[Path]:
         """Note the old and the lost disks of a cluster, and return the other `peers`."""
+        peers = [peer for peer in peers if not any(_is_being_created(peer, folder) for folder in folders)]
         self.aside += [peer for peer in peers if peer.name.endswith((REPLACED, REMOVED))]
         lost = set(filter(_is_empty, peers))
         for folder in folders:
@@ -294,6 +297,13 @@ def _is_empty(path: Path) -> bool:
         return False
 
 
+def _is_being_created(peer: Path, folder: ClusterFolder) -> bool:
+    """Return whether a peer has never had a log/, and so has lost nothing. A restore may write its state for long."""
+    numbers = split_name(peer.name)
+    is_unfilled = peer.parent == folder.path and numbers is not None and numbers[0] in folder.unfilled
+    return is_unfilled and not is_folder(peer / "log")
+
+
 def _absent(folder: ClusterFolder) -> Iterator[Path]:
     return (folder.path / name for name in folder.incarnations if not is_folder(folder.path / name))
 
@@ -332,6 +342,7 @@ def _from_manifest(path: Path, manifest: Mapping[str, Any]) -> ClusterFolder:
             for peer, incarnation in zip(group.get("peers", count()), group["incarnations"], strict=False):
                 name = peer_name(gid, peer)
                 incarnations[name] = int(incarnation)
+    uncreated = frozenset(gid for gid, group in groups.items() if gid and not group.get("created"))
     group_0 = groups.get(0, {})
     addresses = zip(group_0.get("peers", count()), group_0.get("addresses", ()), strict=False)
     return ClusterFolder(
@@ -342,6 +353,7 @@ def _from_manifest(path: Path, manifest: Mapping[str, Any]) -> ClusterFolder:
         removed=removed,
         controllers={peer_name(0, peer): str(address) for peer, address in addresses},
         source=str(manifest.get("source", "")),
+        unfilled=uncreated if local and manifest.get("source") else frozenset(),
         highest=max(groups, default=0),
         # After `ctrl renew`, the operator starts the controllers on their machines. "created" shows that they have run.
         unstarted=() if local or group_0.get("created") else tuple(map(int, group_0.get("incarnations", ()))),

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
 
+from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 from shardkv.tools.inspect.answers import ConfigRecord, Logged, Members, logged, typed
 from shardkv.tools.inspect.ask.last_words import Death, last_words
@@ -34,6 +35,12 @@ class PeerTrace:
     first: int = 1
     problem: str = ""
     digests: Digests = field(default_factory=Digests)
+    past_reaches_restore: bool = False
+
+    @property
+    def origin(self) -> int:
+        """The index after which the entries of its group begin: 0, unless it shows that a restore has made the group."""
+        return RESTORED_AT.index if self.past_reaches_restore or self.head.base == RESTORED_AT else 0
 
     @property
     def name(self) -> str:
@@ -63,7 +70,7 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
     """
     # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
     # entries (`kept`), or begins at entry 1.
-    with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == 1))
+    with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == other.origin + 1))
     known = [(other.gid, other.first, other.durable) for other in with_whole_past]
     # A running peer may be of an older release, which knows neither option.
     if is_address(place):
@@ -103,6 +110,7 @@ def _fill(trace: PeerTrace, answers: Iterable[Row]) -> None:
             if answer.get("last"):  # otherwise its recent past is empty
                 trace.first = answer["first"]
             trace.problem = answer.get("problem", "")
+            trace.past_reaches_restore = answer.get("restored", False)
         elif event := logged(answer):
             trace.told.append(event)
         elif answer["type"] in kinds:

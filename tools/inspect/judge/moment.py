@@ -286,6 +286,8 @@ class _Directories:
         reasons = []
         if not_given := holders - self._groups.keys():
             reasons.append(f"no directory of {named('group', not_given)} was read")
+        if any(group.is_before_restore for group in unread_holders):
+            reasons.append("the past begins with a restore from a backup")
         later_times = self._earliest_times(missing, unread_holders)
         if later_times:
             reasons.append(f"after that, the earliest time that these disks can show is {iso(max(later_times))}")

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import get_args
 
 from shardkv.places import split_name
+from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.inspect.ask.gather import Progress, examine, read_again, survey
 from shardkv.tools.inspect.ask.last_words import LastWords, last_words, of_these_disks
 from shardkv.tools.inspect.ask.reader import is_address
@@ -253,10 +254,12 @@ def _gaps(group: Group) -> Iterator[str]:
 
 def _last_unavailable(log: Log) -> int:
     """Return the last index that a peer cannot offer for a comparison, or 0."""
+    if log.shape.first == RESTORED_AT:  # there never were entries before it
+        return 0
     # The entries up to `base` are compacted. `kept` is the range of those that the peer still has in its recent past, which
     # is not compared over the network.
     if not is_address(log.disk.place) and log.facts.kept:
-        return log.facts.kept[0] - 1
+        return 0 if log.facts.past_reaches_restore else log.facts.kept[0] - 1
     return log.facts.base
 
 

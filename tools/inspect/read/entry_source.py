@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_base
-from shardkv.raftlog.types import Entry, EntryKind, Membership
+from shardkv.raftlog.types import RESTORED_AT, Entry, EntryKind, Membership
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log
 from shardkv.tools.inspect.read.readable import Gap, backwards, indexes, members_before, members_in, readable_entries
@@ -32,6 +32,7 @@ class EntrySource:
         with peer.log.read() as txn:
             self.low, self.high = self._logged = indexes(txn)
         self._joint, self._kept_to, self._problem = self.low, 0, ""
+        self._is_restored = False
         try:
             if back_to is not None:
                 self._extend(max(back_to, 1), window, to_read)
@@ -48,17 +49,22 @@ class EntrySource:
 
         self._kept_to = min(self.low - 1, base) if self.high else base
         with nullcontext(opened) if opened else open_window(self._peer, None, [Kind.ENTRIES] * to_read) as window:
-            if (start := window.start_for(back_to - 1).index) <= self._kept_to and start < base:
+            earliest = window.start_for(back_to - 1)
+            self._is_restored = earliest == RESTORED_AT
+            if (start := earliest.index) <= self._kept_to and start < base:
                 self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
 
     def reach(self) -> Row:
-        """Return {first, last, problem}: the range of its entries, and why it may lack some that the peer had kept, or ""."""
+        """Return {first, last, problem}: the range of its entries, and why it may lack some that the peer had kept, or "".
+
+        It also has `restored` if the kept past begins with the state that a restore has written."""
         problem = ""
         if self._kept_to and not self.low == 1 <= self.high:
             from shardkv.tools.inspect.read.window import past_damage
 
             problem = self._problem or past_damage(self._peer.directory)
-        return {"first": self.low, "last": self.high, "problem": problem}
+        restored = {"restored": True} if self._is_restored else {}
+        return {"first": self.low, "last": self.high, "problem": problem, **restored}
 
     def __iter__(self) -> Iterator[Entry | Gap]:
         return chain(self.compacted(self.high), self.logged())

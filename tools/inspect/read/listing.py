@@ -20,7 +20,8 @@ from shardkv.config import shard_of
 from shardkv.protocol import KeyCommand, Transact
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_base
-from shardkv.raftlog.types import Entry, EntryKind
+from shardkv.raftlog.types import RESTORED_AT, Entry, EntryKind
+from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.read.describe import (
     COMMAND_NAMES,
     KIND_NAMES,
@@ -322,6 +323,14 @@ def _raise_for_damage(gaps: list[Gap]) -> None:
         raise CorruptLog(f"log/entries: {damage[0].text}{more}")
 
 
+def _follows_restore(peer: OpenPeer) -> bool:
+    try:
+        with peer.log.read() as txn:
+            return read_base(txn)[0] == RESTORED_AT
+    except StoreError:  # the entries can be listed without the base
+        return False
+
+
 def _heading(peer: OpenPeer, style: Style, wanted: Wanted, low: int, high: int) -> list[str]:
     lines, gone = [], low - 1
     if low > high:
@@ -330,7 +339,11 @@ def _heading(peer: OpenPeer, style: Style, wanted: Wanted, low: int, high: int) 
             gone = read_base(txn)[0].index
     # Compacted entries are worth a line only if the listing would have begun among them.
     if gone and wanted.first <= gone and wanted.tail is None:
-        lines.append(f"-- entries up to {gone} are compacted")
+        lines.append(
+            "-- the log begins with a restore from a backup"
+            if _follows_restore(peer)
+            else f"-- entries up to {gone} are compacted"
+        )
     # The controllers' keys and the commands of a user's state machine are in no shard anyway.
     if style.shards is None and not style.controller and style.machine is None:
         lines.append("-- the number of shards is not known, so keys are shown without theirs: give --shards")

@@ -14,7 +14,7 @@ from shardkv.machine import versioned
 from shardkv.machine.shards import State, brought_by, recorded, scope_of
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_boot, read_clock, read_entries, read_time
-from shardkv.raftlog.types import EntryKind
+from shardkv.raftlog.types import RESTORED_AT, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.floor import number_for
@@ -145,7 +145,7 @@ def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) 
             # If no entry has one either, nothing shows that the state is too late.
             times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
             if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
-                return GroupAt(earliest_ms=earliest_ms)
+                return GroupAt(earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_AT)
         else:
             index = 0  # the whole history is there, so the search can begin with the empty state
     for entry in window.entries(index + 1, last):

@@ -9,7 +9,7 @@ Then come, for a peer with a log:
         journal  time_ms boot name term peer owner
         run      first last term from_ms to_ms           consecutive entries of one term; if compared, also their digests
         kept     as run                                  those that only the kept past has
-        past     first last problem                      as `entry_source.kept`
+        past     first last problem [restored]           as `entry_source.kept`
         gap      index last term time_ms text            entries that cannot be read
         current  num next                                controllers: the configuration in force, the stored record next
         stored   as `answers.ConfigRecord`               controllers: an old configuration

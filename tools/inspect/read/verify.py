@@ -34,7 +34,7 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_journal,
 )
-from shardkv.raftlog.types import ZERO, Entry, HardState, LogId
+from shardkv.raftlog.types import RESTORED_AT, ZERO, Entry, HardState, LogId
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.records import OVERHEAD_BYTES, PROGRESS_RECORDS, prefix_stop
@@ -332,14 +332,16 @@ def _past(directory: Path, view: View, revokes: bool) -> Row:
     low, high = indexes(view.log)
     # `high` is 0 for an empty log. Any other may keep entries below its base.
     first = low if high else base + 1
+    reaches_restore = False
     with suppress(OSError, StoreError, CodecError):
         for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
             first = min(first, piece.before.at.index + 1)
+            reaches_restore = piece.before.at == RESTORED_AT
             frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)
             # A piece is decoded only if it has the bytes of a revoke, which may also be part of a value.
             if not revokes and any(REVOKE in payload for payload in frames):
                 revokes = any(REVOKE in entry.data and _revokes(entry) for entry in piece.entries())
-    return {"kept": (first, base), "revokes": revokes}
+    return {"kept": (first, base), "revokes": revokes, "past_reaches_restore": reaches_restore}
 
 
 def _positions(

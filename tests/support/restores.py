@@ -1,0 +1,67 @@
+"""Create the directories of a restored cluster without starting it, and read them."""
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.shards import recorded
+from shardkv.machine.versioned import decode_row
+from shardkv.peer.disk import open_disk
+from shardkv.peer.replica import wall_ms
+from shardkv.raftlog.storage import SlotEngine, read_base
+from shardkv.raftlog.types import RESTORED_AT, LogId
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.cluster.files.settings import read_manifest
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.procedures.backups import Restore
+from shardkv.tools.inspect.read.directory import open_peer
+from shardkv.tools.inspect.read.state import overlaid
+from tests.support.backups import ROWS, made, reader
+
+
+def prepare(
+    folder: Path, data: bytes | None = None, replicas: int = 2, groups: int = 1, **options: Any
+) -> LocalCluster:
+    """What `shardkv restore` does before it starts the peers. It may be repeated."""
+    cluster = LocalCluster(folder)
+    with closing(Spool(reader(data or made()), 3, wall_ms)) as keys, cluster.locked():
+        source = Restore(keys, read_manifest(folder), **options)
+        cluster.prepare(Layout(ctrl_peers=1, groups=groups, replicas=replicas, shards=3, source=source))
+    return cluster
+
+
+def started(cluster: LocalCluster, name: str) -> tuple[LogId, dict[str, dict[bytes, bytes]]]:
+    """What a peer's start recovers: its log's base, and the records of its state by table, without the stamp."""
+    settings = cluster.settings(name)
+    machine = GroupMachine(settings.shards)
+    disk = open_disk(settings.directory, settings.stamp("log"), machine, wall_ms())
+    with closing(disk.log), closing(disk.state), SlotEngine(disk.state, machine.tables, 0).read() as txn:
+        assert not disk.initial.repaired, "a state is lost"
+        tables = {table: dict(txn.scan(table)) for table in ("meta", *machine.tables)}
+    del tables["meta"][b"format"]
+    return disk.initial.base, tables
+
+
+def lasting_state(directory: Path, until_ms: int) -> tuple[LogId, dict[str, object]]:
+    """A running peer's base, and its state without what may change by itself until this time, because keys expire."""
+    with open_peer(directory) as peer, peer.view() as view, overlaid(view, to_the_end=True) as player:
+        assert view.log is not None
+        txn = player.view
+        records = {shard: view.machine.record(txn, shard) for shard in recorded(txn)}
+        return read_base(view.log)[0], {
+            "shards": {shard: (one.state, one.num, one.incarnation, one.floor) for shard, one in records.items()},
+            "rows": [row for row in txn.scan("rows") if not 0 < decode_row(b"", *row).expires_ms < until_ms],
+            "expiry": [key for key, _ in txn.scan("expiry") if int.from_bytes(key[10:18]) >= until_ms],
+            **{table: list(txn.scan(table)) for table in ("sessions", "session_order", "garbage")},
+        }
+
+
+def assert_is_restored(cluster: LocalCluster, rows: dict[bytes, bytes] = ROWS) -> None:
+    found = []
+    for gid in cluster.manifest.groups.keys() - {0}:
+        (base, tables), *others = (started(cluster, name) for name in cluster.manifest.names(gid))
+        assert base == RESTORED_AT and all(other == (base, tables) for other in others)
+        found += [(key[10:], row) for key, row in tables["rows"].items()]
+    assert sorted(found) == sorted(rows.items())
+    assert not list(cluster.folder.glob("*/*.restoring*"))

@@ -1,0 +1,131 @@
+"""A restore writes the states of a new local cluster itself."""
+
+import io
+import os
+import shutil
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from shardkv.machine.versioned import encode_row
+from shardkv.raftlog.types import LEVEL, ZERO
+from shardkv.tools.backup import first_state, peer_directories
+from shardkv.tools.backup.file import BackupReader
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.cluster import local
+from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy
+from shardkv.tools.cluster.procedures.backups import Restore
+from tests.support.backups import ROWS, WALL_MS, made, of_shard, reader, write_shard
+from tests.support.restores import assert_is_restored, prepare, started
+
+pytestmark = pytest.mark.medium
+
+LARGE = ROWS | {b"large%d" % n: encode_row(1, bytes([n]) * 600_000) for n in range(6)}
+
+
+def backup_of(rows):
+    return made(lambda writer: [write_shard(writer, n, of_shard(rows, n, 3), WALL_MS) for n in range(3)])
+
+
+def interrupt(folder, is_last_rename, data=None):
+    rename = Path.rename
+
+    def renamed(path, target):
+        rename(path, target)
+        if is_last_rename(target):
+            raise KeyboardInterrupt
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(Path, "rename", renamed)
+        prepare(folder, data)
+
+
+@pytest.mark.parametrize(("groups", "replicas"), [(1, 3), (4, 1)])
+def test_each_peer_gets_the_keys_of_its_group_in_several_commits(tmp_path, monkeypatch, groups, replicas):
+    monkeypatch.setattr(first_state, "COMMIT_BYTES", 1)
+    done = Counter()
+    cluster = prepare(
+        tmp_path, backup_of(LARGE), replicas, groups, progress=lambda step, size: done.update({step: size})
+    )
+    assert_is_restored(cluster, LARGE)
+    assert done["writing"] // 600_000 == done["reading back"] // 600_000 == 6
+
+
+def test_a_thread_computes_the_same_digest():
+    data = backup_of(LARGE)
+    with ThreadPoolExecutor(1) as hasher:
+        assert BackupReader(io.BytesIO(data), "it", hasher=hasher).verify() == reader(data).verify()
+
+
+@pytest.mark.parametrize("last", ["server-1-0/state", "server-1-0/log"])
+def test_a_later_attempt_gives_the_other_peers_the_same_times(tmp_path, last):
+    rows = ROWS | {b"expires": encode_row(1, b"", 2 * WALL_MS)}
+    interrupt(tmp_path, lambda path: path.match(last), backup_of(rows))
+    assert_is_restored(prepare(tmp_path, backup_of(rows)), rows)
+
+
+@pytest.mark.parametrize("last", ["server-1-0/state", "server-1-0/log"])
+def test_a_group_that_an_earlier_release_has_begun_stays_empty(tmp_path, monkeypatch, last):
+    with monkeypatch.context() as earlier:
+        earlier.delattr(Restore, "create_group")
+        interrupt(tmp_path, lambda path: path.match(last))
+    cluster = prepare(tmp_path)
+    assert [started(cluster, name)[0] for name in cluster.manifest.names(1)] == [ZERO, ZERO]
+
+
+def test_a_cluster_of_an_older_level_stays_empty(tmp_path, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(local, "LEVEL", LEVEL - 1)
+        interrupt(tmp_path, lambda path: path.match("server-0-0/log"))
+    assert started(prepare(tmp_path), "server-1-0")[0] == ZERO
+
+
+def change_a_value(patch):
+    page = Spool.page
+
+    def changed(*arguments):
+        found = page(*arguments)
+        return found._replace(entries=found.entries.replace(b"empty", b"other"))
+
+    patch.setattr(Spool, "page", changed)
+
+
+def change_a_copy(patch):
+    patch.setattr(peer_directories, "sync_descriptor", lambda handle: os.pwrite(handle, b"wrong", 9000))
+
+
+@pytest.mark.parametrize(("fault", "text"), [(change_a_value, "other keys"), (change_a_copy, "other bytes")])
+def test_a_state_that_reads_back_wrong_never_gets_its_name(tmp_path, monkeypatch, fault, text):
+    with monkeypatch.context() as patch, pytest.raises(ClusterError, match=f"read back with {text}"):
+        fault(patch)
+        prepare(tmp_path)
+    assert not list(tmp_path.glob("server-1-*/*"))
+    assert_is_restored(prepare(tmp_path))
+
+
+def test_a_second_restore_is_refused_while_the_first_one_writes(tmp_path):
+    steps = set()
+
+    def second(step, size):
+        with pytest.raises(DirectoryBusy):
+            prepare(tmp_path)
+        steps.add(step)
+
+    assert_is_restored(prepare(tmp_path, progress=second))
+    assert steps == {"writing", "reading back"}
+
+
+def test_files_and_links_of_the_user_stay(tmp_path):
+    folder, volume = tmp_path / "cluster", tmp_path / "volume"
+    interrupt(folder, lambda path: path.match("server-1-0/state"))
+    shutil.move(folder / "server-1-1", volume)
+    (folder / "server-1-1").symlink_to(volume)
+    (volume / "notes").write_text("mine")
+    (volume / "state.restoring").symlink_to(volume)
+    with pytest.raises(ClusterError, match="is in the way"):
+        prepare(folder)
+    (volume / "state.restoring").unlink()
+    assert_is_restored(prepare(folder))
+    assert {path.name for path in volume.iterdir()} == {"log", "state", "notes"}

@@ -1,0 +1,146 @@
+"""The state and the log with which each peer of a restored group begins.
+
+They are what a snapshot at `RESTORED_AT` leaves: a state that has the shards, and an empty log that begins after it. So a new
+member, or a peer that has lost its state, gets a snapshot, and never replays a log that lacks the keys.
+
+**The rule**: all peers of a group get copies of one state. A second one would have other times, and so another hash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from shardkv.codes import Code
+from shardkv.limits import MAX_PAGE_BYTES
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.pages import Rows, store_rows
+from shardkv.machine.shards import ShardRecord, State, recorded, scope_of
+from shardkv.machine.versioned import HASH_MODULUS, ROWS, SCOPE_BYTES, row_hashes
+from shardkv.protocol import Install, InstallChunk
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.machine import AppliedAt
+from shardkv.raftlog.storage import SlotEngine, SlotWriteTxn, fill_log, write_flip, write_hard, write_reset
+from shardkv.raftlog.types import RESTORED_AT, HardState, Membership
+from shardkv.shard_copy import split_entries, with_floor
+from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
+from shardkv.store.records import prefix_stop
+from shardkv.tools.backup.file import Progress, quiet
+from shardkv.tools.backup.floor import number_for
+from shardkv.tools.backup.source import OldShards
+
+COMMIT_BYTES = 8 << 20
+"""A transaction takes this many bytes of rows. LMDB keeps its pages in memory."""
+ROW_BYTES = 64
+"""What a row counts beside its key and value, in a database or in memory."""
+
+
+class _AppendingTxn(SlotWriteTxn):
+    """Shards and their keys come in order. If LMDB knows that, it does not search, and fills its pages."""
+
+    def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        super()._put_rows(table, rows, append=True)
+
+
+@dataclass(frozen=True)
+class FirstState:
+    """The state of a group that serves the `owned` ones of a cluster's `shards`. They must be in ascending order."""
+
+    keys: OldShards
+    shards: int
+    owned: Sequence[int]
+    floor: int
+    wall_ms: Callable[[], int]
+    progress: Progress = quiet
+
+    def estimated_bytes(self) -> int:
+        """Estimate the size of the database, whose pages may be half empty."""
+        return 2 * sum(one.size + one.rows * ROW_BYTES for one in map(self.keys.summary, self.owned))
+
+    def write(self, engine: Engine, membership: Membership) -> None:
+        """Fill an empty state/. It counts only after `verify`. Raises `StoreError`.
+
+        The commands of a move begin and install each shard. The rows between them are stored as by a chunk, but without
+        its checks and hashes: the backup's reader has done those, and `verify` finds any change since."""
+        machine, num = GroupMachine(self.shards), number_for(self.floor)
+        slot = SlotEngine(engine, machine.tables, 0)
+
+        def apply(txn: WriteTxn, command: InstallChunk | Install) -> None:
+            reply = machine.control(txn, command, AppliedAt(RESTORED_AT, self.wall_ms(), membership.level))
+            assert reply[0] == Code.OK, f"an empty state refuses shard {command.shard}: {reply}"
+
+        with slot.write() as txn:
+            for shard in self.owned:
+                apply(txn, InstallChunk(shard, num, b"", b""))
+            staged = {shard: machine.record(txn, shard) for shard in self.owned}
+        pages, more = self._pages(staged), True
+        while more:
+            with engine.write() as txn:
+                more = self._store_some(_AppendingTxn(txn, slot.names), pages)
+        with slot.write() as txn:
+            for shard, record in staged.items():
+                has = with_floor(self.keys.summary(shard), self.floor)
+                filled = record._replace(rows=has.rows, size=has.size, hash=int.from_bytes(has.hash), position=has.last)
+                machine.put_record(txn, shard, filled)
+                apply(txn, Install(shard, num, has))
+            write_flip(txn, 0, RESTORED_AT, membership, machine.state_hash(txn), self.wall_ms())
+
+    def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, Rows]]:
+        """Yield the rows of all shards, a page at a time, each with its scope."""
+        for shard, record in staged.items():
+            after = b""
+            try:
+                while (page := self.keys.page(shard, after, MAX_PAGE_BYTES)).entries:
+                    positions, payloads = split_entries(page.entries)
+                    yield scope_of(shard, record), Rows([position[1:] for position in positions], payloads)
+                    self.progress("writing", len(page.entries))
+                    after = page.last
+            except CodecError as error:
+                raise StoreError(f"the keys of shard {shard} have changed in their temporary file") from error
+
+    def _store_some(self, txn: WriteTxn, pages: Iterator[tuple[bytes, Rows]]) -> bool:
+        """Store the rows of one transaction. Return False if none is left."""
+        size = 0
+        for scope, rows in pages:
+            store_rows(txn, scope, rows)
+            size += rows.size() + len(rows.keys) * ROW_BYTES
+            if size >= COMMIT_BYTES:
+                return True
+        return False
+
+    def verify(self, engine: Engine) -> None:
+        """Read all records of a written state. Raise `StoreError` unless its rows have the hashes of the backup."""
+        machine = GroupMachine(self.shards)
+        with SlotEngine(engine, machine.tables, 0).read() as txn:
+            if recorded(txn) != list(self.owned):
+                raise StoreError("the state has other shards than its group is to get")
+            for shard in self.owned:
+                record, wanted = machine.record(txn, shard), self.keys.summary(shard)
+                found = self._hash(txn, scope_of(shard, record))
+                if record.state is not State.SERVING or not found == record.digest == wanted.hash:
+                    raise StoreError(f"shard {shard} was read back with other keys than the backup has")
+            for table in sorted({*machine.tables} - {ROWS}):
+                for _ in txn.scan(table):  # which verifies each record's checksum
+                    pass
+
+    def _hash(self, txn: ReadTxn, scope: bytes) -> bytes:
+        keys: list[bytes] = []
+        payloads: list[bytes] = []
+        total = size = 0
+        for key, payload in txn.scan(ROWS, scope, prefix_stop(scope)):
+            keys.append(key[SCOPE_BYTES:])
+            payloads.append(payload)
+            size += len(key) + len(payload)
+            if size >= MAX_PAGE_BYTES:
+                total += sum(row_hashes(keys, payloads))
+                self.progress("reading back", size)
+                keys, payloads, size = [], [], 0
+        self.progress("reading back", size)
+        return ((total + sum(row_hashes(keys, payloads))) % HASH_MODULUS).to_bytes(16, "big")
+
+
+def fill_restored_log(txn: WriteTxn, membership: Membership) -> None:
+    """Fill the empty log/ of a peer that has a `FirstState`, and may vote at once."""
+    fill_log(txn, membership)
+    write_hard(txn, HardState(term=RESTORED_AT.term, commit=RESTORED_AT.index))
+    write_reset(txn, RESTORED_AT, membership)

@@ -1,0 +1,127 @@
+"""Create the directories of a restored group, with the keys already in each state/.
+
+One state is written, and the other peers get copies of its file. All lie under a temporary name until they are synced and
+read back. Then they get their name, and last each peer gets its log/.
+
+**The rule**: only temporary names are ever deleted. So a state/ is complete, and after a crash it is the source of the copies
+that are missing. The caller must hold the cluster's lock, and no peer of the group may have run.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from threading import Event
+
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.peer.settings import PeerSettings
+from shardkv.raftlog.storage import LOG_TABLES, fill_state, read_applied, state_tables
+from shardkv.raftlog.types import RESTORED_AT
+from shardkv.store.directory import DATA_FILE, inheriting_owner, make_directory, sync_descriptor, sync_directory
+from shardkv.store.engine import StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.map_size import map_size
+from shardkv.store.semaphores import remove_unused
+from shardkv.store.stamp import read_stamp, write_stamp
+from shardkv.tools.backup.file import drop_from_cache
+from shardkv.tools.backup.first_state import FirstState, fill_restored_log
+
+UNFINISHED = "state.restoring"
+BLOCK_BYTES = 1 << 20
+_TABLES = state_tables(GroupMachine().tables)
+
+
+def create_restored_group(peers: Sequence[PeerSettings], state: FirstState) -> None:
+    """Create what is missing of these directories, durably. Raises `StoreError` and `OSError`; then call it again.
+
+    Nothing is created if an earlier release has begun the group with empty peers. They get their keys through Raft."""
+    for peer in peers:
+        _remove_unfinished(peer)
+    done = [peer for peer in peers if (peer.directory / "state").exists()]
+    if not all(map(_is_restored, done)):
+        return
+    if missing := [peer for peer in peers if peer not in done]:
+        try:
+            _create_states(missing, done[0].directory / "state" if done else None, state)
+        finally:
+            for peer in missing:
+                _remove_unfinished(peer)  # it may have filled the disk
+    for peer in peers:
+        sync_directory(peer.directory)  # also for a rename of an attempt that was killed
+    for peer in peers:
+        if not (log := peer.directory / "log").exists():
+            fill = partial(fill_restored_log, membership=peer.membership)
+            LmdbEngine.create(log, LOG_TABLES, peer.stamp("log"), fill, map_size_bytes=peer.map_bytes)
+
+
+def _remove_unfinished(peer: PeerSettings) -> None:
+    if (path := peer.directory / UNFINISHED).is_symlink():
+        raise StoreError(f"{path} is in the way, and is not from a restore: remove it")
+    remove_unused(path)
+    shutil.rmtree(path, ignore_errors=True)  # what stays makes the next step fail
+
+
+def _is_restored(peer: PeerSettings) -> bool:
+    with (
+        closing(LmdbEngine.open(peer.directory / "state", _TABLES, peer.stamp("state"))) as engine,
+        engine.read() as txn,
+    ):
+        return read_applied(txn)[0] == RESTORED_AT
+
+
+def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: FirstState) -> None:
+    copies = peers
+    if source is None:
+        first, *copies = peers
+        source, stamp = first.directory / UNFINISHED, first.stamp("state")
+        map_bytes = map_size(state.estimated_bytes(), first.map_bytes)
+        LmdbEngine.create(source, _TABLES, stamp, fill_state, map_size_bytes=map_bytes)
+        with closing(LmdbEngine.open(source, _TABLES, stamp, map_size_bytes=map_bytes)) as engine:
+            state.write(engine, first.membership)
+    _copy_and_verify(source, [peer.directory / UNFINISHED for peer in copies], state)
+    for peer in copies:
+        with closing(LmdbEngine.open(peer.directory / UNFINISHED, _TABLES, None)) as engine, engine.write() as txn:
+            write_stamp(txn, replace(peer.stamp("state"), version=read_stamp(txn, peer.name).version))
+    for peer in peers:
+        (peer.directory / UNFINISHED).rename(peer.directory / "state")
+
+
+def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState) -> None:
+    """Compare the source with the backup's hashes, while a thread makes the copies and compares them with the source."""
+    with (source / DATA_FILE).open("rb") as file:
+        drop_from_cache(file.fileno())  # read it from the disk
+    for target in targets:
+        make_directory(target)
+    cancelled = Event()
+    with closing(LmdbEngine.open_readonly(source, _TABLES)) as engine, ThreadPoolExecutor(1) as pool:
+        try:
+            copying = pool.submit(_copy, source / DATA_FILE, [target / DATA_FILE for target in targets], cancelled)
+            state.verify(engine)
+            copying.result()
+        finally:
+            cancelled.set()  # Ctrl-C must not wait for gigabytes
+
+
+def _copy(source: Path, targets: Sequence[Path], cancelled: Event) -> None:
+    with ExitStack() as stack, source.open("rb") as original:
+        with inheriting_owner(*targets):
+            copies = [stack.enter_context(target.open("x+b")) for target in targets]
+        while not cancelled.is_set() and (block := original.read(BLOCK_BYTES)):
+            for copy in copies:
+                copy.write(block)
+                drop_from_cache(copy.fileno())  # which starts the writing, so the sync has little to do
+        for copy in copies:
+            copy.flush()
+            sync_descriptor(copy.fileno())
+            drop_from_cache(copy.fileno())
+            copy.seek(0)
+        original.seek(0)
+        while not cancelled.is_set() and (block := original.read(BLOCK_BYTES)):
+            for copy in copies:
+                if copy.read(BLOCK_BYTES) != block:
+                    raise StoreError(f"{copy.name} was read back with other bytes than were written")
