@@ -194,8 +194,9 @@ def test_a_kill_in_a_shrink_leaves_no_semaphore_and_no_link(start):
 def test_the_removal_finds_names_that_were_made_just_before_it_took_the_lock(start, monkeypatch):
     before, real = semaphores(), fcntl.lockf
     kill(start(READER))
-    monkeypatch.setattr(fcntl, "lockf", lambda *arguments: (kill(start(READER)), real(*arguments)))
-    remove_unused(STATE)
+    with monkeypatch.context() as patch:
+        patch.setattr(fcntl, "lockf", lambda *arguments: (kill(start(READER)), real(*arguments)))
+        remove_unused(STATE)
     assert semaphores() == before
 
 

@@ -28,6 +28,7 @@ def opened(folder):
     return closing(LmdbEngine.open(folder / "db", TABLES, STAMP))
 
 
+@pytest.mark.linux("the reserve")
 def test_the_reserve_takes_disk_space_and_leaves_the_length_of_the_file(tmp_path):
     with opened(tmp_path) as engine:
         reserve = Reserve(engine)
@@ -40,6 +41,7 @@ def test_the_reserve_takes_disk_space_and_leaves_the_length_of_the_file(tmp_path
             assert RESERVE_BYTES - 3 * MIB < stat.st_blocks * 512 - stat.st_size <= RESERVE_BYTES + MIB
 
 
+@pytest.mark.linux("the reserve")
 def test_the_reserve_is_given_back_only_while_nobody_can_write(tmp_path, monkeypatch):
     def has_reserve_after_release():
         release_reserve(path)
@@ -67,6 +69,7 @@ def test_the_reserve_is_given_back_only_while_nobody_can_write(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("last_page", ["sound", "damaged"])
+@pytest.mark.linux("the reserve")
 def test_a_reserve_that_is_a_part_of_the_length_is_given_back_without_any_data(tmp_path, last_page):
     file = tmp_path / "db" / "data.mdb"
     with opened(tmp_path) as engine:
@@ -85,7 +88,12 @@ def test_a_reserve_that_is_a_part_of_the_length_is_given_back_without_any_data(t
 
 
 @pytest.mark.parametrize(
-    ("code", "free", "lacks"), [(errno.EOPNOTSUPP, 9, False), (errno.EOPNOTSUPP, 0, True), (errno.EDQUOT, 99, True)]
+    ("code", "free", "lacks"),
+    [
+        (errno.EOPNOTSUPP, 9, False),
+        (errno.EOPNOTSUPP, 0, True),
+        pytest.param(errno.EDQUOT, 99, True, marks=pytest.mark.linux("the reserve")),
+    ],
 )
 def test_without_allocation_the_free_space_counts_unless_a_quota_is_used_up(tmp_path, monkeypatch, code, free, lacks):
     monkeypatch.setattr(Reserve, "_allocate", lambda *args: code)
@@ -145,6 +153,7 @@ async def test_the_reserve_outlives_its_process_and_a_waiting_job_ends_quietly(t
                 assert writer.waits_for_space and not fatal and engine.records("rows") == 1
 
 
+@pytest.mark.linux("the reserve")
 def test_a_file_with_holes_keeps_its_reserve(tmp_path):
     with opened(tmp_path) as engine, engine.write() as txn:
         txn.put("rows", b"zeros", bytes(3 * MIB))

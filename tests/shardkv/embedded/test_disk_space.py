@@ -70,6 +70,7 @@ def before_each_cut(monkeypatch, action):
 
 
 @both_modes
+@pytest.mark.linux("the reserve")
 def test_a_closed_store_with_one_key_takes_less_than_a_quarter_of_a_mib(folder, shared):
     for _ in range(4):
         with shardkv.open_sync(folder, shared=shared) as kv:
@@ -80,6 +81,7 @@ def test_a_closed_store_with_one_key_takes_less_than_a_quarter_of_a_mib(folder, 
 
 
 @pytest.mark.parametrize("size", [400_000, 4_000_000])
+@pytest.mark.linux("the reserve")
 def test_a_closed_store_keeps_a_reserve_of_its_own_size_up_to_the_whole_one(folder, size):
     with shardkv.open_sync(folder) as kv:
         for number in range(10):
@@ -133,6 +135,7 @@ def test_a_sharer_that_joins_while_the_last_one_gives_space_back_waits(folder, o
     assert str(outcome).startswith("Unavailable") and other("kv.put('large', bytes(900_000))") == 1
 
 
+@pytest.mark.linux("the reserve")
 def test_no_owner_gets_in_while_space_is_given_back(folder, monkeypatch):
     def try_to_own():
         with pytest.raises(CannotOpen) as refusal:
@@ -148,6 +151,7 @@ def test_no_owner_gets_in_while_space_is_given_back(folder, monkeypatch):
 
 
 @both_modes
+@pytest.mark.linux("the reserve")
 def test_files_that_have_replaced_the_open_ones_are_not_cut(folder, shared):
     with shardkv.open_sync(folder, shared=shared) as kv, shardkv.open_sync(folder.with_name("new")) as new:
         kv.put("k", b"old"), new.put("k", b"new")

@@ -194,6 +194,7 @@ async def test_a_killed_reader_is_replaced_and_its_views_go_on(tmp_path: Path) -
     assert not exists(pid)
 
 
+@pytest.mark.linux("SOCK_SEQPACKET, which needs no receipt")
 async def test_a_reader_that_hangs_holds_up_no_request_and_its_end_is_told(tmp_path: Path) -> None:
     async with viewing(STAYS, tmp_path) as found:
         reader = (await opened(found))[2]
@@ -223,6 +224,7 @@ async def test_code_that_cannot_be_imported_is_named_to_the_caller(tmp_path: Pat
         assert (await told(found, number))[1:] == (1, "ModuleNotFoundError: No module named 'no_such_module'")
 
 
+@pytest.mark.linux("SOCK_SEQPACKET, which limits a message")
 async def test_words_that_do_not_fit_a_message_start_nothing_and_leave_the_reader(tmp_path: Path) -> None:
     async with viewing(TELLS, tmp_path) as found:
         reader = (await opened(found))[2]

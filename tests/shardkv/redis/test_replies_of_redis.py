@@ -18,6 +18,8 @@ from tests.shardkv.redis.differential import Wire
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.redis_port import LEADER, OTHER, connected, logged_in
 
+pytestmark = pytest.mark.linux("the Redis port")
+
 COUNT, COUNT_ANY = (
     "EVALSHA f4a7da3e5d8ea3b46642af08427151cae0190400 1",
     "EVALSHA 4d15273b16b10c15e1d9202cbe93c959ab7d250b 1",

@@ -167,6 +167,7 @@ async def _running_peers(folder: Path) -> list[int]:
             await trio.sleep(0.02)
 
 
+@pytest.mark.linux("shardkv bench")
 def test_a_missing_program_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     done = CliRunner().invoke(cli, ["bench", "kv", "--quick", "--against", "etcd"])
@@ -178,6 +179,7 @@ def test_a_missing_program_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: P
     "words",
     [["--operations", "swap"], ["--clients", "1,x"], ["--clients", "0"], ["--values", "2000000"], ["--groups", "9"]],
 )
+@pytest.mark.linux("shardkv bench")
 def test_a_wrong_call_is_refused(words: list[str]) -> None:
     done = CliRunner().invoke(cli, ["bench", "kv", *words])
     assert done.exit_code == 2

@@ -111,6 +111,7 @@ def test_every_store_meets_every_fault_on_both_networks() -> None:
     ]
 
 
+@pytest.mark.linux("shardkv bench")
 def test_cases_can_be_chosen() -> None:
     plan = chosen(ControllersPlan(cases()), ["reliable"], ["leader", "nobody"])
     assert {(case.network, case.down) for case in plan.cases} == {("reliable", "leader"), ("reliable", "nobody")}

@@ -51,6 +51,7 @@ async def test_an_idle_group_is_measured(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["recovery", "scale"])
 @pytest.mark.parametrize("words", [["--keys", "5,5"], ["--keys", "0"], ["--parts", "nothing"]])
+@pytest.mark.linux("shardkv bench")
 def test_a_wrong_call_is_refused(name: str, words: list[str]) -> None:
     done = CliRunner().invoke(cli, ["bench", name, *words])
     assert done.exit_code == 2

@@ -252,6 +252,7 @@ def test_the_faults_are_listed_with_what_they_need() -> None:
     assert {row["kind"] for row in rows} == {"disk"} and all(row["needs"] for row in rows)
 
 
+@pytest.mark.linux("shardkv chaos")
 def test_reports_are_summed_and_one_that_failed_fails_them_all(tmp_path: Path) -> None:
     for name, verdict, cycles in (("a", PASSED, {"move": 2}), ("b", VIOLATION, {"move": 3, "kill-one": 1})):
         outcome = ChaosOutcome(ChaosPlan(), verdict, ["something"] if verdict != PASSED else [], lasted_s=90.0)
@@ -280,6 +281,7 @@ def test_reports_are_summed_and_one_that_failed_fails_them_all(tmp_path: Path) -
         (["--sum", "."], "no report of a run that is over"),
     ],
 )
+@pytest.mark.linux("shardkv chaos")
 def test_a_wrong_call_is_told_in_a_line(words: list[str], text: str) -> None:
     done = CliRunner().invoke(cli, ["chaos", *words])
     assert done.exit_code == 2 and text in done.output

@@ -186,6 +186,7 @@ async def test_methods_may_block_or_be_async() -> None:
     assert await call(twice, 2) == 4 and await call(lambda number: number + 1, 2) == 3
 
 
+@pytest.mark.linux("shardkv chaos")
 def test_a_wrong_name_is_told_in_a_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name, words in (

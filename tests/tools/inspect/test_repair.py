@@ -34,6 +34,7 @@ from shardkv.tools.inspect.judge.verdict import findings
 from shardkv.tools.inspect.read.directory import structure_findings
 from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.inspect.write.repair import repair_peer
+from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.made import Made, commands, noop
 from tests.tools.inspect.small_peer import LAST, MEMBERS, STATE_TABLES, damage_record, entry, make_peer
@@ -135,7 +136,7 @@ def test_a_state_that_cannot_be_opened_is_filled_again(tmp_path: Path, compact: 
     log = [noop(2, 2, 0), *commands(3, 9, 2)]
     peer = Made(0, log, 9, compact=compact).write(tmp_path)
     file = peer / "state" / "data.mdb"
-    file.write_bytes(file.read_bytes()[:8192] + bytes(100_000))
+    file.write_bytes(file.read_bytes()[: 2 * LMDB_PAGE_BYTES] + bytes(25 * LMDB_PAGE_BYTES))
     audit = repair_peer(peer, tmp_path / "new", unsafe=False)
     assert (audit["way"], audit["mode"], audit["last"]) == ("drop-state", "voter", 9)
     initial = started(tmp_path / "new")
@@ -144,7 +145,7 @@ def test_a_state_that_cannot_be_opened_is_filled_again(tmp_path: Path, compact: 
 
 def test_a_log_that_cannot_be_opened_is_refused_in_one_line(peer: Path, tmp_path: Path) -> None:
     file = peer / "log" / "data.mdb"
-    file.write_bytes(file.read_bytes()[:8192] + bytes(100_000))
+    file.write_bytes(file.read_bytes()[: 2 * LMDB_PAGE_BYTES] + bytes(25 * LMDB_PAGE_BYTES))
     with pytest.raises(CannotOpen, match="peer replace"):
         repair_peer(peer, tmp_path / "new", unsafe=True)
 

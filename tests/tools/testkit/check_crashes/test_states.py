@@ -61,6 +61,7 @@ def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, lef
 
 
 @pytest.mark.parametrize("real", [b"ab", b"ba"])
+@pytest.mark.linux("check_crashes with a folder")
 def test_overlapping_appends_get_the_order_that_the_file_has(folder, tmp_path, real):
     (folder / "f").write_bytes(real)
     (trace := tmp_path / "trace").write_text(
