@@ -32,7 +32,8 @@ from shardkv.tools.backup.file import drop_from_cache
 from shardkv.tools.backup.first_state import FirstState, fill_restored_log
 
 UNFINISHED = "state.restoring"
-BLOCK_BYTES = 1 << 20
+BLOCK_BYTES = 4 << 20
+"""Large, because the copying thread must wait for the interpreter after each call."""
 _TABLES = state_tables(GroupMachine().tables)
 
 
@@ -43,7 +44,7 @@ def create_restored_group(peers: Sequence[PeerSettings], state: FirstState) -> N
     for peer in peers:
         _remove_unfinished(peer)
     done = [peer for peer in peers if (peer.directory / "state").exists()]
-    if not all(map(_is_restored, done)):
+    if not all(_is_restored(peer, state) for peer in done):
         return
     if missing := [peer for peer in peers if peer not in done]:
         try:
@@ -66,12 +67,17 @@ def _remove_unfinished(peer: PeerSettings) -> None:
     shutil.rmtree(path, ignore_errors=True)  # what stays makes the next step fail
 
 
-def _is_restored(peer: PeerSettings) -> bool:
-    with (
-        closing(LmdbEngine.open(peer.directory / "state", _TABLES, peer.stamp("state"))) as engine,
-        engine.read() as txn,
-    ):
-        return read_applied(txn)[0] == RESTORED_AT
+def _is_restored(peer: PeerSettings, state: FirstState) -> bool:
+    """Verify the state/ of an earlier attempt. Return False if it is that of an empty peer."""
+    try:
+        with closing(LmdbEngine.open(peer.directory / "state", _TABLES, peer.stamp("state"))) as engine:
+            with engine.read() as txn:
+                if read_applied(txn)[0] != RESTORED_AT:
+                    return False
+            state.verify(engine)
+    except StoreError as error:
+        raise StoreError(f"{error}. Move log/ and state/ out of {peer.directory}") from error
+    return True
 
 
 def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: FirstState) -> None:

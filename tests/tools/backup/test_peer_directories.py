@@ -105,6 +105,17 @@ def test_a_state_that_reads_back_wrong_never_gets_its_name(tmp_path, monkeypatch
     assert_is_restored(prepare(tmp_path))
 
 
+def test_a_kept_state_is_verified_again_and_the_advice_for_a_corrupt_one_works(tmp_path):
+    interrupt(tmp_path, lambda path: path.match("server-1-1/log"))
+    file = tmp_path / "server-1-1/state/data.mdb"
+    file.write_bytes(file.read_bytes().replace(b"empty", b"other"))
+    with pytest.raises(ClusterError, match=r"Move log/ and state/ out of .*server-1-1"):
+        prepare(tmp_path)
+    for name in ("log", "state"):
+        shutil.rmtree(tmp_path / "server-1-1" / name)
+    assert_is_restored(prepare(tmp_path))
+
+
 def test_a_second_restore_is_refused_while_the_first_one_writes(tmp_path):
     steps = set()
 
