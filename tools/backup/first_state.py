@@ -54,10 +54,11 @@ class FirstState:
     progress: Progress = quiet
 
     def estimated_bytes(self) -> int:
-        """Estimate the size of the database, whose pages may be half empty."""
-        return 2 * sum(one.size + one.rows * ROW_BYTES for one in map(self.keys.summary, self.owned))
+        """Estimate the size of the database, whose pages may be half empty. Keys that expire are stored twice."""
+        summaries = map(self.keys.summary, self.owned)
+        return sum((4 if one.time_ms else 2) * (one.size + one.rows * ROW_BYTES) for one in summaries)
 
-    def write(self, engine: Engine, membership: Membership) -> None:
+    def write(self, engine: Engine, membership: Membership, check_space: Callable[[], None] = lambda: None) -> None:
         """Fill an empty state/. It counts only after `verify`. Raises `StoreError`.
 
         The commands of a move begin and install each shard. The rows between them are stored as by a chunk, but without
@@ -65,8 +66,8 @@ class FirstState:
         machine, num = GroupMachine(self.shards), number_for(self.floor)
         slot = SlotEngine(engine, machine.tables, 0)
 
-        def apply(txn: WriteTxn, command: InstallChunk | Install) -> None:
-            reply = machine.control(txn, command, AppliedAt(RESTORED_AT, self.wall_ms(), membership.level))
+        def apply(txn: WriteTxn, command: InstallChunk | Install, time_ms: int = 0) -> None:
+            reply = machine.control(txn, command, AppliedAt(RESTORED_AT, time_ms, membership.level))
             assert reply[0] == Code.OK, f"an empty state refuses shard {command.shard}: {reply}"
 
         with slot.write() as txn:
@@ -75,6 +76,7 @@ class FirstState:
             staged = {shard: machine.record(txn, shard) for shard in self.owned}
         pages, more = self._pages(staged), True
         while more:
+            check_space()
             with engine.write() as txn:
                 more = self._store_some(_AppendingTxn(txn, slot.names), pages)
         with slot.write() as txn:
@@ -82,7 +84,7 @@ class FirstState:
                 has = with_floor(self.keys.summary(shard), self.floor)
                 filled = record._replace(rows=has.rows, size=has.size, hash=int.from_bytes(has.hash), position=has.last)
                 machine.put_record(txn, shard, filled)
-                apply(txn, Install(shard, num, has))
+                apply(txn, Install(shard, num, has), has.time_ms)  # so the shard's clock is exactly the group's
             write_flip(txn, 0, RESTORED_AT, membership, machine.state_hash(txn), self.wall_ms())
 
     def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, Rows]]:

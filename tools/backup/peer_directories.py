@@ -27,6 +27,7 @@ from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
 from shardkv.store.semaphores import remove_unused
+from shardkv.store.space import DISK_RESERVE_BYTES, disk_free
 from shardkv.store.stamp import read_stamp, write_stamp
 from shardkv.tools.backup.file import drop_from_cache
 from shardkv.tools.backup.first_state import FirstState, fill_restored_log
@@ -88,13 +89,19 @@ def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: Fi
         map_bytes = map_size(state.estimated_bytes(), first.map_bytes)
         LmdbEngine.create(source, _TABLES, stamp, fill_state, map_size_bytes=map_bytes)
         with closing(LmdbEngine.open(source, _TABLES, stamp, map_size_bytes=map_bytes)) as engine:
-            state.write(engine, first.membership)
+            state.write(engine, first.membership, partial(_check_space, source))
     _copy_and_verify(source, [peer.directory / UNFINISHED for peer in copies], state)
     for peer in copies:
         with closing(LmdbEngine.open(peer.directory / UNFINISHED, _TABLES, None)) as engine, engine.write() as txn:
             write_stamp(txn, replace(peer.stamp("state"), version=read_stamp(txn, peer.name).version))
     for peer in peers:
         (peer.directory / UNFINISHED).rename(peer.directory / "state")
+
+
+def _check_space(path: Path) -> None:
+    """Stop where a peer would refuse puts, because other programs may need the rest of the disk."""
+    if (free := disk_free(path)) < DISK_RESERVE_BYTES:
+        raise StoreError(f"{path.parent} is short of disk space, with {free >> 20} MiB left: make room")
 
 
 def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState) -> None:
@@ -119,6 +126,7 @@ def _copy(source: Path, targets: Sequence[Path], cancelled: Event) -> None:
             copies = [stack.enter_context(target.open("x+b")) for target in targets]
         while not cancelled.is_set() and (block := original.read(BLOCK_BYTES)):
             for copy in copies:
+                _check_space(Path(copy.name).parent)
                 copy.write(block)
                 drop_from_cache(copy.fileno())  # which starts the writing, so the sync has little to do
         for copy in copies:

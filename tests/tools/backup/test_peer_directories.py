@@ -8,12 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.types import LEVEL, ZERO
 from shardkv.tools.backup import first_state, peer_directories
 from shardkv.tools.backup.file import BackupReader
 from shardkv.tools.backup.spool import Spool
+from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy
 from shardkv.tools.cluster.procedures.backups import Restore
@@ -114,6 +116,21 @@ def test_a_kept_state_is_verified_again_and_the_advice_for_a_corrupt_one_works(t
     for name in ("log", "state"):
         shutil.rmtree(tmp_path / "server-1-1" / name)
     assert_is_restored(prepare(tmp_path))
+
+
+@pytest.mark.parametrize("peer", ["server-1-0", "server-1-1"])
+def test_a_restore_stops_at_the_reserve_of_a_disk_and_frees_what_it_took(tmp_path, monkeypatch, peer):
+    monkeypatch.setattr(peer_directories, "disk_free", lambda path: 5 << (20 if peer in path.parts else 30))
+    with pytest.raises(ClusterError, match=f"{peer} is short of disk space, with 5 MiB left"):
+        prepare(tmp_path)
+    assert not list(tmp_path.glob("server-1-*/*"))
+
+
+@pytest.mark.slow
+def test_groups_that_are_filled_before_the_controllers_have_run_are_not_ahead_of_them(tmp_path):
+    prepare(tmp_path, replicas=1)
+    verdict = CliRunner().invoke(cli, ["inspect", str(tmp_path)]).output
+    assert verdict.count("FAULT") == 1 and "the restore was interrupted" in verdict, verdict
 
 
 def test_a_second_restore_is_refused_while_the_first_one_writes(tmp_path):

@@ -71,11 +71,13 @@ def reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
     return max([(0, False), *steps, *((record.num, record.state != "staging") for record in records)])
 
 
-def shard_check(groups: Mapping[int, Group], known: InForce | None) -> Iterator[Finding]:
-    """Yield a fault for each group, the controllers included, that is older than the others."""
+def shard_check(groups: Mapping[int, Group], known: InForce | None, *, has_restore: bool = False) -> Iterator[Finding]:
+    """Yield a fault for each group, the controllers included, that is older than the others.
+
+    `has_restore`: cluster.toml names an unfinished restore, of which the controllers may not have heard yet."""
     # Group 0 is the controllers, which have no shards.
     shards = {gid: _stored(group) for gid, group in groups.items() if gid != 0}
-    is_restoring = known is not None and known.stage.due == "restore"
+    is_restoring = known is not None and (known.stage.due == "restore" or (has_restore and not known.stage.posted))
     if 0 in groups and not is_restoring:  # a restore fills the groups first, so they are rightly ahead
         # Controllers from before a rebuild may lack changes too. They get one fault, which names the rebuild.
         yield from list(_before_a_rebuild(groups)) or _old_controllers(groups[0], shards)

@@ -13,6 +13,7 @@ from typing import get_args
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import RESTORED_AT
+from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.inspect.ask.gather import Progress, examine, read_again, survey
 from shardkv.tools.inspect.ask.last_words import LastWords, last_words, of_these_disks
 from shardkv.tools.inspect.ask.reader import is_address
@@ -139,20 +140,22 @@ def _read(scope: Scope, progress: Progress) -> _Reading:
 
 def _confirmed_mismatches(reading: _Reading) -> list[Finding]:
     """Compare the disks, and do so again after a second reading if they mismatch while a peer runs."""
-    mismatches = list(_mismatches(reading.members, reading.known))
+    mismatches = list(_mismatches(reading))
     if mismatches and any(disk.facts and disk.facts.running for disk in reading.disks):
         read_again(reading.disks)  # a running peer may lack something only because it was read early
-        mismatches = list(_mismatches(reading.members, reading.known))
+        mismatches = list(_mismatches(reading))
     return [peer_check.or_copied_live(fault, reading.groups) for fault in mismatches]
 
 
-def _mismatches(members: Members, known: InForce | None) -> Iterator[Finding]:
+def _mismatches(reading: _Reading) -> Iterator[Finding]:
     """Yield the faults that only several disks together show: within each group, then between the groups."""
+    members = reading.members
     for group in members.groups.values():
         yield from _with_fork_of_twin(list(cross_check(group)), members.forks.get(group.gid))
         yield from peer_check.no_state_left(group)
         yield from member_check.made_again(group)
-    yield from shard_check.shard_check(members.groups, known)
+    has_restore = any(one.local and Origin.parse(one.source).kind == "restore" for one in reading.scope.folders)
+    yield from shard_check.shard_check(members.groups, reading.known, has_restore=has_restore)
 
 
 def _with_fork_of_twin(faults: list[Finding], fork: Finding | None) -> list[Finding]:
