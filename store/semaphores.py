@@ -54,6 +54,12 @@ def remove_unused_below(folder: Path) -> None:
         _remove_unused([Path(directory, LOCK_FILE) for directory, _, files in os.walk(folder) if LOCK_FILE in files])
 
 
+def remove_all_unused() -> None:
+    """Do what `remove_unused` does, for each database that has a link. No other thread may be opening a database."""
+    if HAS_SEMAPHORES:
+        _remove_unused(list(_links()))
+
+
 def _remove_unused(lock_files: list[Path]) -> None:
     asked = set()
     for lock_file in lock_files:

@@ -1,10 +1,10 @@
 """Clusters, `inspect` and the crash tests, as a user runs them."""
 
-import os
-import signal
+import shutil
 import subprocess
 import sys
 
+import psutil
 import pytest
 import trio
 
@@ -14,6 +14,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.testkit.harness.watchdog import kill_peers, peers_in
 from tests.macos.named import semaphores
 from tests.support.pages import Shell
+from tests.support.processes import has_ended
 
 SMALL = "ctrl_peers=1, groups=1, replicas=1, shards=1"
 KILLED_TEST = f"""
@@ -62,17 +63,35 @@ def test_a_cluster_is_used_killed_inspected_and_stopped(shell, monkeypatch):
         shell.run(f"shardkv {line}")
     (shell.folder / "new/cluster.toml").unlink()  # or the shell would try to stop it
     shell.run("shardkv inspect verify shardkv-data/server-1-0")
+    (refusal,) = shell.run(
+        "shardkv inspect copy shardkv-data/server-1-0 shardkv-data/server-1-0/saved", code=1
+    ).splitlines()
+    assert "choose another directory" in refusal
     address = LocalCluster(shell.folder / "shardkv-data").address("server-1-0")
     assert "colour" in shell.run(f"shardkv inspect log {address}")
     with shardkv.connect_sync(shell.folder / "shardkv-data") as kv, kv.lock("lock", ttl=30):
         kv.put("key", b"1", ttl=600)
     peer = peers_in(shell.folder / "shardkv-data")[-1]
-    os.kill(peer.pid(), signal.SIGKILL)
-    trio.run(until, lambda: not peer.is_running())
+    (process := psutil.Process(peer.pid())).kill()
+    trio.run(until, lambda: has_ended(process))
     (peer.folder / peer.name / "log/lock.mdb").unlink()
     shell.run("shardkv down")
     assert semaphores() <= before
     assert "green" in shell.run("shardkv inspect get shardkv-data colour --at end")
+
+
+def test_down_cleans_up_after_peers_whose_folders_were_moved_or_deleted(shell):
+    before = semaphores()
+    shell.run("shardkv up --detach --ctrl-peers 1 --groups 1 --replicas 1 --shards 1")
+    processes = [psutil.Process(peer.pid()) for peer in peers_in(shell.folder / "shardkv-data")]
+    for process in processes:
+        process.kill()
+    trio.run(until, lambda: all(map(has_ended, processes)))
+    (shell.folder / "shardkv-data/server-1-0").rename(shell.folder / "moved")
+    shutil.rmtree(shell.folder / "shardkv-data")
+    assert len(semaphores() - before) == 8
+    shell.run("shardkv down", code=2)
+    assert semaphores() <= before
 
 
 async def test_a_killed_controller_recovers_from_its_disk(shardkv_both):

@@ -205,6 +205,15 @@ def test_a_directory_has_one_holder_who_can_still_lock_it(tmp_path):
         assert (first, second) == (True, False)
 
 
+def test_a_directory_that_is_only_locked_is_waited_for(tmp_path, monkeypatch):
+    with ExitStack() as rival:
+        rival.enter_context(locked_directory(tmp_path))
+        pauses = [None] * 20
+        monkeypatch.setattr("time.sleep", lambda seconds: pauses.pop() if pauses else rival.close())
+        with locked_directory(tmp_path):
+            assert not pauses
+
+
 def test_a_writer_is_noticed_without_its_lock_files(start):
     writer = start(WRITER)
     for name in ("owner.lock", "lock.mdb"):

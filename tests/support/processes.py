@@ -1,4 +1,4 @@
-"""Find the descendants of a process."""
+"""Find the descendants of a process, and see its end."""
 
 from __future__ import annotations
 
@@ -14,3 +14,11 @@ def youngest(pid: int) -> set[int]:
     """The descendants of a process, itself included, that have no children."""
     below = children(pid)
     return set().union(*map(youngest, below)) if below else {pid}
+
+
+def has_ended(process: psutil.Process) -> bool:
+    """Whether a process has given up all its locks. A zombie may still have a thread that is closing its files."""
+    try:
+        return bool(process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1)
+    except psutil.NoSuchProcess:
+        return True

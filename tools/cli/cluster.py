@@ -229,6 +229,9 @@ def down(folder: Path, as_json: bool) -> None:
     Example: shardkv down
     --json: ended [name].
     """
+    from shardkv.store.semaphores import remove_all_unused
+
+    remove_all_unused()  # first, because the cluster may have been deleted
     names = run(lambda: _cluster(folder).down())  # also in a copy: it ends only what runs from this directory
     put_out({"ended": names}) if as_json else click.echo(f"{len(names)} peers ended")
 

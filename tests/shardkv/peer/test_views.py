@@ -23,7 +23,7 @@ from shardkv.peer import disk_views
 from shardkv.peer.calls import Checker
 from shardkv.peer.disk_views import PAGE_BYTES, VIEWS_MAX, DiskViews
 from shardkv.protocol import Method
-from tests.support.processes import children
+from tests.support.processes import children, has_ended
 
 
 @dataclass
@@ -137,7 +137,7 @@ async def opened(found: DiskViews, *words: str) -> tuple[int, int, int]:
 async def ended(*pids: int) -> None:
     for pid in pids:
         with suppress(psutil.NoSuchProcess), trio.fail_after(60):
-            while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+            while not has_ended(psutil.Process(pid)):
                 await trio.sleep(0.01)
 
 

@@ -296,7 +296,8 @@ def test_follow_changes_nothing_until_the_peer_starts_and_then_uses_the_table_of
                 append_entries(txn, [entry(LAST + 1)])
             assert next(indexes) == LAST + 1
             readers = youngest(os.getpid()) - others
-            files = [file.path for pid in readers for file in psutil.Process(pid).open_files()]
+            files_of = psutil.Process.memory_maps if sys.platform == "linux" else psutil.Process.open_files
+            files = [file.path for pid in readers for file in files_of(psutil.Process(pid))]
             assert any(file.endswith("log/lock.mdb") for file in files)
 
 
