@@ -418,15 +418,15 @@ def top_level_is_known(tree: Tree) -> list[str]:
 
 # What is not used at all
 
-# Users save files with pickle, so a program under a crash test does too. It reads only what it has written.
-PICKLING_PROGRAM = "tests/tools/testkit/check_crashes/savers.py"
+# Users save files with pickle, so a program under a crash test and a test of releases do too. Both read only their own.
+PICKLING_PROGRAMS = ("tests/tools/testkit/check_crashes/savers.py", "tests/releases/test_pickles.py")
 
 
 def nothing_is_unpickled_or_evaluated(tree: Tree) -> list[str]:
     wrong = []
     for source in tree.sources:
         for found in source.imports:
-            if found.top in ("pickle", "marshal", "shelve") and source.path != PICKLING_PROGRAM:
+            if found.top in ("pickle", "marshal", "shelve") and source.path not in PICKLING_PROGRAMS:
                 wrong.append(source.found(found.line, f"{found.top} is not used here"))
         for node in source.nodes(ast.Call):
             if is_name(node.func, "eval", "exec"):

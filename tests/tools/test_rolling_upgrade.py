@@ -1,6 +1,7 @@
 """A cluster of an earlier release, installed from git, is upgraded peer by peer while clients of both versions write."""
 
 import json
+import shutil
 import subprocess
 import sys
 import time
@@ -19,7 +20,7 @@ from shardkv.tools.inspect.read.directory import open_log
 from shardkv.version import VERSION
 from tests.releases.stored import call
 from tests.support.waiting import until
-from tests.tools.installed import install_release, made_once
+from tests.tools.installed import CHECKOUT, install_release, made_once
 
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
@@ -274,6 +275,39 @@ def test_processes_of_two_versions_share_a_store(tmp_path, released):
             until(both_have_written)
         assert mine == list(range(1, len(mine) + 1))
         assert all(kv.get(f"old/{number}").value == b"%d" % number for number in range(1, counts["old"] + 1))
+
+
+@pytest.mark.system
+@pytest.mark.process
+@pytest.mark.real_starts
+@pytest.mark.parametrize("commit", ["e416081"])
+def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replaced(tmp_path, released):
+    """For both, the old peer starts a module by name, and gets today's."""
+    environment, folder = shutil.copytree(released.parents[1], tmp_path / "env", symlinks=True), tmp_path / "cluster"
+    installed = Program(environment / "bin/python", folder)
+    with ExitStack() as running:
+        running.callback(installed, "down")
+        installed(
+            "up", "--detach", "--ctrl-peers", 1, "--groups", 1, "--replicas", 1, "--shards", 1, "--keep-exports", 1
+        )
+        installed("put", "tea", "green")
+        (package,) = environment.glob("lib/python*/site-packages/shardkv")
+        shutil.rmtree(package)
+        shutil.copytree(CHECKOUT / "shardkv", package, ignore=shutil.ignore_patterns("*.pyc.*"))  # being written
+        assert VERSION in installed.run("--version").stdout
+
+        peer = installed.status()["server-1-0"]
+        assert peer["version"] == "0.10.0"
+        for question, answer in (("verdict", "shows no fault"), ("log", "green")):
+            done = installed.run("inspect", question, peer["address"])
+            assert done.returncode == 0 and answer in done.stdout, done
+        compact_group_1(folder)
+        until(lambda: list(folder.glob("server-1-0/exports/export-*.skv")))
+        assert installed.status()["server-1-0"]["pid"] == peer["pid"]
+    export = max(folder.glob("server-1-0/exports/export-*.skv")).rename(tmp_path / "export.skv")
+    shutil.rmtree(folder / "server-1-0")
+    call("inspect", "import", "--same-cluster", export, folder / "server-1-0")
+    assert "green" in call("inspect", "get", folder / "server-1-0", "tea")
 
 
 def an_old_peer_is_kept_out(old, new):
