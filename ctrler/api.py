@@ -60,7 +60,6 @@ from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
 from shardkv.client.router import REPORT as REPORT_METHOD
 from shardkv.client.router import STANDING as STANDING_METHOD
 from shardkv.client.router import TOKENS as TOKENS_METHOD
-from shardkv.codes import Code
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, ShardConfig
 from shardkv.ctrler.request_types import (
     Addresses,
@@ -93,16 +92,17 @@ from shardkv.ctrler.request_types import (
     WithdrawToken,
 )
 from shardkv.errors import Maybe, NoKey, Refused
-from shardkv.limits import checked_int, checked_level, checked_shard
-from shardkv.methods import METHODS as GROUP_METHODS
-from shardkv.methods import Arguments, Methods, Row, Way, each, ignored, list_of, typed
 from shardkv.peer.tokens import Grant, checked_grant, grants_of
-from shardkv.protocol import Method, number, optional
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.replies import Reply, decode_reply, level_in, number_of, reason_of
 from shardkv.shell import command
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import checked_int, checked_level, checked_shard
+from shardkv.wire.methods import METHODS as GROUP_METHODS
+from shardkv.wire.methods import Arguments, Methods, Row, Way, each, ignored, list_of, typed
+from shardkv.wire.protocol import Method, number, optional
+from shardkv.wire.replies import Reply, decode_reply, level_in, number_of, reason_of
 
 REQUEST_BYTES = 16
 """The length of the request ids that the client makes."""
@@ -369,7 +369,7 @@ METHODS: Methods = {
     Control.REBUILD: _row(Role.ADMIN, RebuildConfig, each(checked_request, checked_peers, list_of(checked_gid))),
     Control.RECOVER: _row(Role.ADMIN, Recover, _recover_fields),
 }
-"""The methods of a controller peer: the role that each needs, how it is served, and its checks (`shardkv.methods`)."""
+"""The methods of a controller peer: the role that each needs, how it is served, and its checks (`shardkv.wire.methods`)."""
 
 
 # --- the client ------------------------------------------------------------------------------------------------------

@@ -8,7 +8,6 @@ from operator import itemgetter
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.config_store import CLEANED, Cleanup, CleanupTask, pack_cleanup, unpack_cleanup
 from shardkv.ctrler.directory import GroupDirectory
@@ -16,10 +15,11 @@ from shardkv.ctrler.groups import ShardGroup, shard_statuses
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import DeleteShard, Keep, Revoke, encode_command
 from shardkv.raftlog.codec import CodecError
-from shardkv.replies import decode_reply
 from shardkv.store.failpoints import remote_step
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import DeleteShard, Keep, Revoke, encode_command
+from shardkv.wire.replies import decode_reply
 
 DELETE = remote_step("move.delete", "the source deletes a shard")
 CLEAN = remote_step("config.cleaned", "what was moved away is deleted everywhere")

@@ -39,14 +39,14 @@ from shardkv.client.session import get_result, result_of
 from shardkv.config import MAX_GID, MAX_NUM, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.errors import Maybe, NoKey, Unavailable
-from shardkv.limits import checked_int, checked_num, checked_shard
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.protocol import Method, Put, checked_identity, encode_command
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, OperationOutcome, ReplicatedStateMachine, Unknown
-from shardkv.replies import OK_FIELDS, Versioned, decode_reply, number_of
+from shardkv.wire.limits import checked_int, checked_num, checked_shard
+from shardkv.wire.protocol import Method, Put, checked_identity, encode_command
+from shardkv.wire.replies import OK_FIELDS, Versioned, decode_reply, number_of
 
 if TYPE_CHECKING:  # a controller restarts faster without it
     from shardkv.client.api import Client

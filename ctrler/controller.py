@@ -32,7 +32,6 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S, another_format
 from shardkv.client.router import Routing
-from shardkv.codes import Code
 from shardkv.config import NOBODY, NSHARDS, ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.attempt import Attempt, ChangeProgress
@@ -64,12 +63,13 @@ from shardkv.ctrler.repairs import REBUILD, REPAIRS, Repairs, pack_repairs, requ
 from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
-from shardkv.replies import statuses_of
 from shardkv.shell import command
 from shardkv.store.failpoints import remote_step
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.replies import statuses_of
 
 POST = remote_step("config.next", "the next configuration is posted")
 RECORD = remote_step("config.record", "a configuration goes into the history")

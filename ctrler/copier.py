@@ -21,8 +21,8 @@ from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import MOVE_ERRORS
 from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window, noting_slow_bytes
-from shardkv.replies import ShardPage, ShardStatus
-from shardkv.shard_copy import is_live_position
+from shardkv.wire.replies import ShardPage, ShardStatus
+from shardkv.wire.shard_copy import is_live_position
 
 StatusOf = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
 """A function that asks a group for the size and state of a shard. It returns None if the group cannot tell."""

@@ -2,7 +2,7 @@
 
 A `CopyProgress` does no I/O and has no clock. `shardkv.ctrler.copier` does what its `action` says, and reports the result by
 calling an event's method. Nothing of it is stored: only the target knows the copy's *position*, so any controller can
-continue it. A position is empty at first, *live* while patches may be missing, and then *frozen* (`shardkv.shard_copy`).
+continue it. A position is empty at first, *live* while patches may be missing, and then *frozen* (`shardkv.wire.shard_copy`).
 
 A small shard takes PROBE, MEASURE, RESERVE, FREEZE, COPY_FROZEN, INSTALL. From level 7 on, a shard of more than one
 page first gets a live copy (`shardkv.machine.live_pages`).
@@ -57,10 +57,10 @@ from collections.abc import Callable
 from enum import Enum, StrEnum, auto
 from math import inf
 
-from shardkv.limits import MAX_COPY_ROWS
 from shardkv.raftlog import features
-from shardkv.replies import ShardPage, ShardStatus
-from shardkv.shard_copy import EMPTY_SUMMARY, Summary, is_frozen_position, is_live_position
+from shardkv.wire.limits import MAX_COPY_ROWS
+from shardkv.wire.replies import ShardPage, ShardStatus
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, is_frozen_position, is_live_position
 
 SENT_TIMES = 3
 """The multiple of its shard's initial size that a live copy may send before it falls back."""

@@ -10,7 +10,6 @@ from hashlib import blake2b
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.codes import Code
 from shardkv.config import MAX_SERVERS, ShardConfig
 from shardkv.ctrler.config_store import addresses_key, pack_addresses, unpack_group
 from shardkv.ctrler.groups import (
@@ -27,10 +26,11 @@ from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
 from shardkv.places import peer_name, split_name
-from shardkv.protocol import Identify, checked_identity, encode_command
 from shardkv.raftlog import features
-from shardkv.replies import decode_reply, reason_of
 from shardkv.store.records import u16
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Identify, checked_identity, encode_command
+from shardkv.wire.replies import decode_reply, reason_of
 
 IDENTITY_BITS = 53
 """The size of a new identity. JavaScript and jq would round a longer one."""

@@ -19,7 +19,6 @@ from contextlib import suppress
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.fan_out import for_all, in_batches
@@ -27,7 +26,8 @@ from shardkv.ctrler.groups import ANSWER_S, ShardGroup, held_shards
 from shardkv.ctrler.move_types import MoveStep, ReportStep, UnexpectedReply
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.codec import CodecError, array, dumps, shown
-from shardkv.replies import ShardStatus, statuses_of
+from shardkv.wire.codes import Code
+from shardkv.wire.replies import ShardStatus, statuses_of
 
 REBUILD_ADVICE = (
     "these controllers are new, and a first configuration would hide its keys, so run `shardkv ctrl rebuild`"

@@ -13,9 +13,10 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.codes import Code, error
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import (
+from shardkv.shell import command
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import (
     DeleteShard,
     Install,
     InstallChunk,
@@ -28,8 +29,7 @@ from shardkv.protocol import (
     in_epoch,
     prefixes,
 )
-from shardkv.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
-from shardkv.shell import command
+from shardkv.wire.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
 
 ANSWER_S = 1.0
 """The first timeout of a call to a group. The controller then checks that the change still runs, and tries again."""

@@ -26,11 +26,11 @@ from contextlib import suppress
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.fan_out import for_all
 from shardkv.ctrler.groups import ANSWER_S, ShardGroup
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import Method
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 
 async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:

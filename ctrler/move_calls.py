@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.ctrler.copy_progress import START_AGAIN
 from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup, shards_in_state
@@ -39,7 +38,12 @@ from shardkv.ctrler.upgrade import upgrade_refusal
 from shardkv.errors import Unavailable
 from shardkv.machine.move_refusals import has_lost_it
 from shardkv.peer.suspends import clock_with_suspends
-from shardkv.protocol import (
+from shardkv.raftlog import features
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.window import Window
+from shardkv.store.failpoints import remote_step
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import (
     DeleteShard,
     Freeze,
     Handover,
@@ -51,10 +55,7 @@ from shardkv.protocol import (
     Note,
     encode_command,
 )
-from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.window import Window
-from shardkv.replies import (
+from shardkv.wire.replies import (
     OK_FIELDS,
     Reply,
     ShardPage,
@@ -67,8 +68,7 @@ from shardkv.replies import (
     size_of,
     summary_of,
 )
-from shardkv.shard_copy import Summary
-from shardkv.store.failpoints import remote_step
+from shardkv.wire.shard_copy import Summary
 
 T = TypeVar("T")
 

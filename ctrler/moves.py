@@ -28,9 +28,9 @@ from shardkv.ctrler.copier import Copier, StatusOf
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import Move, ReportStep, StoredChange, UnexpectedReply
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.raftlog.types import LEVEL
-from shardkv.shard_copy import summary_without_source
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.shard_copy import summary_without_source
 
 KEEP_S = 5.0
 """The wait for a source to keep a shard. After that the change ends without its answer, and the cleanup tells it later."""

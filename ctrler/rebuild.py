@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import Repair
 from shardkv.ctrler.config_store import CleanupTask
@@ -36,12 +35,13 @@ from shardkv.ctrler.upgrade import raise_cluster, raise_group
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.places import peer_name
-from shardkv.protocol import ListShards, Method, encode_command
 from shardkv.raftlog import features
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.net.base import was_turned_away
-from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_fields, reason_of
 from shardkv.shell import command
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import ListShards, Method, encode_command
+from shardkv.wire.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_fields, reason_of
 
 GROUP_S = 10.0
 """The wait of a repair for each answer of a group."""

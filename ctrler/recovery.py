@@ -16,7 +16,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import RecordedRecovery, Repair
 from shardkv.ctrler.config_store import CleanupTask
@@ -29,10 +28,11 @@ from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.upgrade import raise_group
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
-from shardkv.protocol import Install, InstallChunk, Keep, ListShards, decode_command, encode_command
 from shardkv.raftlog import features
-from shardkv.replies import decode_reply
 from shardkv.shell import command
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Install, InstallChunk, Keep, ListShards, decode_command, encode_command
+from shardkv.wire.replies import decode_reply
 
 
 def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:

@@ -18,19 +18,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_recovery_request, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
 from shardkv.ctrler.request_types import RecoveryRequest
 from shardkv.errors import Refused
-from shardkv.limits import checked_int
-from shardkv.protocol import MAX_EPOCH, RaiseFloor, encode_command
 from shardkv.raftlog.codec import array, dumps, loads_stored
-from shardkv.replies import decode_reply
-from shardkv.shard_copy import first_count
 from shardkv.shell import command
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import checked_int
+from shardkv.wire.protocol import MAX_EPOCH, RaiseFloor, encode_command
+from shardkv.wire.replies import decode_reply
+from shardkv.wire.shard_copy import first_count
 
 REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"

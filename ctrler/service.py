@@ -23,7 +23,6 @@ import trio
 from shardkv.client.controller_caller import digest_of
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Routing, encode_routing
-from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SERVERS, ShardConfig
 from shardkv.ctrler.api import METHODS, RequestState
 from shardkv.ctrler.change_queue import ChangeQueue, QueuedChange, QueueFull
@@ -82,7 +81,6 @@ from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.failures import Log, contain
-from shardkv.limits import MAX_PAGE_BYTES, checked_int
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.hardware import Hardware
@@ -94,7 +92,6 @@ from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.standing import OwnPast
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
@@ -102,8 +99,11 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import LogId
-from shardkv.replies import OK_FIELDS, decode_reply, number_of, reason_of, versioned_of
 from shardkv.store.engine import ReadTxn
+from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.limits import MAX_PAGE_BYTES, checked_int
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import OK_FIELDS, decode_reply, number_of, reason_of, versioned_of
 
 CLEAN_S = 2.0
 """The first pause before an incomplete cleanup is tried again."""

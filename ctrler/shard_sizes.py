@@ -9,14 +9,14 @@ from math import inf
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.fan_out import for_all
 from shardkv.ctrler.groups import ANSWER_MAX_S, ANSWER_S, ShardGroup, held_shards
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, StoredChange
 from shardkv.errors import KvError, Unavailable
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
-from shardkv.replies import ShardStatus, statuses_of
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import ShardStatus, statuses_of
 
 FRESH_S = 10.0
 """The time for which a group's sizes are cached."""

@@ -13,15 +13,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.codes import Code
 from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level, NotRaised
-from shardkv.replies import Reply, decode_reply, level_in, reason_of
 from shardkv.store.failpoints import remote_step
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import Reply, decode_reply, level_in, reason_of
 
 OWN = remote_step("upgrade.controllers", "the controllers take a higher level")
 GROUP = remote_step("upgrade.group", "a group is told the cluster's level")

@@ -15,7 +15,7 @@ LIMITED_REPLIES: Final = 2
 VOTES_SAY_BEHIND: Final = 2
 """A vote says if its peer is behind (`shardkv.raftlog.election`)."""
 MOVES_NAME_LEVEL: Final = 2
-"""The commands that take a shard to another group name their level (`shardkv.protocol`)."""
+"""The commands that take a shard to another group name their level (`shardkv.wire.protocol`)."""
 FREEZES_TELL_TIME: Final = 2
 """A repeated freeze replies with the present time (`shardkv.machine.group_machine`)."""
 STORED_CLOCK: Final = 2
@@ -25,9 +25,9 @@ AUTHORS: Final = 3
 """An operation in the log names who has sent it (`shardkv.raftlog.authors`)."""
 
 FLOORS: Final = 4
-"""A shard may have a floor of versions, so it can come back from an old copy (`shardkv.shard_copy.with_floor`)."""
+"""A shard may have a floor of versions, so it can come back from an old copy (`shardkv.wire.shard_copy.with_floor`)."""
 EXPIRY_STEPS: Final = 4
-"""Transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.protocol`)."""
+"""Transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.wire.protocol`)."""
 MEMBER_CHANGES: Final = 4
 """Members come and go, and a membership may name the next number (`shardkv.raftlog.member_rules`)."""
 NEEDED_PEERS: Final = 4

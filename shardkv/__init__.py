@@ -7,6 +7,7 @@ The packages, from the bottom up:
 
     store         tables on disk, with durable transactions
     raftlog       Raft, its log and its network
+    wire          the requests and replies that client and peer share
     machine       the state machines that groups replicate
     client        the client of a cluster
     peer          the process around a state machine
@@ -27,17 +28,6 @@ The modules for programs:
     disks         the public names for reading peers' disks
     legacy        the import names of the first release
 
-The protocol:
-
-    protocol      the methods, and the encoding of commands
-    put_batches   a faster codec for the command of `put_many`
-    methods       who may call each method, and with which arguments
-    codes         the codes with which replies begin
-    replies       decodes replies into typed values
-    shard_copy    the format of a shard that moves
-    limits        the limits of fields, and their checks
-    arguments     checks a program's arguments before anything is sent
-
 Others:
 
     failures      decides whether an error fails one request or ends the peer
@@ -46,6 +36,8 @@ Others:
     shell         builds the commands that messages suggest
     systems       refuses what needs Linux on other systems; signals during a start
     version       the version number
+    protocol      an earlier name of `wire.protocol`, for pickles
+    replies       an earlier name of `wire.replies`, for pickles
 
 PYTEST_DONT_REWRITE: without this word, pytest warns if a program has imported shardkv before it starts pytest.
 """
@@ -85,19 +77,19 @@ if TYPE_CHECKING:
     from shardkv.errors import SeveralShards as SeveralShards
     from shardkv.errors import Unavailable as Unavailable
     from shardkv.errors import VersionMismatch as VersionMismatch
-    from shardkv.replies import Change as Change
-    from shardkv.replies import Row as Row
-    from shardkv.replies import Versioned as Versioned
+    from shardkv.wire.replies import Change as Change
+    from shardkv.wire.replies import Row as Row
+    from shardkv.wire.replies import Versioned as Versioned
 
 _HOMES = {
-    "Change": "replies",
+    "Change": "wire.replies",
     "LockHeld": "errors",
     "LockLost": "errors",
     "NotANumber": "errors",
     "SeveralShards": "errors",
     "Client": "client.api",
-    "Row": "replies",
-    "Versioned": "replies",
+    "Row": "wire.replies",
+    "Versioned": "wire.replies",
     "SyncClient": "client.sync",
     "connect": "client.connecting",
     "connect_sync": "client.sync",

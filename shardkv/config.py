@@ -45,7 +45,7 @@ MAX_NAME_BYTES = 255
 
 MAX_NUM = (1 << 23) - 1
 """The largest number of a configuration, 8 million. It times 2^40 must still be a valid tick
-(`shardkv.shard_copy.summary_without_source`)."""
+(`shardkv.wire.shard_copy.summary_without_source`)."""
 
 NOBODY = 0
 """The "group" of a shard that has no owner."""

@@ -27,9 +27,9 @@ from shardkv.tools.inspect.api import (
     cluster_state,
     open,
 )
-from shardkv.tools.inspect.judge.findings import Finding
-from shardkv.tools.inspect.judge.lost import LostWrite, LostWrites
-from shardkv.tools.inspect.starts import Start
+from shardkv.tools.inspect.checks.findings import Finding
+from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites
+from shardkv.tools.inspect.messages.peer_starts import Start
 
 __all__ = [
     "ClusterState",

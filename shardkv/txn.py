@@ -16,8 +16,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from shardkv.arguments import amount_number, key_bytes, ttl_ms, value_bytes, version_number
-from shardkv.protocol import (
+from shardkv.wire.arguments import amount_number, key_bytes, ttl_ms, value_bytes, version_number
+from shardkv.wire.protocol import (
     KEEP_TTL,
     AddStep,
     AppendStep,

@@ -14,11 +14,11 @@ LAYERS = {
         "user_files shell",
         "version errors systems channel places",
         "config compiled",
-        "limits",
-        "codes shard_copy",
-        "protocol",
-        "arguments failures methods put_batches replies",
-        "txn",
+        "wire.__init__ wire.limits",
+        "wire.codes wire.shard_copy",
+        "wire.protocol",
+        "wire.arguments wire.methods wire.put_batches wire.replies failures",
+        "txn protocol replies",
         "machine client",
         "redis",
         "peer",
@@ -31,13 +31,13 @@ LAYERS = {
         "cluster.files cluster.fork_server cluster.port_locks",
         "cluster.processes cluster.remote cluster.old_keys",
         "cluster.local",
-        "cluster.copies cluster.cut_file cluster.traps",
+        "cluster.copied_directory cluster.cut_file cluster.traps",
         "cluster.procedures",
         "testkit.history cluster.__init__",
         "inspect testkit.powercut proxy",
         "testkit.audit",
         "serve recovery",
-        "testkit.world.base.own_code",
+        "testkit.world.base.user_code",
         "testkit.world.base testkit.world.disk",
         "testkit.world.net testkit.harness",
         "testkit.world.files testkit.world.asyncio",
@@ -51,16 +51,32 @@ LAYERS = {
     ),
 }
 
-# What each part of tools/inspect may import, besides itself and the modules that are in no part. A damaged file may kill the
-# process that opens it, so the parts that print never reach those that read.
+# What each part of tools/inspect may import, besides itself and the modules that are in no part: only parts above it.
+# A damaged file may kill the process that opens it, so the parts that print never reach those that read.
 INSPECT = {
-    "verbs": "read write",
-    "read": "write",
-    "write": "read",
-    "ask": "",
-    "judge": "ask",
-    "show": "ask judge",
-    "api": "ask judge show",
+    "text": "",
+    "messages": "text",
+    "consistency_rules": "text messages",
+    # The process that reads.
+    "disk": "text messages",
+    "copies": "text messages consistency_rules disk",
+    "queries": "text messages disk copies",
+    "verbs": "text messages disk copies queries",
+    # The process that prints.
+    "cluster": "text messages consistency_rules",
+    "timeline": "text messages cluster",
+    "checks": "text messages consistency_rules cluster timeline",
+    "history": "text messages cluster checks",
+    "point_in_time": "text messages cluster checks history",
+    "undo": "text messages cluster checks history point_in_time",
+    "lost_writes": "text messages cluster checks",
+    "incidents": "text messages cluster timeline checks history",
+    "verdict": "text messages cluster checks lost_writes incidents",
+    "report": "text messages cluster timeline checks history incidents",
+    "api": "text messages cluster timeline checks point_in_time lost_writes verdict",
+    # Only for old pickles.
+    "starts": "messages",
+    "judge": "checks lost_writes",
 }
 
 # Inside one folder of the simulator, objects hold each other: a world and its hosts, or ports and their connections. They may

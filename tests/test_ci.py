@@ -16,7 +16,7 @@ import pytest
 from _pytest.mark.expression import Expression
 
 from shardkv.tools.cluster.processes import PORTS, PORTS_VARIABLE, ROOT, free_ports
-from shardkv.tools.simulate.shape import draw
+from shardkv.tools.simulate.parameters import draw
 
 MAKE = """#!/bin/sh
 echo "$@" >>calls

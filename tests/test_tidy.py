@@ -152,10 +152,10 @@ PLANTS: list[tuple[Rule, Files, str]] = [
     *(
         (
             inspect_keeps_its_processes_apart,
-            {f"tools/inspect/{a}.py": HEAD + "import shardkv.tools.inspect.read.b\n", "tools/inspect/read/b.py": HEAD},
+            {f"tools/inspect/{a}.py": HEAD + "import shardkv.tools.inspect.disk.b\n", "tools/inspect/disk/b.py": HEAD},
             f"tools/inspect/{a}.py:2:",
         )
-        for a in ("judge/a", "shared")
+        for a in ("checks/a", "shared")
     ),
     (
         no_import_circles,

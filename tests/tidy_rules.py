@@ -40,7 +40,7 @@ TOP_LEVEL = {*HOUSES, "tests", "docs", ".ci"} | {
 
 # The modules that know LMDB: the engine, and the file that it opens. The tests of their house may too: they forge damage.
 LMDB_MODULE = "store/lmdb_engine.py"
-LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/lock_file.py", "store/rescue.py", "store/turns.py"}
+LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/lock_file.py", "store/rescue.py", "store/caller_commits.py"}
 # The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
 LMDB_TESTS = (
     "tests/shardkv/peer/test_rescue_races.py",
@@ -466,7 +466,7 @@ def no_sentence_is_searched_for(tree: Tree) -> list[str]:
     return wrong
 
 
-MAY_SEARCH = ("tools/testkit/world/asyncio/standins.py",)  # it reads errors of Trio and asyncio
+MAY_SEARCH = ("tools/testkit/world/asyncio/patches.py",)  # it reads errors of Trio and asyncio
 SEARCHES = ("startswith", "endswith", "find", "match", "fullmatch", "search")
 
 

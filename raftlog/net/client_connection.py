@@ -17,7 +17,7 @@ from shardkv.raftlog.net.frames import (
     Hello,
     encode_reply,
 )
-from shardkv.raftlog.net.life import Arrivals
+from shardkv.raftlog.net.keepalive import Arrivals
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import Outbox, Troubles
 from shardkv.raftlog.net.tls import Stream

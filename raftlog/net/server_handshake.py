@@ -24,7 +24,7 @@ from shardkv.raftlog.net.frames import (
     WrongProtocol,
     decode_hello,
 )
-from shardkv.raftlog.net.newcomers import STRANGER, Newcomer
+from shardkv.raftlog.net.pending_connections import STRANGER, Newcomer
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import NO_TLS, Troubles
 from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token

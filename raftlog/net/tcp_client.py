@@ -55,7 +55,7 @@ from shardkv.raftlog.net.frames import (
     encode_message_bytes,
     encode_request,
 )
-from shardkv.raftlog.net.life import MOVING, SILENT, Silence
+from shardkv.raftlog.net.keepalive import MOVING, SILENT, Silence
 from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
     CUT_RULES,

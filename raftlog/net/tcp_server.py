@@ -47,8 +47,8 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
     in_parts,
 )
-from shardkv.raftlog.net.life import ALIVE, MOVING, SIGN_S, WORKING, Arrivals
-from shardkv.raftlog.net.newcomers import Newcomer, Newcomers
+from shardkv.raftlog.net.keepalive import ALIVE, MOVING, SIGN_S, WORKING, Arrivals
+from shardkv.raftlog.net.pending_connections import Newcomer, Newcomers
 from shardkv.raftlog.net.server_handshake import Handshake
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles, receive, tune

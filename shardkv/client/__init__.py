@@ -58,8 +58,8 @@ if TYPE_CHECKING:
     from shardkv.client.sync import SyncScan as SyncScan
     from shardkv.client.sync import SyncWatch as SyncWatch
     from shardkv.client.sync import connect_sync as connect_sync
-    from shardkv.replies import Row as Row
-    from shardkv.replies import Versioned as Versioned
+    from shardkv.wire.replies import Row as Row
+    from shardkv.wire.replies import Versioned as Versioned
 
 _NAMES = (
     *("Client", "Options", "Row", "Scan", "SyncClient", "SyncScan", "SyncWatch", "Versioned"),

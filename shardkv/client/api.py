@@ -18,7 +18,6 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from shardkv import txn
-from shardkv.arguments import NO_TTL, key_bytes, row_limit, transaction, ttl_ms, value_bytes, version_number
 from shardkv.client import many
 from shardkv.client.controller_caller import router_of
 from shardkv.client.core import _DEFAULT, RELEASE_S, ClientCore
@@ -35,11 +34,12 @@ from shardkv.client.session import get_result, read_result
 from shardkv.client.sync_lock import SyncLock
 from shardkv.client.watch import Lookouts, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _advise
-from shardkv.protocol import Check, Delete, DeleteStep, GetStep, Method, Put, SetStep, Step, Transact
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.replies import KeyRead, Row, StepResult, TxnOutcome, Versioned, as_number, as_read, ttl_ms_of
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
+from shardkv.wire.arguments import NO_TTL, key_bytes, row_limit, transaction, ttl_ms, value_bytes, version_number
+from shardkv.wire.protocol import Check, Delete, DeleteStep, GetStep, Method, Put, SetStep, Step, Transact
+from shardkv.wire.replies import KeyRead, Row, StepResult, TxnOutcome, Versioned, as_number, as_read, ttl_ms_of
 
 # --- one client ------------------------------------------------------------------------------------------------------
 

@@ -13,8 +13,8 @@ import trio
 
 from shardkv.client.session import check_steps, encoded
 from shardkv.errors import Unavailable
-from shardkv.protocol import Check, GetStep, KeyCommand, Step, Transact
-from shardkv.replies import TxnOutcome, Versioned, as_outcome
+from shardkv.wire.protocol import Check, GetStep, KeyCommand, Step, Transact
+from shardkv.wire.replies import TxnOutcome, Versioned, as_outcome
 
 Found = Mapping[bytes, Versioned | None]
 """The value and the version of some keys; None for a missing one."""

@@ -27,13 +27,13 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller, _Request
 from shardkv.client.router import FRESH_S, QUERY, QUERY_FIELDS, Router, Routing, routing_of
-from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.places import Contacts
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, RpcClient, WrongServer
-from shardkv.replies import code_in, controllers_in, decode_reply, leader_in, reply_array
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, controllers_in, decode_reply, leader_in, reply_array
 
 OLD_S = 60.0
 """After this time the next call asks for the addresses again."""

@@ -19,7 +19,6 @@ from typing import (
 
 import trio
 
-from shardkv.arguments import deadline_seconds
 from shardkv.client.background import Runner
 from shardkv.client.first_attempt import ReadRequest, WriteRequest
 from shardkv.client.group_caller import Begun, after_a_lost_reply
@@ -31,10 +30,11 @@ from shardkv.client.router import (
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import page_args, page_in
 from shardkv.client.session import ClientSession, ShardSession, Write, encoded, get_result, result_of
-from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import Check, Delete, KeyCommand, Method, Put, Transact
-from shardkv.replies import (
+from shardkv.wire.arguments import deadline_seconds
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Check, Delete, KeyCommand, Method, Put, Transact
+from shardkv.wire.replies import (
     Page,
     Reply,
     TxnOutcome,

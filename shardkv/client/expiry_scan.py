@@ -11,11 +11,11 @@ from shardkv.client.api import Client
 from shardkv.client.in_flight import CALLS_AT_ONCE, call_each
 from shardkv.client.scan import Scan, _Merge, page_args, page_in
 from shardkv.client.session import read_result
-from shardkv.codes import Code
 from shardkv.errors import KvError, NoKey
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import array
-from shardkv.replies import Page, Reply, Row, ttl_ms_of
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import Page, Reply, Row, ttl_ms_of
 
 AGREE_MS = 1000
 """The group's time is used if it is this close to our wall clock, so that two scans print the same."""

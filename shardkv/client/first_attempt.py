@@ -22,13 +22,13 @@ from shardkv.client.group_caller import Begun, GroupCaller
 from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes
 from shardkv.client.router import Router
 from shardkv.client.session import WINDOW, ClientSession, Write
-from shardkv.codes import Code
 from shardkv.errors import Maybe, Unavailable
-from shardkv.protocol import KeyCommand, Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.frames import LOWEST_FRAME_BYTES
-from shardkv.replies import OK_FIELDS, Reply, decode_reply, ok_fields
 from shardkv.store.process_local import notice_fork
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import KeyCommand, Method
+from shardkv.wire.replies import OK_FIELDS, Reply, decode_reply, ok_fields
 
 T = TypeVar("T")
 

@@ -25,12 +25,12 @@ from typing import Any, NamedTuple
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, TooLong, TurnedAway, WrongServer
-from shardkv.replies import code_in, leader_in, reason_in, reply_array
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, leader_in, reason_in, reply_array
 
 ATTEMPT_S = 1.0
 """How long the first attempt may take."""

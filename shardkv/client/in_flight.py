@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.errors import KvError, Maybe, Unavailable
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, noting_slow_bytes
+from shardkv.wire.limits import MAX_PAGE_BYTES
 
 CALLS_AT_ONCE = 64
 """How many requests of one `get_many` or `put_many` are on their way to a group at the same time."""

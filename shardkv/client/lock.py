@@ -34,20 +34,20 @@ from typing import Any, NamedTuple, Protocol, Self
 import trio
 
 from shardkv import txn
-from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.client.group_caller import another_format, repeats_calls
 from shardkv.client.loop import soon_here
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
 from shardkv.client.watch import LOOK_S, SILENT_S, Lookouts, Watch
-from shardkv.codes import Code
 from shardkv.errors import _ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
-from shardkv.limits import LOCK_WAIT_S
-from shardkv.protocol import Check, Method, Step, Turn
 from shardkv.raftlog.codec import CodecError
-from shardkv.replies import OK_FIELDS, Reply, Versioned, code_in, decode_reply, number_of
 from shardkv.systems import boot_clock
+from shardkv.wire.arguments import deadline_seconds, key_bytes, ttl_ms
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import LOCK_WAIT_S
+from shardkv.wire.protocol import Check, Method, Step, Turn
+from shardkv.wire.replies import OK_FIELDS, Reply, Versioned, code_in, decode_reply, number_of
 
 RETRY_S = 0.1
 """How long to wait if the servers cannot take the request, for example because their disks are full."""

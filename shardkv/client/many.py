@@ -31,12 +31,12 @@ from shardkv.client.in_flight import BYTES_AT_ONCE, CALLS_AT_ONCE, InFlightBytes
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import encoded, get_result, read_result
-from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.errors import _ADVICE, KvError, Maybe, NoKey, Refused, Unavailable, _advise
-from shardkv.protocol import KeyCommand, Method, Put, SetStep, Step, Transact
-from shardkv.put_batches import encode_puts
-from shardkv.replies import Reply, TxnOutcome, Versioned, as_number, gets_of, number_of, outcome_of, versions_of
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import KeyCommand, Method, Put, SetStep, Step, Transact
+from shardkv.wire.put_batches import encode_puts
+from shardkv.wire.replies import Reply, TxnOutcome, Versioned, as_number, gets_of, number_of, outcome_of, versions_of
 
 K = TypeVar("K")
 T = TypeVar("T")

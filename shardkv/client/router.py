@@ -39,13 +39,13 @@ from shardkv.client.group_caller import (
     is_endless,
     next_attempt_s,
 )
-from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.replies import OK_FIELDS, Hint, Reply, decode_reply, hint_of
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import OK_FIELDS, Hint, Reply, decode_reply, hint_of
 
 # --- the configuration, from the controllers -------------------------------------------------------------------------
 

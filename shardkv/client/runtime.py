@@ -21,10 +21,10 @@ from shardkv.client.background import Background, Runner, run_here
 from shardkv.client.drivers import Driver, ThreadDriver, TrioDriver
 from shardkv.client.first_attempt import FirstAttempts, Retrier
 from shardkv.client.loop import now
-from shardkv.protocol import KeyCommand
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
-from shardkv.replies import Reply, Versioned
+from shardkv.wire.protocol import KeyCommand
+from shardkv.wire.replies import Reply, Versioned
 
 if TYPE_CHECKING:
     from shardkv.client.write_order import WriteOrder

@@ -17,9 +17,9 @@ from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
 from shardkv.errors import KvError
-from shardkv.limits import MAX_PAGE_ROWS
-from shardkv.protocol import Method
-from shardkv.replies import Page, Reply, Row, page_of
+from shardkv.wire.limits import MAX_PAGE_ROWS
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import Page, Reply, Row, page_of
 
 MERGE_ROWS, SHARD_ROWS = 16_384, 64
 """One step sorts at most so many rows, which takes a few milliseconds. If there are many shards, so many of each."""

@@ -29,12 +29,21 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller, another_format, next_attempt_s
 from shardkv.client.router import GroupFinder
-from shardkv.codes import WOULD_HAVE, Code
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
-from shardkv.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
-from shardkv.protocol import KeyCommand, Method, Transact, encode_command
 from shardkv.raftlog.codec import CodecError
-from shardkv.replies import Reply, Versioned, decode_reply, has_values, number_of, ok_fields, reason_of, versioned_of
+from shardkv.wire.codes import WOULD_HAVE, Code
+from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
+from shardkv.wire.protocol import KeyCommand, Method, Transact, encode_command
+from shardkv.wire.replies import (
+    Reply,
+    Versioned,
+    decode_reply,
+    has_values,
+    number_of,
+    ok_fields,
+    reason_of,
+    versioned_of,
+)
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from shardkv.client.scan import Scan
 from shardkv.client.sync_lock import SyncLock
 from shardkv.client.watch import Watch
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
-from shardkv.replies import Change, Row
+from shardkv.wire.replies import Change, Row
 
 A = TypeVar("A")
 P = ParamSpec("P")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from shardkv.client.lock import Lock, _Hold
 from shardkv.errors import LockLost
-from shardkv.protocol import Check
+from shardkv.wire.protocol import Check
 
 if TYPE_CHECKING:
     from shardkv.client.presence import PerProcess

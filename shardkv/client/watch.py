@@ -26,12 +26,13 @@ import trio
 from shardkv.client.group_caller import GroupCaller, another_format, repeats_calls
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
-from shardkv.codes import Code
 from shardkv.errors import Maybe, Unavailable
-from shardkv.limits import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_S
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
-from shardkv.replies import (
+from shardkv.store.records import prefix_stop
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_S
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import (
     OK_FIELDS,
     Change,
     Changes,
@@ -42,8 +43,7 @@ from shardkv.replies import (
     decode_reply,
     number_of,
 )
-from shardkv.shard_copy import continues
-from shardkv.store.records import prefix_stop
+from shardkv.wire.shard_copy import continues
 
 ASK_AGAIN_S = WATCH_S + 5.0
 """If there is no answer after this time, the request or its reply is lost."""

@@ -29,10 +29,10 @@ MODULES = (
     "raftlog/net/frames.py",
     "raftlog/rsm.py",
     "raftlog/sessions.py",
-    "codes.py",
-    "limits.py",
-    "protocol.py",
-    "shard_copy.py",
+    "wire/codes.py",
+    "wire/limits.py",
+    "wire/protocol.py",
+    "wire/shard_copy.py",
     "machine/group_machine.py",
     "machine/kv_machine.py",
     "machine/pages.py",
@@ -50,7 +50,7 @@ def sources() -> list[Path]:
     """The source that counts: also of the modules beside `MODULES`, because their types are a part of the machine code."""
     return sorted(
         path
-        for folder in ("", "machine", "peer", "store", "raftlog", "raftlog/net")
+        for folder in ("", "wire", "machine", "peer", "store", "raftlog", "raftlog/net")
         for path in (PACKAGE / folder).glob("*.py")
     )
 

@@ -14,22 +14,22 @@ from typing import Any, Literal, Self
 
 import trio
 
-from shardkv.arguments import deadline_seconds
 from shardkv.client.background import closing
 from shardkv.client.lock import Holds
 from shardkv.client.loop import loop
 from shardkv.client.runtime import InProcess
-from shardkv.codes import Code, error
 from shardkv.embedded.handoffs import Handoff
 from shardkv.embedded.kvsrv_shared import SharedKvServer
 from shardkv.embedded.server import Call, FolderServer, blocked_text
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import KeyCommand, Method
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
-from shardkv.replies import Reply, Versioned, decode_reply
 from shardkv.store.directory import InUse
 from shardkv.store.engine import StoreError
 from shardkv.store.multi_process import ASK_S
+from shardkv.wire.arguments import deadline_seconds
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import KeyCommand, Method
+from shardkv.wire.replies import Reply, Versioned, decode_reply
 
 _CLOSED = "this client is closed"
 _NO_SPACE = error(Code.NO_SPACE)

@@ -1,7 +1,7 @@
 """Writes that a program's thread hands straight to the writer thread, without the event loop. That halves their CPU time.
 
 They share the writer's queue with the jobs of the loop, so no later write overtakes them. The caller holds no lock, and
-can give up at any time (see the rule of `shardkv.store.turns`).
+can give up at any time (see the rule of `shardkv.store.caller_commits`).
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Any, cast
 
 from shardkv.embedded.kvsrv_direct import EmbeddedWriter
 from shardkv.peer.kvsrv import BATCH_MAX
-from shardkv.protocol import KeyCommand
 from shardkv.store.writer import _Job
+from shardkv.wire.protocol import KeyCommand
 
 
 class Handoff:

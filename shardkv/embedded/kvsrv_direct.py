@@ -13,25 +13,25 @@ from struct import Struct
 from typing import Any, Literal
 
 from shardkv.client.loop import soon_here
-from shardkv.codes import Code
-from shardkv.limits import COMMAND_BYTES_MAX
 from shardkv.machine import reasons, versioned
 from shardkv.machine.kv_machine import DUE, KvMachine
 from shardkv.machine.shards import State, scope_of
 from shardkv.machine.watches import RecentKeys, Watchers
 from shardkv.peer.kvsrv import WRITE, Item, KvServer
-from shardkv.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack
 from shardkv.raftlog.machine import Alarm, AppliedAt, plain
 from shardkv.raftlog.storage import read_clock, write_clock
-from shardkv.replies import Versioned
+from shardkv.store.caller_commits import IN_C, SharedEngine
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import Reserve, closed_reserve
 from shardkv.store.space import SpaceMonitor, shortage
-from shardkv.store.turns import IN_C, SharedEngine
 from shardkv.store.writer import CLOSE_S, ThreadWriter, _Job, _NoSpace
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import COMMAND_BYTES_MAX
+from shardkv.wire.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
+from shardkv.wire.replies import Versioned
 
 CLOSING_EXPIRES = 32
 """A folder that has expired rows applies this many EXPIREs when it is closed. It may never be open for long."""

@@ -27,11 +27,9 @@ import trio
 
 from shardkv.embedded.handoffs import Handoff, HandoffWriter
 from shardkv.embedded.kvsrv_direct import _EXPIRE, Common, DirectKvServer
-from shardkv.limits import MAX_KEY_BYTES
 from shardkv.machine import reasons, versioned
 from shardkv.machine.watches import RECENT_KEYS, RecentKeys, Watch
 from shardkv.peer.kvsrv import WRITE, Item
-from shardkv.protocol import KeyCommand, Transact
 from shardkv.raftlog.group_clock import ALONE, WITH_A_COMMIT, GroupClock
 from shardkv.raftlog.machine import Alarm, Applied, AppliedAt, NotLeader, Operation, OperationOutcome, Unknown, plain
 from shardkv.raftlog.storage import write_clock
@@ -40,6 +38,8 @@ from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.store.records import OVERHEAD_BYTES, open_record, seal, u16, u64
 from shardkv.store.writer import _NoSpace
 from shardkv.systems import boot_clock
+from shardkv.wire.limits import MAX_KEY_BYTES
+from shardkv.wire.protocol import KeyCommand, Transact
 
 T = TypeVar("T")
 

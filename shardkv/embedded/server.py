@@ -21,7 +21,6 @@ from typing import Any
 import trio
 
 from shardkv.client.loop import loop
-from shardkv.codes import MAX_REASON_CHARS, Code, error
 from shardkv.embedded.database import Database, acquire
 from shardkv.embedded.folder import LEVEL, STATE, as_client_errors
 from shardkv.embedded.kvsrv_direct import DirectKvServer
@@ -32,12 +31,13 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import LOOK_S, STATE_STALL_S, watch_disk
 from shardkv.peer.server import GroupServer
 from shardkv.peer.suspends import clock_with_suspends
-from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import report
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 from shardkv.store.multi_process import lock_holder
 from shardkv.store.writer import CLOSE_S
+from shardkv.wire.codes import MAX_REASON_CHARS, Code, error
+from shardkv.wire.protocol import Method
 
 WARN_S = 2.0
 """A write or an opening that has waited this long for another process is logged."""

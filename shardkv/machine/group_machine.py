@@ -24,9 +24,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any
 
-from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS
-from shardkv.limits import checked_int
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import Control, VersionedMachine
 from shardkv.machine.live_pages import checked_chunk, live_reply, store_patches
@@ -46,7 +44,14 @@ from shardkv.machine.shards import (
     restarts_of,
     scope_of,
 )
-from shardkv.protocol import (
+from shardkv.raftlog import features, sessions
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
+from shardkv.raftlog.machine import AppliedAt, mypyc_attr
+from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
+from shardkv.store.records import prefix_stop
+from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.limits import checked_int
+from shardkv.wire.protocol import (
     MAX_EPOCH,
     DeleteShard,
     Freeze,
@@ -59,12 +64,7 @@ from shardkv.protocol import (
     Revoke,
     checked_identity,
 )
-from shardkv.raftlog import features, sessions
-from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
-from shardkv.raftlog.machine import AppliedAt, mypyc_attr
-from shardkv.shard_copy import Summary, first_count, is_frozen_position, is_live_position, pack_summary
-from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
-from shardkv.store.records import prefix_stop
+from shardkv.wire.shard_copy import Summary, first_count, is_frozen_position, is_live_position, pack_summary
 
 GARBAGE = "garbage"
 GROUP = "group"
@@ -155,7 +155,7 @@ class GroupMachine(VersionedMachine):
         return epoch >= seen
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
-        """Return the reply to LIST_SHARDS (`shardkv.replies.Holdings`)."""
+        """Return the reply to LIST_SHARDS (`shardkv.wire.replies.Holdings`)."""
         records = {shard: record for shard in recorded(txn) if (record := self.record(txn, shard)).num}
         by_age = sorted(records.values(), key=lambda record: record.num)
         addresses = {record.gid: list(record.addresses) for record in by_age if record.gid}
@@ -431,7 +431,7 @@ def stored_shards(txn: ReadTxn) -> int | None:
 
 
 def stored_epoch(txn: ReadTxn) -> int:
-    """Return the highest epoch of the controllers that have sent a command (`shardkv.protocol.in_epoch`)."""
+    """Return the highest epoch of the controllers that have sent a command (`shardkv.wire.protocol.in_epoch`)."""
     payload = txn.get(GROUP, _EPOCH_KEY)
     try:
         return 0 if payload is None else checked_int(loads_stored(payload), 1, MAX_EPOCH, "an epoch")

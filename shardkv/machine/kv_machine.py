@@ -5,7 +5,7 @@ kvsrv and kvraft; `shardkv.machine.group_machine` has the one for shard groups.
 
 * All calls are synchronous and deterministic: all peers get the same state.
 * `apply` never fails because of its input. If the bytes are not a valid command, the reply says so. `read` takes
-  arguments that the method's row has checked (`shardkv.methods`).
+  arguments that the method's row has checked (`shardkv.wire.methods`).
 * The state is in the tables. A machine remembers decoded records only to save time, and checks them against the
   stored bytes. Two threads may use it at the same time.
 """
@@ -17,15 +17,22 @@ from hashlib import blake2b
 from itertools import accumulate
 from typing import Any, NamedTuple
 
-from shardkv.codes import Code, bad_request, error
 from shardkv.config import shard_of
-from shardkv.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
 from shardkv.machine import expiry, reasons, versioned
 from shardkv.machine.move_refusals import another_group
 from shardkv.machine.notes import Notes
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
-from shardkv.protocol import (
+from shardkv.raftlog import features, sessions
+from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
+from shardkv.raftlog.hooks import Hooks
+from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
+from shardkv.raftlog.types import LEVEL
+from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.store.records import u16
+from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
+from shardkv.wire.protocol import (
     COMMANDS,
     Command,
     DeleteShard,
@@ -56,15 +63,8 @@ from shardkv.protocol import (
     prefixes,
     split_epoch,
 )
-from shardkv.put_batches import decode_puts
-from shardkv.raftlog import features, sessions
-from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
-from shardkv.raftlog.hooks import Hooks
-from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
-from shardkv.raftlog.types import LEVEL
-from shardkv.replies import ShardStatus
-from shardkv.store.engine import ReadTxn, WriteTxn
-from shardkv.store.records import u16
+from shardkv.wire.put_batches import decode_puts
+from shardkv.wire.replies import ShardStatus
 
 Control = Freeze | InstallChunk | Install | Note | LiveChunk | DeleteShard | Keep | Revoke
 """The commands that move shards."""

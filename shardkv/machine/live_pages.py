@@ -1,6 +1,6 @@
 """The pages of a live copy: a shard is copied to another group while its source still serves it.
 
-Such a copy is at a *live position* (`shardkv.shard_copy.live_position`): a position among the rows, and a mark
+Such a copy is at a *live position* (`shardkv.wire.shard_copy.live_position`): a position among the rows, and a mark
 (`shardkv.machine.notes`). A page has further rows, and *patches* for the copied keys that have changed after the mark. A
 patch is the present row, or an empty payload if the key is gone.
 
@@ -16,8 +16,6 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from shardkv.codes import Code, error
-from shardkv.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES
 from shardkv.machine.notes import ShardNotes
 from shardkv.machine.pages import (
     ENTRY_OVERHEAD_BYTES,
@@ -31,10 +29,12 @@ from shardkv.machine.pages import (
 )
 from shardkv.machine.shards import ShardRecord
 from shardkv.machine.versioned import HASH_MODULUS, ROWS, Contents, last_key
-from shardkv.protocol import LiveChunk
 from shardkv.raftlog.codec import CodecError
-from shardkv.shard_copy import decode_entries, encode_entries, is_frozen_position, live_position, split_position
 from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.wire.codes import Code, error
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES
+from shardkv.wire.protocol import LiveChunk
+from shardkv.wire.shard_copy import decode_entries, encode_entries, is_frozen_position, live_position, split_position
 
 # --- at the source ---------------------------------------------------------------------------------------------------
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from shardkv.codes import Code, error
 from shardkv.machine.shards import ShardRecord, State
-from shardkv.replies import Reply, reason_of
-from shardkv.shard_copy import Summary
+from shardkv.wire.codes import Code, error
+from shardkv.wire.replies import Reply, reason_of
+from shardkv.wire.shard_copy import Summary
 
 _ANOTHER_GROUP = "this is another group with that number"
 _NEVER_HAD_IT = "it is absent at num 0"

@@ -1,6 +1,6 @@
 """Rows in bulk: the pages in which moves, backups and restores carry a shard.
 
-A page is a list of entries (`shardkv.shard_copy.encode_entries`) in the order of their positions: first rows, then sessions.
+A page is a list of entries (`shardkv.wire.shard_copy.encode_entries`) in the order of their positions: first rows, then sessions.
 
     position                 payload
     0, key                   the stored row, see `shardkv.machine.versioned`
@@ -17,9 +17,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any, NamedTuple
 
-from shardkv.codes import Code
 from shardkv.config import all_in_shard, shard_of
-from shardkv.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES
 from shardkv.machine.versioned import (
     EXPIRY,
     ROWS,
@@ -33,9 +31,11 @@ from shardkv.machine.versioned import (
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.sessions import BadSession, decode_session
-from shardkv.shard_copy import Summary, pack_summary, split_entries
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.shard_copy import Summary, pack_summary, split_entries
 
 ROW = b"\0"
 """The position of a row is this and its key."""

@@ -12,8 +12,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any
 
-from shardkv.codes import WOULD_HAVE, Code, error
 from shardkv.raftlog.codec import dumps, loads_stored
+from shardkv.wire.codes import WOULD_HAVE, Code, error
 
 
 class Reason(IntEnum):

@@ -228,7 +228,7 @@ class ShardRecord(NamedTuple):
     The following numbers move with the shard and never decrease. `changes` counts the changes of keys, and `removed` is the
     number of the last change that removed a key. `time_ms` is the latest time by which keys of this shard have expired.
     `floor` is 0 unless the shard was restored from an old copy: each write then gets a version above the floor
-    (`shardkv.shard_copy.with_floor`).
+    (`shardkv.wire.shard_copy.with_floor`).
 
     The shard's time is the group's time plus `ahead_ms`, which may be negative. When a shard moves, its time runs on from
     where it was, whatever the time of the other group is. So nothing expires early.

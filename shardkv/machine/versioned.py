@@ -28,8 +28,14 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Any, NamedTuple
 
-from shardkv.codes import Code
-from shardkv.limits import (
+from shardkv.machine.notes import ShardNotes
+from shardkv.machine.reasons import Reason, impossible
+from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.machine.watches import RecentKeys
+from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
+from shardkv.store.records import prefix_stop, u64
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import (
     CLOCK_GAP_MS,
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
@@ -38,11 +44,7 @@ from shardkv.limits import (
     MAX_VALUE_BYTES,
     MAX_WORK_BYTES,
 )
-from shardkv.machine.notes import ShardNotes
-from shardkv.machine.reasons import Reason, impossible
-from shardkv.machine.shards import ShardRecord, scope_of
-from shardkv.machine.watches import RecentKeys
-from shardkv.protocol import (
+from shardkv.wire.protocol import (
     IF_EARLIER,
     IF_EXPIRING,
     IF_LASTING,
@@ -63,8 +65,6 @@ from shardkv.protocol import (
     Transact,
     keys_of,
 )
-from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
-from shardkv.store.records import prefix_stop, u64
 
 ROWS = "rows"
 EXPIRY = "expiry"

@@ -16,7 +16,6 @@ from typing import Any
 
 import trio
 
-from shardkv.methods import checked_address
 from shardkv.peer.members import GroupMembers, members_at
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
@@ -27,6 +26,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.state import CoreState
 from shardkv.store.directory import inheriting_owner
+from shardkv.wire.methods import checked_address
 
 FILE = "addresses"
 LOOK_S = 1.0

@@ -13,7 +13,6 @@ import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import MEMBERS, REPORT
-from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.members import ANSWER_S
@@ -21,12 +20,13 @@ from shardkv.peer.replica import Replica
 from shardkv.peer.shard_check import compare_shards
 from shardkv.peer.standing import OwnPast, past_of
 from shardkv.places import peer_name
-from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.replies import code_in, controllers_in, reason_in, reply_array
 from shardkv.store.engine import ReadTxn
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, controllers_in, reason_in, reply_array
 
 REPORT_AGAIN_S = 10.0
 """If the controllers refuse this peer's address, how long to wait before it is sent again. A leader repeats its report

@@ -10,12 +10,10 @@ from typing import Any, cast
 
 import trio
 
-from shardkv.codes import Code, error
 from shardkv.peer.calls import Call
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.replica import Replica
 from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
-from shardkv.protocol import Method
 from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.member_rules import NOT_NOW, admitted
@@ -24,6 +22,8 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import LEVEL, Addition, Member, ReplacementRefused
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
 from shardkv.version import VERSION
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import Method
 
 STATUS_S = 0.05
 """How old a status may be. A caller who asks thousands of times at once must not stop the peer."""

@@ -1,5 +1,5 @@
 """How a request becomes a call: `Gate` looks at the sender's role, and `Checker` at the arguments, each by the method's row
-(`shardkv.methods`). Whoever answers gets a `Call`, never the request.
+(`shardkv.wire.methods`). Whoever answers gets a `Call`, never the request.
 
 **The rule**: all work for a call is done through it: at once by the `Checker`, in a callback by `Call.run`, in a task by
 `Call.start`. So an error fails this call and nothing else (`shardkv.failures`). Reads and writes spell `Call.run` out, to
@@ -14,15 +14,15 @@ from typing import Any
 
 import trio
 
-from shardkv.codes import Code, bad_request, error, unknown_method
 from shardkv.errors import Refused
 from shardkv.failures import Log, contain
-from shardkv.methods import Methods, Row
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Caller, ReplicatedStateMachine
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.store.engine import ReadTxn
+from shardkv.wire.codes import Code, bad_request, error, unknown_method
+from shardkv.wire.methods import Methods, Row
 
 
 class Gate:

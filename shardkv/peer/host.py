@@ -16,11 +16,10 @@ from shardkv.errors import leaves
 from shardkv.failures import contain
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord
-from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.admin import Admin
-from shardkv.peer.askers import Askers
 from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
+from shardkv.peer.change_authors import Askers
 from shardkv.peer.disk import watch_disk
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.hardware import Hardware
@@ -43,6 +42,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.systems import need_linux
+from shardkv.wire.methods import METHODS, Methods, Way
 
 
 class Service(Protocol):

@@ -20,18 +20,18 @@ from typing import Any
 
 import trio
 
-from shardkv.codes import Code, error
 from shardkv.config import shard_of
 from shardkv.failures import Log, contain
-from shardkv.limits import LOCK_WAIT_S
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine, wrong_group
 from shardkv.machine.shards import State, scope_of
 from shardkv.machine.watches import WAITING_MAX, Waiting, Watch, Watchers
 from shardkv.peer.calls import Call
-from shardkv.protocol import Turn
 from shardkv.raftlog.group_clock import DRIFT
 from shardkv.raftlog.machine import ReplicatedStateMachine
+from shardkv.wire.codes import Code, error
+from shardkv.wire.limits import LOCK_WAIT_S
+from shardkv.wire.protocol import Turn
 
 PATIENCE_S = 0.9
 """A waiter that has not asked again this long after a reply is passed over."""

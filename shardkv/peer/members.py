@@ -15,12 +15,8 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.codes import Code, is_unknown_method
 from shardkv.errors import Refused, Unavailable
-from shardkv.limits import checked_int
-from shardkv.methods import checked_address
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, unpack_log_id, unpack_membership
 from shardkv.raftlog.net.address import address_text
@@ -28,8 +24,12 @@ from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.refusals import NEEDS_UPGRADE
 from shardkv.raftlog.types import DISK_ID_BITS, LogId, Membership
-from shardkv.replies import code_in, reason_in, reply_array
 from shardkv.store.engine import CannotOpen
+from shardkv.wire.codes import Code, is_unknown_method
+from shardkv.wire.limits import checked_int
+from shardkv.wire.methods import checked_address
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, reason_in, reply_array
 
 ANSWER_S = 1.0
 """How long a peer may take to tell the members."""

@@ -14,7 +14,6 @@ from typing import Any
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
@@ -29,7 +28,6 @@ from shardkv.peer.past import PastKeeper
 from shardkv.peer.replica import ConfigOf, Event, Replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
-from shardkv.protocol import Method
 from shardkv.raftlog import incarnations
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
@@ -51,9 +49,11 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import ConfigAfter
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import DISK_ID_BITS, ZERO, InitialState, LogId, Mode
-from shardkv.replies import code_in, level_in, reply_array
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, level_in, reply_array
 
 CATCH_UP_S = 0.5
 """A follower has caught up if it applies within this time what its leader has committed."""

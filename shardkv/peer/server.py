@@ -2,7 +2,7 @@
 
 A write is proposed, and answered when it is applied. A read waits until the leader has confirmed that it still leads,
 and then reads the state. If it finds a key whose time has come, it waits for an EXPIRE and reads again. READ_SHARD and
-STATUS can be answered by any peer. `shardkv.methods` says which call is served how.
+STATUS can be answered by any peer. `shardkv.wire.methods` says which call is served how.
 
 While expired rows wait to be removed, writes with a ttl are followed by enough EXPIREs to remove more rows than they added.
 A writer's next request comes after these in the log, so it cannot outrun them.
@@ -20,16 +20,12 @@ from typing import Any
 import trio
 
 from shardkv.client.throttle import THROTTLED_BYTES
-from shardkv.codes import Code, error
 from shardkv.failures import Log
-from shardkv.limits import WATCH_S
 from shardkv.machine.expiry import ROWS_PER_EXPIRE
 from shardkv.machine.kv_machine import DUE, VersionedMachine
 from shardkv.machine.watches import Waiting, Watch, Watchers
-from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.calls import Call, Checker, refuse_unknown
 from shardkv.peer.lock_queues import LockQueues
-from shardkv.protocol import Expire, Method, encode_command
 from shardkv.raftlog.authors import ANYBODY, own
 from shardkv.raftlog.machine import (
     Applied,
@@ -42,9 +38,13 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.types import Shortage
-from shardkv.replies import code_in, quiet_position_in, reply_array
 from shardkv.store.engine import ReadTxn
 from shardkv.store.failpoints import failpoint
+from shardkv.wire.codes import Code, error
+from shardkv.wire.limits import WATCH_S
+from shardkv.wire.methods import METHODS, Methods, Way
+from shardkv.wire.protocol import Expire, Method, encode_command
+from shardkv.wire.replies import code_in, quiet_position_in, reply_array
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 

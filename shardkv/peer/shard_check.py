@@ -8,11 +8,11 @@ from contextlib import suppress
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import QUERY, QUERY_FIELDS, routing_of
-from shardkv.codes import Code
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import CodecError
-from shardkv.replies import code_in, decode_reply
 from shardkv.store.engine import FormatMismatch
+from shardkv.wire.codes import Code
+from shardkv.wire.replies import code_in, decode_reply
 
 
 async def compare_shards(controllers: ControllerCaller, shards: int) -> None:

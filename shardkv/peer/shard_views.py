@@ -15,19 +15,19 @@ from typing import Any
 
 import trio
 
-from shardkv.codes import Code, bad_request, error
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import wrong_group
 from shardkv.machine.pages import ROW, read_page
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.peer.calls import Call
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import NotLeader
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.storage import read_applied
 from shardkv.store.engine import ReadTxn
+from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.protocol import Method
 
 IDLE_S = 15.0
 """A view ends after this time without a request."""

@@ -26,16 +26,16 @@ from typing import Any, NamedTuple
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import OLDER_CONTROLLERS, STANDING, TOKENS
-from shardkv.codes import Code
 from shardkv.config import MAX_NUM
 from shardkv.errors import Refused
-from shardkv.limits import checked_int
 from shardkv.machine.group_machine import stored_epoch, stored_shards
 from shardkv.places import EPOCH_FILE, RETIRED_FILE
-from shardkv.protocol import MAX_EPOCH
-from shardkv.replies import decode_reply
 from shardkv.store.directory import inheriting_owner
 from shardkv.store.engine import CannotOpen, ReadTxn
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import checked_int
+from shardkv.wire.protocol import MAX_EPOCH
+from shardkv.wire.replies import decode_reply
 
 
 class Retired(CannotOpen):

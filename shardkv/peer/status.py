@@ -8,7 +8,7 @@ or [term, index].
 from enum import StrEnum
 from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
-from shardkv.codes import Code
+from shardkv.wire.codes import Code
 
 WRITES_LOST = "writes may be lost"
 """How the health of a peer begins that has seen its group contradict its own history."""
@@ -204,7 +204,7 @@ class PeerStatus(BriefStatus):
 
     state_hash: str
     shards: list[list[Any]]
-    """The rows of STATUS (`shardkv.protocol`)."""
+    """The rows of STATUS (`shardkv.wire.protocol`)."""
 
 
 BEFORE_LEVELS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}

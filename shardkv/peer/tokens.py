@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import trio
 
 from shardkv.errors import Refused, Unavailable
-from shardkv.limits import checked_int
 from shardkv.peer.status import UNHEARD_S
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
-from shardkv.replies import Reply
 from shardkv.store.directory import inheriting_owner
+from shardkv.wire.limits import checked_int
+from shardkv.wire.replies import Reply
 
 if TYPE_CHECKING:
     from shardkv.peer.standing import Standing

@@ -17,16 +17,16 @@ from typing import Any
 import trio
 
 from shardkv.client.router import STANDING
-from shardkv.codes import Code, error
 from shardkv.peer.metrics import ProbeServer
 from shardkv.peer.ports import about_the_secret, access_of, listen
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import Problem
-from shardkv.protocol import Method
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import Method
 
 EMPTY = "its directory is empty"
 

@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from shardkv.errors import KvError, Maybe, NotANumber, Refused, SeveralShards, Unavailable
-from shardkv.limits import COMMAND_ITEMS, MAX_STEPS
 from shardkv.machine.reasons import is_overflow
-from shardkv.protocol import Method, Put, SetStep, Step, Transact
 from shardkv.raftlog.codec import too_many_items
 from shardkv.raftlog.net.access import Role
-from shardkv.replies import StepResult, TxnOutcome
+from shardkv.wire.limits import COMMAND_ITEMS, MAX_STEPS
+from shardkv.wire.protocol import Method, Put, SetStep, Step, Transact
+from shardkv.wire.replies import StepResult, TxnOutcome
 
 # --- errors ----------------------------------------------------------------------------------------------------------
 

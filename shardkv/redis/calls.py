@@ -14,9 +14,7 @@ from shardkv.client.api import Client
 from shardkv.client.in_flight import call_each
 from shardkv.client.session import read_result
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.limits import MAX_KEY_BYTES, MAX_STEPS, MAX_TTL_MS
 from shardkv.machine.shards import State
-from shardkv.protocol import Check, DeleteStep, ExpireStep, GetStep, Method, Transact
 from shardkv.raftlog.net.access import Role
 from shardkv.redis.actions import (
     ANY,
@@ -29,8 +27,10 @@ from shardkv.redis.actions import (
 )
 from shardkv.redis.databases import OTHERS, database_of, prefix_of
 from shardkv.redis.patterns import glob, matching
-from shardkv.replies import as_read, statuses_of
 from shardkv.store.records import prefix_stop
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS, MAX_TTL_MS
+from shardkv.wire.protocol import Check, DeleteStep, ExpireStep, GetStep, Method, Transact
+from shardkv.wire.replies import as_read, statuses_of
 
 CURSORS = 4096
 """How many places of unfinished SCANs a peer remembers."""

@@ -9,8 +9,23 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from shardkv.limits import CLOCK_GAP_MS, MAX_STEPS, MAX_TTL_MS
-from shardkv.protocol import (
+from shardkv.raftlog import features
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.types import LEVEL
+from shardkv.redis.actions import (
+    ANY,
+    SYNTAX,
+    TOO_MANY_STEPS,
+    Action,
+    Entry,
+    RedisError,
+    Results,
+    Unsupported,
+    integer,
+    wrong_number,
+)
+from shardkv.wire.limits import CLOCK_GAP_MS, MAX_STEPS, MAX_TTL_MS
+from shardkv.wire.protocol import (
     IF_EARLIER,
     IF_EXPIRING,
     IF_LASTING,
@@ -29,22 +44,7 @@ from shardkv.protocol import (
     Step,
     Transact,
 )
-from shardkv.raftlog import features
-from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import LEVEL
-from shardkv.redis.actions import (
-    ANY,
-    SYNTAX,
-    TOO_MANY_STEPS,
-    Action,
-    Entry,
-    RedisError,
-    Results,
-    Unsupported,
-    integer,
-    wrong_number,
-)
-from shardkv.replies import KeyRead, as_number, as_outcome, as_read
+from shardkv.wire.replies import KeyRead, as_number, as_outcome, as_read
 
 
 class _Clock(NamedTuple):

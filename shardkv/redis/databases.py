@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from shardkv.protocol import Step, Transact
 from shardkv.redis.actions import Action, RedisError, integer
+from shardkv.wire.protocol import Step, Transact
 
 DATABASES = 16
 OTHERS = b"__redis_db"

@@ -7,18 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
-from shardkv.arguments import key_bytes
 from shardkv.client.api import Client
 from shardkv.client.in_flight import call_each
 from shardkv.client.session import get_result, read_result
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
-from shardkv.protocol import (
-    DeleteStep,
-    ExpiryStep,
-    Method,
-    Put,
-)
 from shardkv.redis.actions import (
     REPLY_BYTES,
     Action,
@@ -27,7 +20,14 @@ from shardkv.redis.actions import (
     joined,
     split,
 )
-from shardkv.replies import (
+from shardkv.wire.arguments import key_bytes
+from shardkv.wire.protocol import (
+    DeleteStep,
+    ExpiryStep,
+    Method,
+    Put,
+)
+from shardkv.wire.replies import (
     KeyRead,
     StepResult,
     reads_of,

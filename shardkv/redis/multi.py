@@ -7,13 +7,13 @@ from functools import partial
 from typing import Any
 
 from shardkv.client.api import Client
-from shardkv.limits import MAX_STEPS
-from shardkv.protocol import Transact
 from shardkv.redis.actions import Action, Queued, RedisError, Results, Unsupported, answers, size_of
 from shardkv.redis.connection import Connection
 from shardkv.redis.databases import in_database, prefix_of, selected
 from shardkv.redis.jobs import read_at_once, watched
 from shardkv.redis.protocol import ABORTED, COMMAND_BYTES
+from shardkv.wire.limits import MAX_STEPS
+from shardkv.wire.protocol import Transact
 
 
 def begin(connection: Connection) -> str | RedisError:

@@ -4,14 +4,6 @@ from __future__ import annotations
 
 from hashlib import sha1
 
-from shardkv.protocol import (
-    AddStep,
-    Check,
-    DeleteStep,
-    ExpireStep,
-    GetStep,
-    Transact,
-)
 from shardkv.raftlog.net.access import Role
 from shardkv.redis.actions import (
     Action,
@@ -22,7 +14,15 @@ from shardkv.redis.actions import (
     integer,
 )
 from shardkv.redis.commands import held, set_if_equal
-from shardkv.replies import as_outcome, as_read
+from shardkv.wire.protocol import (
+    AddStep,
+    Check,
+    DeleteStep,
+    ExpireStep,
+    GetStep,
+    Transact,
+)
+from shardkv.wire.replies import as_outcome, as_read
 
 
 def _release(key: bytes, token: bytes) -> Action:

@@ -33,11 +33,8 @@ import trio
 from shardkv.client import compare  # noqa: F401  # the client loads it late, when the package may have been upgraded
 from shardkv.client.api import Client, make_client
 from shardkv.client.router import Router
-from shardkv.codes import Code
 from shardkv.errors import KvError, Maybe
 from shardkv.failures import contain
-from shardkv.limits import MAX_PAGE_ROWS, MAX_STEPS
-from shardkv.protocol import Check, Method, Put, Step, Transact, encode_command
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import RequestSink
@@ -79,7 +76,10 @@ from shardkv.redis.databases import in_database, prefix_of
 from shardkv.redis.jobs import STEPS_TOGETHER, Job, ReplyTooLarge
 from shardkv.redis.protocol import COMMAND_BYTES, TOO_LONG, encode
 from shardkv.redis.scripts import EXTEND, SCRIPTS, script_of
-from shardkv.replies import (
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_PAGE_ROWS, MAX_STEPS
+from shardkv.wire.protocol import Check, Method, Put, Step, Transact, encode_command
+from shardkv.wire.replies import (
     OK_FIELDS,
     KeyRead,
     Reply,

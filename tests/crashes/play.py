@@ -24,10 +24,10 @@ from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.network import SimNetwork
-from shardkv.tools.testkit.sim_cluster.points import kill_all, watching
-from shardkv.tools.testkit.sim_cluster.watch import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import run_virtual
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.config_store import NEXT, Change, LocalStore, pack_change
 from shardkv.ctrler.controller import Controller
@@ -23,11 +22,12 @@ from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import InstallChunk, LiveChunk, Method, Put, decode_command
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Applied, NotLeader, plain
 from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import InstallChunk, LiveChunk, Method, Put, decode_command
 from tests.shardkv.boxes import Box
 
 CALL_S = 0.001

@@ -2,11 +2,11 @@
 
 import trio
 
-from shardkv.codes import Code, error
 from shardkv.ctrler.api import METHODS, Control
 from shardkv.ctrler.service import ControllerService
 from shardkv.peer.calls import Checker
 from shardkv.raftlog.net.access import Role
+from shardkv.wire.codes import Code, error
 
 
 class Request:

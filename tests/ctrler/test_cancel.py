@@ -12,8 +12,8 @@ from shardkv.ctrler.config_store import NEXT, Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.move_calls import SILENCE_S, MoveCalls
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import Keep, decode_command
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.wire.protocol import Keep, decode_command
 from tests.support.reconfiguration import outcome_of, serves_all, serving, stops_at, with_two_groups
 
 pytestmark = pytest.mark.virtual

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.attempt import MOVES_AT_ONCE
 from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.moves import LOSS_S
-from shardkv.protocol import Install, encode_command
-from shardkv.shard_copy import summary_without_source
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Install, encode_command
+from shardkv.wire.shard_copy import summary_without_source
 from tests.support.reconfiguration import outcome_of, stops_at
 
 pytestmark = pytest.mark.virtual

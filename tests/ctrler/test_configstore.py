@@ -8,11 +8,11 @@ from typing import Any, cast
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.ctrler.config_store import LocalStore
 from shardkv.errors import Maybe, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.machine import NotLeader, NotTaken, ReplicatedStateMachine, Unknown
+from shardkv.wire.codes import Code
 
 pytestmark = pytest.mark.virtual
 

@@ -6,16 +6,16 @@ import pytest
 import trio
 
 from shardkv.client.throttle import THROTTLED_BYTES
-from shardkv.codes import Code, error
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MOVES_AT_ONCE
 from shardkv.ctrler.copy_progress import FROZEN_BYTES, LOSSES_MAX, NOTE_EVERY_S
 from shardkv.ctrler.freeze_limit import GIVE_WAY_S, FreezeLimit
 from shardkv.ctrler.move_calls import SILENCE_S
-from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, LiveChunk, Method, Note, SetStep, Transact
 from shardkv.raftlog.features import LIVE_MOVES
 from shardkv.raftlog.window import FIRST_PAGE_BYTES
-from shardkv.shard_copy import EMPTY_SUMMARY
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import DeleteShard, Freeze, Install, InstallChunk, LiveChunk, Method, Note, SetStep, Transact
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.ctrler.fakes import at, on_fakes
 
 pytestmark = pytest.mark.virtual

@@ -22,10 +22,10 @@ from shardkv.ctrler.copy_progress import (
     CopyProgress,
     fits_a_page,
 )
-from shardkv.limits import MAX_COPY_ROWS
 from shardkv.raftlog.features import LIVE_MOVES
-from shardkv.replies import ShardPage, ShardStatus
-from shardkv.shard_copy import EMPTY_SUMMARY, live_position
+from shardkv.wire.limits import MAX_COPY_ROWS
+from shardkv.wire.replies import ShardPage, ShardStatus
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, live_position
 
 pytestmark = pytest.mark.virtual
 

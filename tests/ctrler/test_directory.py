@@ -5,13 +5,13 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.codes import Code, error
 from shardkv.config import MAX_SERVERS
 from shardkv.ctrler.config_store import addresses_key
 from shardkv.ctrler.identities import any_has_identity, identities_of
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import DeleteShard, Identify, InstallChunk, Method, encode_command
 from shardkv.raftlog import features
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import DeleteShard, Identify, InstallChunk, Method, encode_command
 from tests.ctrler.fakes import at, lost, on_fakes, peers
 
 pytestmark = pytest.mark.virtual

@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.codes import Code, error
 from shardkv.config import MAX_NUM
 from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
@@ -15,7 +14,11 @@ from shardkv.ctrler.repairs import GAP, REPAIRS
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
-from shardkv.protocol import (
+from shardkv.raftlog import features
+from shardkv.raftlog.net.base import Denied
+from shardkv.raftlog.types import LEVEL
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import (
     DeleteShard,
     Freeze,
     Identify,
@@ -27,11 +30,8 @@ from shardkv.protocol import (
     RaiseFloor,
     encode_command,
 )
-from shardkv.raftlog import features
-from shardkv.raftlog.net.base import Denied
-from shardkv.raftlog.types import LEVEL
-from shardkv.replies import Holding, Holdings
-from shardkv.shard_copy import EMPTY_SUMMARY, first_count
+from shardkv.wire.replies import Holding, Holdings
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, first_count
 from tests.ctrler.fakes import at, on_fakes, peers, silence
 
 pytestmark = pytest.mark.virtual

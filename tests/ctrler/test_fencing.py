@@ -13,17 +13,17 @@ from shardkv.client.api import make_client
 from shardkv.client.controller_caller import ALL_S, ControllerCaller
 from shardkv.client.group_caller import Attempt, GroupCaller
 from shardkv.client.router import FRESH_S
-from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
 from shardkv.peer.standing import OwnPast, Retired, Standing
 from shardkv.places import Contacts
 from shardkv.raftlog.net.base import TurnedAway
-from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
-from shardkv.tools.simulate.twins import start_twin
+from shardkv.tools.simulate.duplicate_group import start_twin
+from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
 from tests.support.recovery import IN, disk_of, recover, with_keys
 
 pytestmark = pytest.mark.virtual

@@ -7,7 +7,7 @@ import pytest
 from shardkv.config import ShardConfig
 from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused, Unavailable
-from shardkv.replies import ShardStatus
+from shardkv.wire.replies import ShardStatus
 
 pytestmark = pytest.mark.virtual
 

@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 
-from shardkv.codes import Code, error
 from shardkv.config import MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import METHODS, TEXT_MAX, Control, ControllerClient
@@ -13,6 +12,7 @@ from shardkv.ctrler.config_store import FORMAT, unpack_config, unpack_group, unp
 from shardkv.ctrler.first_change import unpack_restoring
 from shardkv.errors import Maybe, Refused
 from shardkv.raftlog.codec import CodecError, dumps
+from shardkv.wire.codes import Code, error
 
 pytestmark = pytest.mark.virtual
 

@@ -6,10 +6,10 @@ from shardkv.config import shard_of
 from shardkv.ctrler import freeze_limit
 from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.moves import Mover
-from shardkv.protocol import Freeze, encode_command
 from shardkv.raftlog import features
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import Freeze, encode_command
 
 pytestmark = pytest.mark.virtual
 

@@ -9,22 +9,22 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed, pack_restoring, renewed_incarnation
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.protocol import Identify, InstallChunk, Put, encode_command, for_group, in_epoch
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.backup.restore import announce
-from shardkv.tools.inspect.read.wording import Narrator
-from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
-from shardkv.tools.simulate.twins import start_twin, twin_is_refused
+from shardkv.tools.inspect.disk.entry_text import Narrator
+from shardkv.tools.simulate.duplicate_group import start_twin, twin_is_refused
+from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Identify, InstallChunk, Put, encode_command, for_group, in_epoch
 from tests.shardkv.boxes import Box, install_empty
 from tests.support.recovery import IN, KEYS, lose_controllers_while, state_of, with_keys
 

@@ -14,7 +14,6 @@ from shardkv.ctrler.freeze_limit import FreezeLimit
 from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused
-from shardkv.protocol import LiveChunk
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
@@ -23,6 +22,7 @@ from shardkv.tools.cli.change_progress import progress_bar, shard_lines
 from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, WatchedMachine
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import LiveChunk
 
 pytestmark = pytest.mark.virtual
 

@@ -7,16 +7,16 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MOVES_AT_ONCE
 from shardkv.ctrler.config_store import NEXT, pack_config, unpack_config
 from shardkv.ctrler.fan_out import BATCHES_MAX, in_batches
 from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused
-from shardkv.replies import ShardStatus
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.replies import ShardStatus
 from tests.measure import many_groups
 
 pytestmark = pytest.mark.virtual

@@ -16,13 +16,13 @@ from shardkv.ctrler.move_types import Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State
-from shardkv.protocol import Install, Put, encode_command
 from shardkv.raftlog.types import LEVEL
 from shardkv.raftlog.window import Window
-from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Install, Put, encode_command
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 
 pytestmark = pytest.mark.virtual
 

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.codes import Code, error
 from shardkv.config import MAX_SERVERS
 from shardkv.ctrler.api import METHODS, Control, Repair
 from shardkv.ctrler.change_queue import REPEATS_MAX, WANTED_S
@@ -14,13 +13,14 @@ from shardkv.ctrler.config_store import CURRENT, TOKENS
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
 from shardkv.ctrler.repairs import RECOVERY, REPAIRS
 from shardkv.ctrler.service import CLEAN_MAX_S, IDLE_S, SERVING_MAX, configuration
-from shardkv.methods import Row, Way
 from shardkv.peer.calls import Checker
-from shardkv.protocol import DeleteShard, Freeze, Identify, Install, Method, Put
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
+from shardkv.wire.codes import Code, error
+from shardkv.wire.methods import Row, Way
+from shardkv.wire.protocol import DeleteShard, Freeze, Identify, Install, Method, Put
 from tests.ctrler.fakes import on_fakes, peers
 from tests.ctrler.served import Request, blocked, started
 

@@ -12,8 +12,8 @@ from shardkv.ctrler.repairs import RECOVERY
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.tokens import TOKENS_MAX, Grant
-from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep
 from shardkv.raftlog.net.access import Role
+from shardkv.wire.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep
 from tests.ctrler.fakes import at, lost, on_fakes, silence
 
 pytestmark = pytest.mark.virtual

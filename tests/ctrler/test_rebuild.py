@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CleanupTask
@@ -17,16 +16,17 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.peer.standing import OwnPast, Standing
 from shardkv.peer.tokens import TokenWatch
-from shardkv.protocol import DeleteShard, ListShards, Put, decode_command, encode_command, in_epoch
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.types import LogId
-from shardkv.replies import Holding, Holdings
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import DeleteShard, ListShards, Put, decode_command, encode_command, in_epoch
+from shardkv.wire.replies import Holding, Holdings
 from tests.support.recovery import KEYS, SHARDS, has_all_keys, lose_controllers_while, standing_of, state_of
 
 pytestmark = pytest.mark.virtual

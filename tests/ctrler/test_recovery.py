@@ -7,15 +7,12 @@ from contextlib import suppress
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.standing import OwnPast, Retired, refuse_if_retired
-from shardkv.protocol import DeleteShard, Freeze, InstallChunk, encode_command
 from shardkv.raftlog.storage import read_hard
-from shardkv.replies import Hint
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import Header, open_backup
 from shardkv.tools.backup.floor import SINCE_MS, floor_for
@@ -23,8 +20,11 @@ from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.backup import described
 from shardkv.tools.recovery.copies import Cluster, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import DeleteShard, Freeze, InstallChunk, encode_command
+from shardkv.wire.replies import Hint
 from tests.support.recovery import (
     IN,
     KEYS,

@@ -20,7 +20,7 @@ from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.recovery.copies import ShardCopy
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
 from tests.support.recovery import IN, KEYS, disk_of, recover, with_keys
 
 pytestmark = pytest.mark.virtual

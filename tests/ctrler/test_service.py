@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from shardkv.client.api import make_group_client
-from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT
@@ -22,6 +21,7 @@ from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import NetConditions, SimRequest
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
 
 pytestmark = pytest.mark.virtual
 

@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from shardkv.ctrler.recovery import retire
-from shardkv.protocol import DeleteShard, Freeze
 from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
+from shardkv.wire.protocol import DeleteShard, Freeze
 from tests.ctrler.fakes import on_fakes
 
 pytestmark = pytest.mark.virtual

@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.codes import Code, error
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MOVES_AT_ONCE
 from shardkv.ctrler.cleanup import DELETE_S, DELETES_AT_ONCE
@@ -15,10 +14,11 @@ from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.moves import LOSS_S
 from shardkv.ctrler.shard_sizes import FRESH_S, ShardSizes
 from shardkv.errors import KvError, Refused
-from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, LiveChunk, Method, Note
 from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
-from shardkv.shard_copy import EMPTY_SUMMARY, encode_entries
+from shardkv.wire.codes import Code, error
+from shardkv.wire.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, LiveChunk, Method, Note
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, encode_entries
 from tests.ctrler.fakes import at, on_fakes, silence
 
 pytestmark = pytest.mark.virtual

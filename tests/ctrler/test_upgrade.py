@@ -3,17 +3,17 @@
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.api import upgrade
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import Maybe, NotANumber, Refused
-from shardkv.protocol import Method
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.types import LEVEL
-from shardkv.replies import reply_array
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimPeer
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import reply_array
 
 pytestmark = pytest.mark.virtual
 

@@ -15,10 +15,10 @@ from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.config_store import LocalStore
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import NoKey, Refused
-from shardkv.protocol import Install, encode_command
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.net.access import Role, Token
-from shardkv.shard_copy import EMPTY_SUMMARY
+from shardkv.wire.protocol import Install, encode_command
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.ctrler.fakes import at, on_fakes, peers
 from tests.ctrler.served import started
 

@@ -17,15 +17,46 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from shardkv.client.router import Routing, decode_routing, encode_routing
-from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
-from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, encode_row, is_row, row_hash
-from shardkv.methods import METHODS
 from shardkv.peer.metrics import request_line
 from shardkv.peer.tokens import checked_grants
-from shardkv.protocol import (
+from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, operation_of
+from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
+from shardkv.raftlog.net import frames
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.tls import _expires_s, named_token
+from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.snapshot import unpack_chunk
+from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
+from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId
+from shardkv.redis.actions import RedisError, answers, joined, split
+from shardkv.redis.commands import key_commands
+from shardkv.redis.patterns import glob
+from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
+from shardkv.redis.scripts import SCRIPTS
+from shardkv.store.data_file import check_pages, verify_pages
+from shardkv.store.directory import DATA_FILE
+from shardkv.store.engine import StoreError, WriteTxn
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.stamp import Stamp, read_stamp
+from shardkv.tools.backup import file as backup
+from shardkv.tools.backup import frames as file_frames
+from shardkv.tools.backup.source import checked_rows
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
+from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.tools.inspect.copies import export
+from shardkv.tools.testkit.history.history import BadHistory, Op, to_line
+from shardkv.tools.testkit.history.history_file import read_any
+from shardkv.tools.testkit.history.linearizability import VersionedModel
+from shardkv.tools.testkit.history.models import RegisterModel
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_VALUE_BYTES
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import (
     AddStep,
     AppendStep,
     Check,
@@ -50,39 +81,8 @@ from shardkv.protocol import (
     decode_command,
     encode_command,
 )
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
-from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, operation_of
-from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
-from shardkv.raftlog.net import frames
-from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.tls import _expires_s, named_token
-from shardkv.raftlog.recovery import recover
-from shardkv.raftlog.snapshot import unpack_chunk
-from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
-from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId
-from shardkv.redis.actions import RedisError, answers, joined, split
-from shardkv.redis.commands import key_commands
-from shardkv.redis.patterns import glob
-from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
-from shardkv.redis.scripts import SCRIPTS
-from shardkv.replies import decode_reply, number_of, outcome_of
-from shardkv.shard_copy import decode_entries, encode_entries, summary_without_source
-from shardkv.store.data_file import check_pages, verify_pages
-from shardkv.store.directory import DATA_FILE
-from shardkv.store.engine import StoreError, WriteTxn
-from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.backup import file as backup
-from shardkv.tools.backup import frames as file_frames
-from shardkv.tools.backup.source import checked_rows
-from shardkv.tools.backup.spool import Spool
-from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
-from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.inspect.write import export
-from shardkv.tools.testkit.history.history import BadHistory, Op, to_line
-from shardkv.tools.testkit.history.history_file import read_any
-from shardkv.tools.testkit.history.linearizability import VersionedModel
-from shardkv.tools.testkit.history.models import RegisterModel
+from shardkv.wire.replies import decode_reply, number_of, outcome_of
+from shardkv.wire.shard_copy import decode_entries, encode_entries, summary_without_source
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
 AT = AppliedAt(LogId(1, 1), 1000, LEVEL)

@@ -37,7 +37,6 @@ import trio
 import shardkv
 from shardkv.errors import KvError
 from shardkv.peer.tokens import ASK_S
-from shardkv.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role, Token, token_id
@@ -50,6 +49,7 @@ from shardkv.redis.protocol import encode
 from shardkv.tools.cluster.files.settings import certificate_files, new_token, read_settings, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
+from shardkv.wire.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
 
 SECONDS = 4.0
 ROUNDS = 3

@@ -11,13 +11,13 @@ from itertools import islice
 from pathlib import Path
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, fill_log, fill_state, state_tables, write_hard
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Member, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.inspect.write.export import BATCH_ROWS
+from shardkv.tools.inspect.copies.export import BATCH_ROWS
+from shardkv.wire.protocol import Put, encode_command
 
 MEMBERS = Membership((Member(0, 1),))
 TERM = 2

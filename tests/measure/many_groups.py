@@ -25,10 +25,10 @@ from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.remote import survey
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.unfinished import Situation
-from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 

@@ -42,13 +42,11 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.client.group_caller import GroupCaller
-from shardkv.codes import Code
 from shardkv.errors import KvError
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.protocol import Install, Method, Put, decode_command, encode_command
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.messages import (
     AppendEntries,
@@ -74,16 +72,18 @@ from shardkv.raftlog.net.frames import (
 )
 from shardkv.raftlog.storage import read_applied, read_base, read_boot, read_entries, read_hard
 from shardkv.raftlog.types import HardState, LogId
-from shardkv.replies import OK_FIELDS, decode_reply, reply_array
-from shardkv.shard_copy import summary_without_source
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network, peer_status, peer_statuses
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.state import overlaid
-from shardkv.tools.inspect.read.verify import verify_peer
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.stored_state import overlaid
+from shardkv.tools.inspect.disk.verify import verify_peer
 from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, Step, Talk
 from shardkv.tools.testkit.powercut.recording import BadTrace, strace_command
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Install, Method, Put, decode_command, encode_command
+from shardkv.wire.replies import OK_FIELDS, decode_reply, reply_array
+from shardkv.wire.shard_copy import summary_without_source
 from tests.powercut.peer_load import CLUSTER, GID, SHARDS, Plan, die_with_parent, spec_of, value_of
 
 

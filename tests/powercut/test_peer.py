@@ -8,9 +8,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.peer.raft_replica import create_peer
-from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -30,15 +28,17 @@ from shardkv.raftlog.net.frames import (
     encode_reply,
     encode_request,
 )
-from shardkv.raftlog.net.life import ALIVE, MOVING
+from shardkv.raftlog.net.keepalive import ALIVE, MOVING
 from shardkv.raftlog.storage import LOG_TABLES, index_key, read_hard, write_hard
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.testkit.powercut.disk import END
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method, Put, encode_command
 from tests.powercut.peer import PeerWitness, check, number_of
 from tests.powercut.peer_load import CLUSTER, GID, spec_of, value_of
 from tests.support.powercut import powercut
-from tests.tools.testkit.powercut.tape import Tape
+from tests.tools.testkit.powercut.manual_recording import Tape
 
 ME, OTHER, CLIENT = 0, 1, 9
 

@@ -3,12 +3,12 @@
 import pytest
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.machine import Operation, decode_operations, encode_operations, operation_of
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
 from shardkv.tools.testkit.sim_cluster.group import start_group
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import Put, encode_command
 from tests.support.raft_groups import stored
 
 ID = bytes(range(8))

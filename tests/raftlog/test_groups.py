@@ -16,7 +16,6 @@ from shardkv.client.api import Client
 from shardkv.client.group_caller import FIRST_LATE_S
 from shardkv.errors import Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import plain
@@ -28,6 +27,7 @@ from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer, server_name
 from shardkv.tools.testkit.sim_cluster.network import SimRequest
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Put, encode_command
 from tests.support.raft_groups import client
 
 CHECKOUT = Path(__file__).resolve().parents[2]

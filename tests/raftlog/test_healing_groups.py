@@ -19,7 +19,7 @@ from shardkv.raftlog.storage import HARD_COPY, index_key
 from shardkv.raftlog.types import Mode, ReplacementRefused
 from shardkv.store.engine import EngineFenced
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.raft_groups import SMALL, client, disk, put_some, whole
 

@@ -6,7 +6,6 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import AddStep, Put, Transact, encode_command
 from shardkv.raftlog.codec import CodecError, dumps, loads, pack_entry, pack_membership, unpack_entry, unpack_membership
 from shardkv.raftlog.levels import GroupLevel, NotRaised
 from shardkv.raftlog.limits import NodeLimits
@@ -32,6 +31,7 @@ from shardkv.store.stamp import Stamp, read_stamp, write_stamp
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
 from shardkv.tools.testkit.sim_cluster.group import start_group
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import AddStep, Put, Transact, encode_command
 
 OLD = Membership((Member(0, 1),), level=1)
 NEW = replace(OLD, level=2)

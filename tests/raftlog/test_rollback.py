@@ -22,7 +22,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, Mode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.raftlog.script_runner import Script
 from tests.support.raft_groups import SMALL, client, disk, put_some, whole

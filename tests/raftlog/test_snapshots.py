@@ -12,7 +12,6 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Command, DeleteShard, Freeze, Install, Method, Put, encode_command
 from shardkv.raftlog import storage
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.config import RaftConfig
@@ -23,12 +22,13 @@ from shardkv.raftlog.net.frames import decode_messages
 from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, _ReadAhead, row_name, unpack_chunk
 from shardkv.raftlog.storage import fill_state, read_slot, state_tables
 from shardkv.raftlog.types import LEVEL
-from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Command, DeleteShard, Freeze, Install, Method, Put, encode_command
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.raftlog.script_runner import Script
 
 pytestmark = pytest.mark.virtual

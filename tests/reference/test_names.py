@@ -9,16 +9,16 @@ from pathlib import Path
 import click
 import pytest
 
-from shardkv.codes import Code
 from shardkv.ctrler import api
-from shardkv.methods import METHODS
-from shardkv.protocol import Method, Tag
 from shardkv.raftlog.net.frames import PROTOCOLS, Answer
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
 from shardkv.tools.cluster.files.setting_table import KEYS, File, variable_name
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Method, Tag
 from tests.reference import commands_page
 from tests.reference.pages import PAGES, ROOT, code, rows, section, surface
 from tests.surface.names import commands

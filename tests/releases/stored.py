@@ -17,7 +17,7 @@ from shardkv.store.records import prefix_stop
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.inspect.read.directory import open_peer
+from shardkv.tools.inspect.disk.peer_directory import open_peer
 
 HERE = Path(__file__).parent
 FIRST = "b7a370e"

@@ -8,9 +8,9 @@ import trio
 
 import shardkv
 from shardkv.machine.shards import State
-from shardkv.shard_copy import is_live_position
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.state import overlaid
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.stored_state import overlaid
+from shardkv.wire.shard_copy import is_live_position
 from tests.releases.stored import HERE, call, expected, unpack, use
 from tests.support.waiting import until
 

@@ -27,9 +27,9 @@ from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.files.toml_file import TomlTable
 from shardkv.tools.cluster.procedures.rolling_upgrade import stored_level
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.read.directory import structure_findings
-from shardkv.tools.inspect.write.export import restore_peer
+from shardkv.tools.inspect.copies.export import restore_peer
+from shardkv.tools.inspect.disk.peer_directory import structure_findings
+from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.migration import new_peers, old_cluster
 from shardkv.tools.migration.old_rules import OldMachine, old_shard_of
 from shardkv.tools.serve import serve

@@ -18,7 +18,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import read_settings, settings_text, write_manifest
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import serve_command
-from shardkv.tools.inspect.write import export
+from shardkv.tools.inspect.copies import export
 
 pytestmark = pytest.mark.real_starts
 

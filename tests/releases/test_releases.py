@@ -14,7 +14,7 @@ from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.backup.floor import floor_for
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import backups
-from shardkv.tools.inspect.write.export import restore_peer
+from shardkv.tools.inspect.copies.export import restore_peer
 from tests.releases.stored import FIRST, RELEASES, call, expected, unpack, use
 from tests.support.restores import lasting_state
 

@@ -3,20 +3,20 @@
 import pytest
 
 from shardkv.client.session import failure_of
-from shardkv.codes import is_unknown_method, unknown_method
 from shardkv.ctrler import refusals
 from shardkv.failures import FAILED
-from shardkv.limits import COMMAND_ITEMS
 from shardkv.machine.reasons import Reason, impossible, in_words
 from shardkv.raftlog.codec import too_many_items
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.refusals import NO_MAJORITY
 from shardkv.raftlog.types import REPAIRED, LogId
 from shardkv.redis.actions import error_of
-from shardkv.replies import decode_reply
 from shardkv.tools.common.recovery_text import NO_COPY, Taken, backup_source, may_have, part, peer_source, source_of
-from shardkv.tools.inspect.phrases import STORED_STATE, is_token_or_operator, token_words
-from shardkv.tools.inspect.read.token_names import token_name
+from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE, is_token_or_operator, token_words
+from shardkv.wire.codes import is_unknown_method, unknown_method
+from shardkv.wire.limits import COMMAND_ITEMS
+from shardkv.wire.replies import decode_reply
 
 pytestmark = pytest.mark.real_starts
 

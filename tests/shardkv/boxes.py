@@ -2,17 +2,17 @@
 
 from typing import Any
 
-from shardkv.codes import bad_request
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.methods import METHODS
-from shardkv.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Method, encode_command
 from shardkv.raftlog.codec import CodecError, array, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, plain
 from shardkv.raftlog.sessions import SESSIONS_MAX, apply_operation
 from shardkv.raftlog.types import LEVEL, LogId
-from shardkv.shard_copy import EMPTY_SUMMARY, unpack_summary
 from shardkv.store.engine import ReadTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.wire.codes import bad_request
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Method, encode_command
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, unpack_summary
 
 
 class Box:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from shardkv.codes import Code
 from shardkv.config import shard_of
-from shardkv.protocol import (
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import (
     KEEP_TTL,
     AddStep,
     AppendStep,

@@ -14,13 +14,10 @@ import trio
 
 from shardkv.client.api import find_token
 from shardkv.client.router import Routing, encode_routing
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.reasons import in_words
-from shardkv.methods import METHODS
 from shardkv.peer.calls import Gate
-from shardkv.protocol import Method
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.base import Request, RequestSink
@@ -29,6 +26,9 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.redis.server import RedisServer, clients_of
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Method
 from tests.shardkv.boxes import Box, install_empty
 
 LIMIT_S = 100.0

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from shardkv.arguments import key_bytes, value_bytes, version_number
 from shardkv.errors import Refused
+from shardkv.wire.arguments import key_bytes, value_bytes, version_number
 
 
 def test_keys_and_values_of_every_kind() -> None:

@@ -5,15 +5,15 @@ from typing import get_args
 
 import pytest
 
-from shardkv import protocol as p
-from shardkv.codes import Code
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import COMMANDS, STEPS, Sender, Tag, decode_command, encode_command
 from shardkv.raftlog.machine import Operation
-from shardkv.replies import decode_reply, ok_fields, outcome_of
-from shardkv.shard_copy import EMPTY_SUMMARY
-from shardkv.tools.inspect.read.wording import Narrator, has_written
+from shardkv.tools.inspect.disk.entry_text import Narrator, has_written
+from shardkv.wire import protocol as p
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import COMMANDS, STEPS, Sender, Tag, decode_command, encode_command
+from shardkv.wire.replies import decode_reply, ok_fields, outcome_of
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.reference.pages import section
 from tests.shardkv.boxes import Box, install_empty
 

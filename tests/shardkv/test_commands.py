@@ -6,11 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv import protocol
-from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_NUM
-from shardkv.limits import MAX_ENTRIES_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, TooLarge
-from shardkv.protocol import (
+from shardkv.raftlog.codec import CodecError, dumps, loads
+from shardkv.raftlog.machine import encode_operations, plain
+from shardkv.raftlog.types import MAX_ENTRY_BYTES
+from shardkv.wire import protocol
+from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.limits import MAX_ENTRIES_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, TooLarge
+from shardkv.wire.protocol import (
     AddStep,
     Check,
     Command,
@@ -29,11 +32,8 @@ from shardkv.protocol import (
     decode_command,
     encode_command,
 )
-from shardkv.raftlog.codec import CodecError, dumps, loads
-from shardkv.raftlog.machine import encode_operations, plain
-from shardkv.raftlog.types import MAX_ENTRY_BYTES
-from shardkv.replies import Hint, Reply, decode_reply, hint_of, ok_fields
-from shardkv.shard_copy import EMPTY_SUMMARY, decode_entries, encode_entries
+from shardkv.wire.replies import Hint, Reply, decode_reply, hint_of, ok_fields
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, decode_entries, encode_entries
 
 GOLDEN: list[tuple[Command, str]] = [
     (Put(b"k", b"v", 0), "8401416b417600"),

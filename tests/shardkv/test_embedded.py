@@ -19,12 +19,12 @@ from click.testing import CliRunner
 import shardkv
 from shardkv import txn
 from shardkv.client.api import Client
-from shardkv.codes import Code
 from shardkv.embedded.connection import Connection
-from shardkv.protocol import Method
 from shardkv.store.failpoints import arm
 from shardkv.tools.cli.data import with_client
 from shardkv.tools.cli.main import cli
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 from tests.store.helpers import disarm_all
 from tests.support.client_calls import awaited, blocked, check_calls, from_everywhere
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.limits import MAX_KEY_BYTES, MAX_STEPS
-from shardkv.protocol import Check, GetStep, SetStep, Transact, decode_command, encode_command
-from shardkv.put_batches import decode_puts, encode_puts
 from shardkv.raftlog.codec import CodecError
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS
+from shardkv.wire.protocol import Check, GetStep, SetStep, Transact, decode_command, encode_command
+from shardkv.wire.put_batches import decode_puts, encode_puts
 
 KEYS = st.sampled_from([0, 1, 23, 24, 255, 256, MAX_KEY_BYTES]).flatmap(lambda n: st.binary(min_size=n, max_size=n))
 VALUES = st.sampled_from([0, 23, 24, 255, 256, 65535]).map(bytes) | st.binary(max_size=5)

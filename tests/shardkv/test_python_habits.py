@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.arguments import ttl_ms
+from shardkv.wire.arguments import ttl_ms
 
 
 def test_dir_and_tab_completion_show_the_public_names() -> None:

@@ -11,15 +11,15 @@ import trio
 
 from shardkv import txn
 from shardkv.client.api import make_client, make_group_client
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.errors import Maybe, Refused, VersionMismatch
-from shardkv.protocol import Check, ExpireStep, GetStep, Method, SetStep, Transact
 from shardkv.raftlog.codec import CodecError
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.jobs import watched
-from shardkv.replies import (
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Check, ExpireStep, GetStep, Method, SetStep, Transact
+from shardkv.wire.replies import (
     Change,
     Changes,
     KeyRead,

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 
 from shardkv.config import shard_of
 from shardkv.machine.versioned import HASH_MODULUS, encode_row, row_hash
-from shardkv.shard_copy import encode_entries
 from shardkv.tools.backup.file import BackupReader, BackupWriter, Header, ShardHead
 from shardkv.tools.backup.sorter import Sorter
 from shardkv.tools.backup.source import checked_rows
+from shardkv.wire.shard_copy import encode_entries
 
 ROWS = {b"": encode_row(1, b"empty"), **{b"k%d" % n: encode_row(n + 1, b"v%d" % n) for n in range(12)}}
 WALL_MS = 1_800_000_000_000

@@ -6,13 +6,13 @@ from pathlib import Path
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.cut_entries import cut_files, read_cut_entries
 from shardkv.peer.disk import open_disk
-from shardkv.protocol import Put, encode_command
 from shardkv.raftlog import storage
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import Entry, EntryKind, HardState, InitialState, LogId, Member, Membership
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
+from shardkv.wire.protocol import Put, encode_command
 
 CLUSTER = b"c" * 16
 STAMP = Stamp("log", CLUSTER, 1, 0, 7)

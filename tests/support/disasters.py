@@ -7,11 +7,11 @@ from itertools import count
 
 import trio
 
-from shardkv.protocol import Put, decode_command
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import LOG_TABLES, read_entries
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.wire.protocol import Put, decode_command
 
 DEADLINE_S = 30
 KILLED_AFTER_ONE_SHARD = """

@@ -10,11 +10,11 @@ from typing import Any
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT, NEXT, Change, pack_change, pack_config
-from shardkv.protocol import Command, Put
 from shardkv.raftlog.storage import LOG_TABLES, read_hard, write_hard
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.judge.verdict import judge
-from tests.tools.inspect.made import NOON_MS, Made, commands, noop
+from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.wire.protocol import Command, Put
+from tests.tools.inspect.peer_builder import NOON_MS, Made, commands, noop
 
 LOG = [noop(2, 2, 0), *commands(3, 9, 2)]
 

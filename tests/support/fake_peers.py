@@ -12,9 +12,9 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Control
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.status import PeerStatus
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, Denied, WrongServer
 from shardkv.raftlog.types import Member, Membership
+from shardkv.wire.protocol import Method
 
 NEW_KEYS = ("members", "followers", "controllers_unheard_s")
 

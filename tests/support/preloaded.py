@@ -31,7 +31,7 @@ MODULES = (
     *("rich.console", "rich.table", "shardkv.ctrler.service", "shardkv.tools.serve", "shardkv.tools.cli.main"),
     *(f"shardkv.tools.cli.{name}" for name in ("backup", "cluster", "ctrl", "data", "load", "serve", "status")),
     *(f"shardkv.tools.cli.inspect.{name}" for name in ("commands", "peer_commands")),
-    *(f"shardkv.tools.inspect.{name}" for name in ("verbs", "ask.remote", "read.info", "read.verify")),
+    *(f"shardkv.tools.inspect.{name}" for name in ("verbs", "cluster.remote", "queries.peer_info", "disk.verify")),
 )
 """What many programs need. A fork imports the rest itself."""
 

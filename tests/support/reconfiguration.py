@@ -18,9 +18,9 @@ from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.replies import Reply
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.replies import Reply
 
 
 class Operator:

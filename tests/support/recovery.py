@@ -12,10 +12,10 @@ from shardkv.peer.standing import Standing
 from shardkv.raftlog.storage import SlotReadTxn, read_slot
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.floor import SINCE_MS
-from shardkv.tools.inspect.read.directory import View
+from shardkv.tools.inspect.disk.peer_directory import View
 from shardkv.tools.recovery.copies import survivor
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 

@@ -15,8 +15,8 @@ from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cluster.files.settings import read_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.procedures.backups import Restore
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.state import overlaid
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.stored_state import overlaid
 from tests.support.backups import ROWS, made, reader
 
 

@@ -16,7 +16,7 @@ from shardkv.raftlog.storage import read_entries
 from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.inspect.read.directory import open_log
+from shardkv.tools.inspect.disk.peer_directory import open_log
 from shardkv.version import VERSION
 from tests.releases.stored import call
 from tests.support.waiting import until

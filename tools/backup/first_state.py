@@ -11,23 +11,23 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from shardkv.codes import Code
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.pages import Rows, store_rows
 from shardkv.machine.shards import ShardRecord, State, recorded, scope_of
 from shardkv.machine.versioned import HASH_MODULUS, ROWS, SCOPE_BYTES, row_hashes
-from shardkv.protocol import Install, InstallChunk
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.storage import SlotEngine, SlotWriteTxn, fill_log, write_flip, write_hard, write_reset
 from shardkv.raftlog.types import RESTORED_AT, HardState, Membership
-from shardkv.shard_copy import split_entries, with_floor
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.file import Progress, quiet
 from shardkv.tools.backup.floor import number_for
 from shardkv.tools.backup.source import OldShards
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.protocol import Install, InstallChunk
+from shardkv.wire.shard_copy import split_entries, with_floor
 
 COMMIT_BYTES = 8 << 20
 """A transaction takes this many bytes of rows. LMDB keeps its pages in memory."""

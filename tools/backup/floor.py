@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from shardkv.config import MAX_NUM
 from shardkv.errors import Refused
-from shardkv.shard_copy import first_count
+from shardkv.wire.shard_copy import first_count
 
 MARGIN = 250
 """A rebuild and a recovery skip 100 numbers each."""

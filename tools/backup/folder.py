@@ -11,7 +11,6 @@ from typing import IO
 
 from shardkv.embedded import STAMP, STATE, is_store
 from shardkv.errors import Refused
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.pages import Rows, store_rows
 from shardkv.machine.shards import scope_of
@@ -30,6 +29,7 @@ from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, quiet
 from shardkv.tools.backup.source import OldShards, checked_rows
 from shardkv.tools.backup.target import Target, new_backup
+from shardkv.wire.limits import MAX_PAGE_BYTES
 
 UNFINISHED = "state.restoring"
 """The database is in here while it is filled. It stays after a failure, because `shardkv.open` refuses a folder that has only

@@ -16,7 +16,6 @@ from math import inf
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.config_store import (
@@ -36,11 +35,12 @@ from shardkv.ctrler.move_types import ChangeOver, Move, MoveStep, UnexpectedRepl
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
-from shardkv.limits import MAX_PAGE_BYTES
-from shardkv.protocol import RaiseFloor, encode_command
 from shardkv.raftlog.types import LEVEL
-from shardkv.replies import decode_reply, reason_of
 from shardkv.tools.backup.floor import number_for
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.protocol import RaiseFloor, encode_command
+from shardkv.wire.replies import decode_reply, reason_of
 
 RESTORED = "restore"
 """The kind of its `Repair`."""

@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.config import shard_of
-from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.machine.pages import ROW, Page, Rows, page_of
 from shardkv.machine.versioned import HASH_MODULUS
-from shardkv.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, split_entries
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.runs import END, Run, RunFile
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, split_entries
 
 RUNS_AT_ONCE = 16
 """How many runs are merged at a time. One page of each is in memory."""

@@ -7,7 +7,7 @@ The keys come from a peer's state (`StoredShards`), from a backup (`shardkv.tool
 (`NoKeys`). They keep their values, versions and expiry. Sessions are left behind.
 
 **The rule**: the floor must be above every version that the shard has ever given out, also after the copy was made
-(`shardkv.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with the same
+(`shardkv.wire.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with the same
 keys. With other keys the target refuses the copy, and the `Mover` begins it again.
 """
 
@@ -19,16 +19,16 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.codes import Code
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import summary_of
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.pages import ROW, Page, Rows, checked_page, read_page, shard_reply
 from shardkv.machine.shards import scope_of
-from shardkv.protocol import Freeze, Method, decode_command
-from shardkv.shard_copy import EMPTY_SUMMARY, Summary, pack_summary, with_floor
 from shardkv.store.engine import ReadTxn
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.protocol import Freeze, Method, decode_command
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, pack_summary, with_floor
 
 
 class OldShards(Protocol):

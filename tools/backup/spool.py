@@ -13,9 +13,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection
 
 from shardkv.machine.versioned import decode_row, encode_row, row_hash
-from shardkv.shard_copy import Summary
 from shardkv.tools.backup.file import BackupReader, HashedPage, ShardHead
 from shardkv.tools.backup.sorter import Sorter
+from shardkv.wire.shard_copy import Summary
 
 
 class Spool(Sorter):

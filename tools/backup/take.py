@@ -19,17 +19,17 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
 from shardkv.client.router import GroupFinder, Router
 from shardkv.client.throttle import Throttle
-from shardkv.codes import Code, is_unknown_method
 from shardkv.errors import Refused, Unavailable, leaves
-from shardkv.limits import MAX_PAGE_BYTES
-from shardkv.methods import TICKET_BYTES
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.window import Window
-from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
 from shardkv.shell import command
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, quiet
+from shardkv.wire.codes import Code, is_unknown_method
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.methods import TICKET_BYTES
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
 
 DEADLINE_S = 60.0
 """How long a shard may get no further."""

@@ -27,7 +27,6 @@ import trio
 from shardkv.client.api import Client, find_token, make_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import QUERY, decode_routing
-from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError
@@ -38,6 +37,7 @@ from shardkv.tools.bench.workload import Job, Workload, draws, key_of, value_of
 from shardkv.tools.cluster.processes import ProcessError, child_environment
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.common.workers import end_with
+from shardkv.wire.codes import Code
 
 GRACE_S = 60.0
 """How much longer than it should a generator may take, in seconds."""

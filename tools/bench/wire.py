@@ -17,8 +17,6 @@ from typing import Any
 
 from shardkv.client.api import find_token
 from shardkv.client.session import ShardSession
-from shardkv.codes import Code
-from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import (
@@ -33,6 +31,8 @@ from shardkv.raftlog.net.frames import (
 )
 from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.tools.bench.workload import Workload, draws, key_of, value_of
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method, Put, encode_command
 
 RECEIVE_BYTES = 1 << 18
 CONNECT_S = 5.0

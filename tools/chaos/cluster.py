@@ -25,9 +25,9 @@ from shardkv.tools.cluster.files.settings import Manifest, share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import child_environment
 from shardkv.tools.cluster.remote import peer_calls
-from shardkv.tools.inspect.ask import reader
-from shardkv.tools.inspect.ask.traces import read_trace
-from shardkv.tools.inspect.judge import verdict
+from shardkv.tools.inspect.cluster import reader_client
+from shardkv.tools.inspect.cluster.peer_traces import read_trace
+from shardkv.tools.inspect.verdict import run_checks
 from shardkv.tools.proxy import Proxy, behind_proxy
 
 STARTED_S = 30.0
@@ -253,7 +253,7 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
     directories = [cluster.folder / name for name in manifest.names()]
     wrong = [
         f"inspect verify: {place}: {finding}"
-        for place, findings in verdict.findings(directories).items()
+        for place, findings in run_checks.findings(directories).items()
         for finding in findings
     ]
     wrong += [f"{place.name} saw its group contradict its own history" for place in directories if saw_fork(place)]
@@ -272,7 +272,7 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
 
 def saw_fork(directory: Path) -> bool:
     """Whether the peer's journal says so. A peer does not end because of it, and a later snapshot hides it from the logs."""
-    with suppress(reader.Unreadable):  # `inspect verify` reports that
+    with suppress(reader_client.Unreadable):  # `inspect verify` reports that
         return any(row["name"] == FORKED for row in read_trace(directory).journal)
     return False
 

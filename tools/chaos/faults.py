@@ -7,9 +7,6 @@ and there are changes of the configuration in which controllers are killed.
 from __future__ import annotations
 
 from shardkv.tools.chaos.arena import NotStruck as NotStruck
-from shardkv.tools.chaos.change_faults import (
-    CHANGE_FAULTS,
-)
 from shardkv.tools.chaos.disk_faults import (
     DISK_FAULTS,
 )
@@ -17,6 +14,9 @@ from shardkv.tools.chaos.fault import Fault, Kind
 from shardkv.tools.chaos.network_faults import NETWORK_FAULTS
 from shardkv.tools.chaos.process_faults import (
     PROCESS_FAULTS,
+)
+from shardkv.tools.chaos.reconfig_faults import (
+    CHANGE_FAULTS,
 )
 from shardkv.tools.common.fault_names import name_in
 from shardkv.tools.legacy import names as old_names

@@ -20,7 +20,7 @@ from typing import Any
 
 import mfusepy
 
-from shardkv.tools.chaos.forgetful import ForgetfulFiles
+from shardkv.tools.chaos.power_loss_files import ForgetfulFiles
 
 
 class Served(mfusepy.Operations):  # type: ignore[misc]  # it has no types

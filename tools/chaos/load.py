@@ -30,7 +30,7 @@ from shardkv.tools.chaos.system import System
 from shardkv.tools.testkit.history.history import NOT_TOLD, History, Op, to_line
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.search import Model, Verdict
-from shardkv.tools.testkit.history.watchers_and_holders import (
+from shardkv.tools.testkit.history.watch_and_lock_checks import (
     PREFIX,
     Holders,
     RecipeBroken,

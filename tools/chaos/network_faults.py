@@ -9,7 +9,7 @@ from random import Random
 from shardkv.tools.chaos.arena import CLIENT, Arena
 from shardkv.tools.chaos.arena import NotStruck as NotStruck
 from shardkv.tools.chaos.fault import Fault, Kind, Strike
-from shardkv.tools.chaos.links import lossy_links, narrow_links, silent_links, slow_links
+from shardkv.tools.chaos.link_faults import lossy_links, narrow_links, silent_links, slow_links
 from shardkv.tools.common.cuts import CUTS, Cut, Hosts, Link, between, describe
 from shardkv.tools.proxy import CUT
 

@@ -22,13 +22,13 @@ from shardkv.places import RUN_FOLDER
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.arena import NotStruck as NotStruck
-from shardkv.tools.chaos.change_faults import (
-    CHANGED_S,
-    client_of,
-)
 from shardkv.tools.chaos.clocked_peer import SEEN_S
 from shardkv.tools.chaos.cluster import is_first, own, set_clock
 from shardkv.tools.chaos.fault import Fault, Kind
+from shardkv.tools.chaos.reconfig_faults import (
+    CHANGED_S,
+    client_of,
+)
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cluster.remote import peer_calls
 

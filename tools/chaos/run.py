@@ -18,7 +18,6 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
-from shardkv.tools.chaos.change_faults import random_move
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
 from shardkv.tools.chaos.fault import Fault, Kind
 from shardkv.tools.chaos.faults import NotStruck, chosen_faults
@@ -38,6 +37,7 @@ from shardkv.tools.chaos.nemesis import PAUSE_S, SYSTEM_PAUSE_S, Band, Nemesis
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import Place
+from shardkv.tools.chaos.reconfig_faults import random_move
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import call
 from shardkv.tools.cluster.processes import ProcessError

@@ -226,7 +226,7 @@ def _warn_of_gaps(totals: Totals) -> None:
 
 def described(totals: Totals) -> str:
     """What is in a backup, for people."""
-    from shardkv.tools.inspect.words import counted, named
+    from shardkv.tools.inspect.text.formatting import counted, named
 
     header = totals.header
     what = f"in {counted(header.shards, 'shard')}" if header.cluster else "of a folder"

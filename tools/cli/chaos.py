@@ -161,7 +161,7 @@ def _play(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
     """Run it, and write the report."""
     from shardkv.tools.chaos.load import usual_workload
     from shardkv.tools.chaos.run import run_chaos
-    from shardkv.tools.testkit.history.picture import picture
+    from shardkv.tools.testkit.history.html_report import picture
 
     told_to_end()
     folder.mkdir(parents=True, exist_ok=True)

@@ -72,7 +72,7 @@ def check(
     --json: one object: verdict operations answers (how many were checked) keys seconds failed ([{key verdict explained ops
     stuck conflict why}]) old_rule (true if it passes only without --strict).
     """
-    from shardkv.tools.testkit.history.picture import picture
+    from shardkv.tools.testkit.history.html_report import picture
 
     if jumps and name != "versioned":
         fail(f"--jumps is for keys with versions, not for --model {name}", USAGE)

@@ -406,7 +406,7 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
     """
     if address is None:  # as in a cluster of `shardkv up`
         load_peer_program()
-    from shardkv.tools.cluster.procedures.new_files import add_group_elsewhere
+    from shardkv.tools.cluster.procedures.added_peer_files import add_group_elsewhere
 
     given = () if address is None else checked_addresses("--address", address)
 

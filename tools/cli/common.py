@@ -32,7 +32,7 @@ from shardkv.user_files import BadText
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.access import Token
-    from shardkv.tools.cluster.remote.known import KnownPeers
+    from shardkv.tools.cluster.remote.known_peers import KnownPeers
     from shardkv.tools.cluster.remote.running import RunningCluster
 
 INTERRUPTED = 130
@@ -121,7 +121,7 @@ def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
 
 def need_original(folder: Path, *, only_calls: bool = False) -> None:
     """End the command if the cluster runs from another copy of this directory. See `refuse_copy`."""
-    from shardkv.tools.cluster.copies import refuse_copy
+    from shardkv.tools.cluster.copied_directory import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
 
     run(lambda: refuse_copy(LocalCluster(folder), only_calls=only_calls))
@@ -282,7 +282,7 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
     from shardkv.raftlog.net.address import address_list
     from shardkv.tools.cluster.files.manifest import need_manifest
     from shardkv.tools.cluster.processes import is_locked
-    from shardkv.tools.cluster.remote.known import KnownPeers
+    from shardkv.tools.cluster.remote.known_peers import KnownPeers
 
     if connect is not None:
         try:

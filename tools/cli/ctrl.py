@@ -261,7 +261,7 @@ def join(
 
     known, limit = _checked(addresses) or _known_addresses(folder, gid), deadline or CHANGE_DEADLINE_S
     if connect is None and not ask_controllers(folder, None, lambda client: client.query(deadline_s=limit)).num:
-        from shardkv.tools.cluster.procedures.new_files import refuse_if_used
+        from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_used
 
         run(lambda: refuse_if_used(folder, gid))
     _carry_out(lambda client: joined(client, gid, known), folder, connect, deadline, as_json)
@@ -278,7 +278,7 @@ def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:
 
 def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
     from shardkv.tools.cluster.files.settings import need_manifest
-    from shardkv.tools.cluster.remote.present import present_group
+    from shardkv.tools.cluster.remote.refresh import present_group
 
     with one_line_errors():
         manifest = need_manifest(folder)

@@ -31,7 +31,7 @@ from shardkv.tools.common.failure import MAYBE, UNREACHABLE, USAGE, Failure, fai
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options
-    from shardkv.replies import Row
+    from shardkv.wire.replies import Row
 
 
 DEADLINE_S = 10.0
@@ -114,7 +114,7 @@ def report_write(as_json: bool, fields: dict[str, Any], text: str) -> None:
 
 
 def _value_from_input() -> bytes:
-    from shardkv.limits import MAX_VALUE_BYTES
+    from shardkv.wire.limits import MAX_VALUE_BYTES
 
     if sys.stdin.isatty():
         tell("type the value, then press Ctrl-D")
@@ -170,7 +170,7 @@ def put(
 
     JSON keys: key, version. Exit codes: 1 the key has another version, 4 it may have been stored.
     """
-    from shardkv.arguments import ttl_ms
+    from shardkv.wire.arguments import ttl_ms
 
     try:
         ttl_ms(ttl)
@@ -237,8 +237,8 @@ def delete(
 def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: float | None) -> int:
     """Returns how many keys were deleted. A failure says that, too."""
     from shardkv.client.many import write_many
-    from shardkv.protocol import DeleteStep
     from shardkv.tools.cli.undo_budget import UndoBudget
+    from shardkv.wire.protocol import DeleteStep
 
     deleted = unknown = 0
 

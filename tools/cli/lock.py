@@ -84,7 +84,7 @@ def lock(
     Exit code 3: the lock was not free in time, or was lost.
     --json: name, token, exit_code, on standard error at the end.
     """
-    from shardkv.limits import MAX_TTL_MS
+    from shardkv.wire.limits import MAX_TTL_MS
 
     if ttl > MAX_TTL_MS / 1000:
         fail(f"--ttl {ttl:g}: this is too long", USAGE)

@@ -87,7 +87,7 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
 
 async def _prepare(folder: Path) -> Addresses:
     """Returns the groups of cluster.toml. The controllers of a cluster of `up` run afterwards."""
-    from shardkv.tools.cluster.copies import refuse_copy
+    from shardkv.tools.cluster.copied_directory import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.old_keys import refuse_half_restored
     from shardkv.tools.cluster.procedures.renewal import are_lost, renew_controllers, start_controllers

@@ -117,7 +117,7 @@ async def _recover(order: _Order, remote: RunningCluster, stack: ExitStack) -> t
     from shardkv.ctrler import api
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.files.settings import need_manifest
-    from shardkv.tools.inspect.stopped import check_all
+    from shardkv.tools.inspect.stopped_peer_guard import check_all
     from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
     from shardkv.tools.recovery.recovery import DEADLINE_S, Recovery
 

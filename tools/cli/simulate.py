@@ -95,7 +95,7 @@ def simulate(
 
 def _one(seed: int, invariants: bool, events: bool, html: Path | None, as_json: bool) -> None:
     from shardkv.tools.simulate.run import play
-    from shardkv.tools.simulate.story import Story
+    from shardkv.tools.simulate.timeline import Story
 
     story = Story(on_line=click.echo if events else None)
     outcome = play(seed, invariants=invariants, story=story.attach)

@@ -51,7 +51,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
     past level level_max members followers controllers_unheard_s refusal free_bytes leftovers.
     """
-    from shardkv.tools.cluster.copies import copy_text, running_elsewhere
+    from shardkv.tools.cluster.copied_directory import copy_text, running_elsewhere
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.remote.survey import survey
     from shardkv.tools.cluster.remote.unfinished import Situation

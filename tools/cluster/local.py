@@ -79,7 +79,7 @@ from shardkv.tools.cluster.processes import (
     take_lock,
 )
 from shardkv.tools.cluster.remote.changes import finish_rebalancing, joined, left, reach, require_reached
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     POLL_S,
     PeerRow,
@@ -93,7 +93,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
     shut_down,
     why_rescuing,
 )
-from shardkv.tools.cluster.remote.present import catch_up, refuse_unlisted
+from shardkv.tools.cluster.remote.refresh import catch_up, refuse_unlisted
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.tokens import wait_for_tokens
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_copy

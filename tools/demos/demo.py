@@ -45,10 +45,10 @@ from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.common.page import Card
-from shardkv.tools.inspect.ask.reader import ask, peer_info
-from shardkv.tools.inspect.judge.timeline import Event, place_crash
-from shardkv.tools.inspect.judge.verdict import findings, judge
-from shardkv.tools.inspect.show.verdict_page import Report, traces_of
+from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
+from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+from shardkv.tools.inspect.timeline.merge_events import Event, place_crash
+from shardkv.tools.inspect.verdict.run_checks import findings, judge
 from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 from shardkv.user_files import write_private
 

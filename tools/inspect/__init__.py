@@ -1,38 +1,39 @@
 """`shardkv inspect`: read what is on a peer's disk, whether the peer is stopped, running or damaged.
 
 A damaged file may kill the process that reads it. So one process prints (`shardkv.tools.cli.inspect`), and another one
-reads:
+reads. In each list below, a part imports none of those after it.
 
-    verbs, read/, write/    the process that reads: its table of questions, and their answers
-    ask/, judge/, show/     the one that prints: it asks, puts the answers of several peers together, and shows them
-    api                     the same for `shardkv.disks`
+Both processes use:
 
-The other modules of this folder are for both. These define what passes between the processes:
+    stopped_peer_guard  reads a stopped peer without locks, and notices if it starts
+    reader_failures     tells a reader's own trouble from damage
+    text/               parses and formats text for people
+    messages/           defines what passes between the processes
+    consistency_rules   decides when logs contradict each other, and when a group is older than a change
 
-    answers      writes the lines of an answer, builds values from them, and defines the events in a log
-    summary      says who a peer is, and where its log and its state stand
-    facts        holds what `verify` and `survey` have found on a disk
-    moments      holds the answers to questions about a point in time
-    configs      converts between the three forms of a configuration
-    starts       extracts a peer's starts from its journal
-    digests      stores and compares the digests of entries
-    row_file     passes sorted rows through a temporary file
-    progress     reports how far a replay has come
-    phrases      has the words in answers that must never change
+Only the process that reads opens a peer's databases:
 
-These have shared rules:
+    disk/               opens, decodes and verifies one peer's files
+    copies/             exports, imports, copies and repairs a peer
+    queries/            answers the other questions about one peer
+    verbs               is the program, with its table of questions
 
-    commitment   decides whether an entry is committed
-    rules        decides when logs contradict each other, and when a group is older than a change
-    stopped      reads a stopped peer without locks, and notices if it starts
-    shortage     tells a reader's own trouble from damage
+The process that prints puts the answers of several peers together:
 
-These read and write text for people:
+    cluster/            finds the peers, asks them, and joins their logs
+    timeline/           puts the events of all peers in one order
+    checks/             finds what is wrong, and why an answer may be incomplete
+    history/            lists who wrote what
+    point_in_time/      reads the keys as of a time, or from a backup
+    undo/               finds the values that some writes have destroyed
+    lost_writes/        finds the committed writes that the cluster has lost
+    incidents/          finds outages, correlated crashes and unusual writes
+    verdict/            runs all checks
+    report/             shows the results as text and as a page
+    api                 offers them as `shardkv.disks`
 
-    times        parses the times that users give
-    words        formats times, numbers, positions and bytes
-    records      puts the controllers' records into words
+`judge` and `starts` only keep the pickles of earlier releases loadable.
 
-A *position* is an entry's (term, index). A log's *base* is the position up to which it is compacted. A *kvsrv* is a store
-without a log: a single configuration server, or a *folder* of `shardkv.open`, which belongs to no cluster.
+A *position* is an entry's (term, index). A log's *base* is the position up to which it is compacted. A *kvsrv* is a
+store without a log: a single configuration server, or a *folder* of `shardkv.open`, which belongs to no cluster.
 """

@@ -20,26 +20,26 @@ from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_con
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.inspect.answers import typed
-from shardkv.tools.inspect.ask.beside import AtHand, end_of_logs, heading_of
-from shardkv.tools.inspect.ask.group_history import groups_of
-from shardkv.tools.inspect.ask.peers import Peers
-from shardkv.tools.inspect.ask.reader import ask, log_lines
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, readable_traces
-from shardkv.tools.inspect.configs import shard_config_of
-from shardkv.tools.inspect.judge.doubts import DisksAtHand, remarks
-from shardkv.tools.inspect.judge.event import end_of, selected
-from shardkv.tools.inspect.judge.findings import Finding
-from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
-from shardkv.tools.inspect.judge.moment import cluster_at
-from shardkv.tools.inspect.judge.timeline import configurations, events
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.moments import KeyRange
-from shardkv.tools.inspect.starts import Start
-from shardkv.tools.inspect.summary import PeerSummary
-from shardkv.tools.inspect.times import parse_time
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.checks.doubts import DisksAtHand, remarks
+from shardkv.tools.inspect.checks.findings import Finding
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.group_history import groups_of
+from shardkv.tools.inspect.cluster.peer_cache import Peers
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_traces, one_cluster, read_trace, readable_traces
+from shardkv.tools.inspect.cluster.reader_client import ask, log_lines
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand, end_of_logs, heading_of
+from shardkv.tools.inspect.lost_writes.search import LostWrites, lost_writes
+from shardkv.tools.inspect.messages.configs import shard_config_of
+from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.messages.peer_starts import Start
+from shardkv.tools.inspect.messages.peer_summary import PeerSummary
+from shardkv.tools.inspect.messages.time_query import KeyRange
+from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
+from shardkv.tools.inspect.text.formatting import Row
+from shardkv.tools.inspect.text.time_parser import parse_time
+from shardkv.tools.inspect.timeline.event import end_of, selected
+from shardkv.tools.inspect.timeline.merge_events import configurations, events
+from shardkv.tools.inspect.verdict.run_checks import judge
 
 
 class DiskError(Exception):

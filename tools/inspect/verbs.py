@@ -29,11 +29,11 @@ from typing import Any, NamedTuple, NoReturn
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import FormatMismatch, StoreError
-from shardkv.tools.inspect.answers import NOTHING, REFUSED, WRONG, fail, line_of, say
-from shardkv.tools.inspect.read.directory import NotThere
-from shardkv.tools.inspect.shortage import is_shortage
-from shardkv.tools.inspect.stopped import Started
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.disk.peer_directory import NotThere
+from shardkv.tools.inspect.messages.json_lines import NOTHING, REFUSED, WRONG, fail, line_of, say
+from shardkv.tools.inspect.reader_failures import is_shortage
+from shardkv.tools.inspect.stopped_peer_guard import Started
+from shardkv.tools.inspect.text.formatting import Row
 
 SPOOL_BYTES = 4 << 20
 """How much of a complete answer is kept in memory. The rest goes to a temporary file."""
@@ -55,43 +55,43 @@ class Verb(NamedTuple):
 
 VERBS = {
     "each": Verb("verbs:each", over_network=False),
-    "info": Verb("read.info:info"),
-    "heading": Verb("read.info:who"),
-    "starts": Verb("read.info:starts", over_network=False),
-    "log": Verb("read.listing:log"),
-    "cut_log": Verb("read.cut_listing:cut_log", over_network=False),
-    "kept": Verb("read.entry_source:kept"),
-    "sums": Verb("read.sums:sums", over_network=False),
-    "skim": Verb("read.skim:skim", over_network=False),
-    "follow": Verb("read.follow:follow", watches=True),
-    "verify": Verb("read.verify:verify"),
-    "shape": Verb("read.survey:shape"),
-    "survey": Verb("read.survey:survey"),
-    "sketch": Verb("read.traces:sketch"),
-    "trace": Verb("read.traces:trace"),
-    "get": Verb("read.state:get"),
-    "scan": Verb("read.state:scan", complete=True),
-    "sessions": Verb("read.state:sessions", complete=True),
-    "history": Verb("read.history:history", complete=True),
-    "write_counts": Verb("read.write_counts:write_counts", complete=True),
-    "activity": Verb("read.activity:activity"),
-    "batches": Verb("read.write_counts:batches", over_network=False),
-    "counts": Verb("read.writes:counts", over_network=False),
-    "outline": Verb("read.outline:outline", over_network=False),
-    "writes": Verb("read.writes:writes", over_network=False),
-    "tokens": Verb("read.history:token_names", over_network=False),
-    "access": Verb("read.history:access", over_network=False),
-    "replay": Verb("read.replay:replay", complete=True),
-    "disk_end": Verb("read.moment:disk_end", over_network=False),
-    "controllers": Verb("read.moment:controllers", over_network=False),
-    "handovers": Verb("read.moment:handovers", over_network=False),
-    "group_at": Verb("read.moment:group_at", over_network=False),
-    "export": Verb("write.export:export_peer", over_network=False),
-    "import": Verb("write.export:restore_peer", over_network=False),
-    "move": Verb("write.export:import_peer", over_network=False),
-    "copy": Verb("write.export:copy_peer", over_network=False),
-    "repair": Verb("write.repair:repair_peer", over_network=False),
-    "probe": Verb("read.directory:probe", over_network=False),
+    "info": Verb("queries.peer_info:info"),
+    "heading": Verb("queries.peer_info:who"),
+    "starts": Verb("queries.peer_info:starts", over_network=False),
+    "log": Verb("queries.dump_log:log"),
+    "cut_log": Verb("queries.dump_cut_entries:cut_log", over_network=False),
+    "kept": Verb("disk.entry_source:kept"),
+    "sums": Verb("queries.range_checksums:sums", over_network=False),
+    "skim": Verb("queries.log_fingerprints:skim", over_network=False),
+    "follow": Verb("queries.follow_log:follow", watches=True),
+    "verify": Verb("disk.verify:verify"),
+    "shape": Verb("disk.read_facts:shape"),
+    "survey": Verb("disk.read_facts:survey"),
+    "sketch": Verb("queries.event_trace:sketch"),
+    "trace": Verb("queries.event_trace:trace"),
+    "get": Verb("disk.stored_state:get"),
+    "scan": Verb("disk.stored_state:scan", complete=True),
+    "sessions": Verb("disk.stored_state:sessions", complete=True),
+    "history": Verb("queries.key_operations:history", complete=True),
+    "write_counts": Verb("queries.write_counts:write_counts", complete=True),
+    "activity": Verb("queries.request_counts:activity"),
+    "batches": Verb("queries.write_counts:batches", over_network=False),
+    "counts": Verb("queries.shard_history:counts", over_network=False),
+    "outline": Verb("queries.move_summary:outline", over_network=False),
+    "writes": Verb("queries.shard_history:writes", over_network=False),
+    "tokens": Verb("queries.key_operations:token_names", over_network=False),
+    "access": Verb("queries.key_operations:access", over_network=False),
+    "replay": Verb("queries.state_at_index:replay", complete=True),
+    "disk_end": Verb("queries.state_at_time:disk_end", over_network=False),
+    "controllers": Verb("queries.state_at_time:controllers", over_network=False),
+    "handovers": Verb("queries.state_at_time:handovers", over_network=False),
+    "group_at": Verb("queries.state_at_time:group_at", over_network=False),
+    "export": Verb("copies.export:export_peer", over_network=False),
+    "import": Verb("copies.export:restore_peer", over_network=False),
+    "move": Verb("copies.export:import_peer", over_network=False),
+    "copy": Verb("copies.export:copy_peer", over_network=False),
+    "repair": Verb("copies.repair:repair_peer", over_network=False),
+    "probe": Verb("disk.peer_directory:probe", over_network=False),
 }
 
 FILES = ("export", "machine")

@@ -9,8 +9,8 @@ from shardkv.client.api import Client
 from shardkv.client.expiry_scan import AGREE_MS
 from shardkv.client.in_flight import call_each
 from shardkv.errors import KvError, NoKey
-from shardkv.replies import Row, Versioned
 from shardkv.tools.loading.rows import InputRow
+from shardkv.wire.replies import Row, Versioned
 
 PREVIEW_KEYS = 128
 """Few keys are read at a time, because each stored value may be large."""

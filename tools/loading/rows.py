@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from shardkv.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 from shardkv.user_files import BadText
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 
 InputRow = tuple[int, bytes, bytes, int | None]
 """Line number, key, value and `expires_ms`. A named tuple would take a third of the time of parsing."""

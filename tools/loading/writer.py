@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from shardkv.client import many
 from shardkv.client.api import Client
 from shardkv.errors import KvError, Maybe
-from shardkv.limits import MAX_TTL_MS
-from shardkv.methods import TICKET_BYTES
-from shardkv.protocol import Check, SetStep, Step, Transact
 from shardkv.tools.loading.preview import Preview
 from shardkv.tools.loading.rows import InputRow
+from shardkv.wire.limits import MAX_TTL_MS
+from shardkv.wire.methods import TICKET_BYTES
+from shardkv.wire.protocol import Check, SetStep, Step, Transact
 
 
 @dataclass

@@ -39,7 +39,7 @@ from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import is_locked
-from shardkv.tools.inspect.read.directory import structure_findings
+from shardkv.tools.inspect.disk.peer_directory import structure_findings
 from shardkv.tools.migration.new_peers import verify, write_peers
 from shardkv.tools.migration.old_cluster import read_cluster
 from shardkv.tools.migration.old_settings import (

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler import config_store
 from shardkv.ctrler.api import PastConfig
@@ -18,21 +17,22 @@ from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.machine.versioned import Contents, encode_row
 from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import Install
 from shardkv.raftlog import storage
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.types import ZERO
-from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.errors import ClusterError, Tell
 from shardkv.tools.cluster.files.settings import Manifest
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.verify import verify_peer
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.verify import verify_peer
 from shardkv.tools.migration.old_cluster import OldCluster
 from shardkv.tools.migration.old_rules import (
     Row,
     Totals,
 )
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Install
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 
 BATCH_BYTES = 4 << 20
 """About so much is written to a peer in one transaction."""

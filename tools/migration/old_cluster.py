@@ -25,7 +25,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster.errors import ClusterError, Tell
 from shardkv.tools.cluster.files.settings import Manifest
-from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.migration.old_rules import DELETED, FROZEN, SERVING, OldMachine, OldShard, Totals, checked_shards
 
 _DAMAGE = (StoreError, CodecError, struct.error, OSError)

@@ -32,12 +32,12 @@ from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_o
 
 pytest_plugins = (
     "shardkv.tools.pytest_plugin.audit",  # the restarts of peers
-    "shardkv.tools.pytest_plugin.both",  # tests that run on both kinds of cluster
-    "shardkv.tools.pytest_plugin.network",  # tests that run in the fixture `world`
+    "shardkv.tools.pytest_plugin.real_and_sim",  # tests that run on both kinds of cluster
+    "shardkv.tools.pytest_plugin.world_fixture",  # tests that run in the fixture `world`
     "shardkv.tools.pytest_plugin.shrink",  # `--shrink`
     "shardkv.tools.pytest_plugin.cluster_sweep",  # `sim_cluster_sweep`
     "shardkv.tools.pytest_plugin.sweep",  # `sim_sweep`; it comes after the next one, and before `--shrink`
-    "shardkv.tools.pytest_plugin.elsewhere",  # `--sim-executor`
+    "shardkv.tools.pytest_plugin.remote_executor",  # `--sim-executor`
 )
 
 

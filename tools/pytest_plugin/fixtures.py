@@ -106,7 +106,7 @@ def shardkv_both(
         state.audits.append(lambda: _real_restarts(factory))
         yield factory
     else:
-        import shardkv.tools.testkit.sim_cluster.simulated_half  # noqa: F401  # inside the world it would see stand-ins
+        import shardkv.tools.testkit.sim_cluster.fixture_cluster  # noqa: F401  # inside the world it would see stand-ins
         from shardkv.raftlog.net.access import Role
         from shardkv.tools.testkit.sim_cluster.tcp import TOKENS
 

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import Run
     from shardkv.tools.testkit.world import World
     from shardkv.tools.testkit.world.faults import Plan
-    from shardkv.tools.testkit.world.sweeps.play import Play
     from shardkv.tools.testkit.world.sweeps.sweep import Cause
+    from shardkv.tools.testkit.world.sweeps.sweep_run import Play
 
 FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
 HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")

@@ -18,8 +18,8 @@ import pytest
 
 from shardkv.shell import command
 from shardkv.tools.pytest_plugin.items import file_of, state_of, uses
-from shardkv.tools.pytest_plugin.network import runs_in_world
 from shardkv.tools.pytest_plugin.options import given
+from shardkv.tools.pytest_plugin.world_fixture import runs_in_world
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.faults import Plan

@@ -19,8 +19,8 @@ from shardkv.tools.pytest_plugin.options import given, spelled
 from shardkv.tools.pytest_plugin.replay import fails_softly, replay
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.sweeps.play import Play
     from shardkv.tools.testkit.world.sweeps.sweep import Cause, Ending
+    from shardkv.tools.testkit.world.sweeps.sweep_run import Play
 
 MARKER = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
@@ -83,7 +83,7 @@ def _named_kinds(marker: Any) -> list[Any]:
 def _kinds_of(marker: Any) -> tuple[str, ...]:
     """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the kinds
     that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
-    from shardkv.tools.testkit.world.sweeps.play import swept_kinds
+    from shardkv.tools.testkit.world.sweeps.sweep_run import swept_kinds
 
     if not (named := _named_kinds(marker)) or not all(isinstance(kind, str) for kind in named):
         raise ValueError('`kinds` is a list of names, such as ["connections", "cancel"]')
@@ -104,8 +104,8 @@ def _is_right(marker: Any) -> bool:
 
 
 def _swept(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> Verdict:
-    from shardkv.tools.testkit.world.sweeps.play import Cut, Play
     from shardkv.tools.testkit.world.sweeps.sweep import Sweep
+    from shardkv.tools.testkit.world.sweeps.sweep_run import Cut, Play
 
     state, points = state_of(item), given(item.config, "--sim-points")
     if points not in (None, "all"):

@@ -22,7 +22,6 @@ from shardkv.places import peer_name, split_name
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.storage import read_boot, read_clock, read_hard, read_time
 from shardkv.raftlog.types import ZERO, LogId, Mode
-from shardkv.shard_copy import first_count
 from shardkv.shell import command
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
@@ -30,11 +29,12 @@ from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.common.failure import USAGE, fail
 from shardkv.tools.common.recovery_text import backup_source, peer_source
-from shardkv.tools.inspect.ask.beside import heading_of
-from shardkv.tools.inspect.ask.reader import Unreadable, ask
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.read.directory import View, open_peer
-from shardkv.tools.inspect.read.state import overlaid
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.cluster.sibling_peers import heading_of
+from shardkv.tools.inspect.disk.peer_directory import View, open_peer
+from shardkv.tools.inspect.disk.stored_state import overlaid
+from shardkv.wire.shard_copy import first_count
 
 
 class ShardCopy(NamedTuple):
@@ -65,7 +65,7 @@ class Source:
 
 
 def number_in(changes: int) -> int:
-    """The number of the last change that has lifted a shard's count of changes (`shardkv.shard_copy.first_count`)."""
+    """The number of the last change that has lifted a shard's count of changes (`shardkv.wire.shard_copy.first_count`)."""
     return changes // (first_count(3) - first_count(2))
 
 

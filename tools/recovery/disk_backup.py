@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW, page_of
 from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, quiet
 from shardkv.tools.backup.target import Target, new_backup
-from shardkv.tools.inspect.judge.moment import cluster_at
-from shardkv.tools.inspect.moments import KeyRange, ShardAt
+from shardkv.tools.inspect.messages.time_query import KeyRange, ShardAt
+from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 
 
 def back_up_disks(

@@ -16,7 +16,6 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.router import Routing
-from shardkv.codes import Code, error
 from shardkv.config import ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import ControllerClient, RecordedRecovery, Repair
@@ -33,11 +32,12 @@ from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog import features
-from shardkv.replies import Holdings
 from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, number_for
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
 from shardkv.tools.common.recovery_text import NO_COPY, held_in, named_in, part, source_of
 from shardkv.tools.recovery.copies import ShardCopy, Source, number_in
+from shardkv.wire.codes import Code, error
+from shardkv.wire.replies import Holdings
 
 DEADLINE_S = 60.0
 """How long a recovery may get no further."""

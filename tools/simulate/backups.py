@@ -19,7 +19,6 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
 from shardkv.errors import Maybe, Unavailable
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.versioned import StoredRow, decode_row
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.memory_engine import MemoryEngine
@@ -38,6 +37,7 @@ from shardkv.tools.testkit.history.history import History, Op
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.hardware import empty_state
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
+from shardkv.wire.limits import MAX_PAGE_BYTES
 
 SHARE = 0.2
 """The probability that a seed has backups."""

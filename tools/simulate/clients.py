@@ -12,10 +12,15 @@ import trio
 
 from shardkv.client import many
 from shardkv.client.api import Client
-from shardkv.codes import Code
 from shardkv.config import MAX_NUM
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.protocol import (
+from shardkv.raftlog.codec import loads
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.testkit.history.history import History
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import (
     CONTROL_METHODS,
     AddStep,
     Check,
@@ -30,11 +35,6 @@ from shardkv.protocol import (
     Transact,
     encode_command,
 )
-from shardkv.raftlog.codec import loads
-from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.tools.simulate.shape import Shape
-from shardkv.tools.testkit.history.history import History
 
 LIES_S = 0.05
 """Between two calls of a liar, on average."""

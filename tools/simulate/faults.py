@@ -26,10 +26,10 @@ from shardkv.raftlog.types import Mode
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.common.cuts import ISOLATE, MINORITY, ONE_WAY, RING, SPLIT, Link, between
-from shardkv.tools.simulate.changes import Changer
+from shardkv.tools.simulate.config_changes import Changer
+from shardkv.tools.simulate.disk_rollback import OldCopy
 from shardkv.tools.simulate.nemesis import Fault, Nemesis, PeerOf
-from shardkv.tools.simulate.old_copy import OldCopy
-from shardkv.tools.simulate.shape import draw
+from shardkv.tools.simulate.parameters import draw
 from shardkv.tools.testkit.sim_cluster.cluster import SimKvServer
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork

@@ -13,13 +13,19 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from shardkv.codes import Code
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.move_refusals import is_wrong_copy
 from shardkv.machine.shards import State, scope_of
-from shardkv.protocol import (
+from shardkv.raftlog import sessions
+from shardkv.raftlog.codec import CodecError, loads
+from shardkv.raftlog.machine import AppliedAt
+from shardkv.raftlog.types import LogId
+from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.store.records import prefix_stop
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import (
     Delete,
     Expire,
     Freeze,
@@ -31,12 +37,6 @@ from shardkv.protocol import (
     Transact,
     decode_command,
 )
-from shardkv.raftlog import sessions
-from shardkv.raftlog.codec import CodecError, loads
-from shardkv.raftlog.machine import AppliedAt
-from shardkv.raftlog.types import LogId
-from shardkv.store.engine import ReadTxn, WriteTxn
-from shardkv.store.records import prefix_stop
 
 RIGHT_VALUE = b"the right value"
 

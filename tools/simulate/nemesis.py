@@ -18,8 +18,8 @@ from shardkv.machine.shards import State
 from shardkv.raftlog.node import Node
 from shardkv.store.engine import StoreError
 from shardkv.tools.common.cuts import Link
-from shardkv.tools.simulate.changes import Changer
-from shardkv.tools.simulate.shape import Shape
+from shardkv.tools.simulate.config_changes import Changer
+from shardkv.tools.simulate.parameters import Shape
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.world import SimWorld

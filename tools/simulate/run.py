@@ -28,24 +28,24 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.store.engine import StoreError
 from shardkv.tools.simulate.backups import Backups, has_backups
-from shardkv.tools.simulate.catching_up import time_to_catch_up
-from shardkv.tools.simulate.changes import Changer
+from shardkv.tools.simulate.catch_up_deadlines import time_to_catch_up
 from shardkv.tools.simulate.clients import Liar, SwarmClient, crowd, key_name, value_of
+from shardkv.tools.simulate.config_changes import Changer
 from shardkv.tools.simulate.faults import draw_faults
+from shardkv.tools.simulate.feature_workload import Recipes
 from shardkv.tools.simulate.ledger import Ledger, WatchedMachine, wrong_contents
 from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.parameters import Shape, draw, features
+from shardkv.tools.simulate.phases.catch_up import Returning, chosen
 from shardkv.tools.simulate.phases.order import AFTERWARDS, COSTLY, PHASES, Calm, Phase, phases_until
-from shardkv.tools.simulate.phases.returning import Returning, chosen
-from shardkv.tools.simulate.recipes import Recipes
-from shardkv.tools.simulate.shape import Shape, draw, features
 from shardkv.tools.simulate.upgrade import Upgrade
 from shardkv.tools.testkit.history.history import History, Op
 from shardkv.tools.testkit.history.linearizability import HistoryBroken, Verdict
 from shardkv.tools.testkit.history.linearizability import judge as judge_history
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, SimHost
-from shardkv.tools.testkit.sim_cluster.watch import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate, sub_rng
 
 SAFETY_S = 15.0
@@ -56,7 +56,7 @@ CONVERGE_S = 40.0
 COMMITS = 200
 """... plus the time of so many commits. Shards move in small pages, and on slow disks each page takes 0.4 s."""
 VIRTUAL_MAX_S = 600.0
-"""All phases together may take this long. No limit counts the time in `shardkv.tools.simulate.catching_up`."""
+"""All phases together may take this long. No limit counts the time in `shardkv.tools.simulate.catch_up_deadlines`."""
 CPU_MAX_S = 300.0
 """If a seed needs more CPU time than this, its virtual time has stopped, and it would never end."""
 

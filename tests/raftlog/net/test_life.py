@@ -27,7 +27,7 @@ from shardkv.raftlog.net.frames import (
     encode_message_bytes,
     encode_request,
 )
-from shardkv.raftlog.net.life import SILENT, SILENT_ROUNDS
+from shardkv.raftlog.net.keepalive import SILENT, SILENT_ROUNDS
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer

@@ -13,7 +13,7 @@ from shardkv.raftlog.net.resolver import FALLBACK_S, LOOKUP_S, Resolver, connect
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
-from shardkv.tools.testkit.world.net.names import Names
+from shardkv.tools.testkit.world.net.dns import Names
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox
 
 

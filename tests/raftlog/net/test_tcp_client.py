@@ -7,7 +7,7 @@ from typing import Any
 import trio
 
 from shardkv.raftlog.net.frames import AT_WORK, encode_batch, encode_request
-from shardkv.raftlog.net.life import ALIVE, MOVING
+from shardkv.raftlog.net.keepalive import ALIVE, MOVING
 from shardkv.raftlog.net.tcp_client import WINDOW_BYTES, _Call, _Connection
 from tests.raftlog.net.worlds import GID, Requests, TcpWorld, play_tcp
 

@@ -21,7 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from shardkv.raftlog.net import newcomers, server_handshake, tls
+from shardkv.raftlog.net import pending_connections, server_handshake, tls
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Untrusted
 from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
@@ -89,7 +89,7 @@ def client_hello(name: str) -> bytes:
 async def test_many_handshakes_at_once_do_not_hold_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """900 of them in one pass take two seconds, enough for a group to elect another leader. These have begun one after
     another."""
-    monkeypatch.setattr(newcomers, "STRANGER_GAP_S", 0)
+    monkeypatch.setattr(pending_connections, "STRANGER_GAP_S", 0)
     data, port = client_hello("peer"), server(certificate("server"))
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
@@ -112,7 +112,7 @@ async def test_a_peer_gets_through_a_flood_of_handshakes(
     mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """No time passes, so those that wait for their turn do so for ever. The newest ones are refused."""
-    monkeypatch.setattr(newcomers, "TLS_GAP_S", newcomers.STRANGER_GAP_S)
+    monkeypatch.setattr(pending_connections, "TLS_GAP_S", pending_connections.STRANGER_GAP_S)
     data, troubles, waiting = client_hello(name), list[str](), 25
     port = server(certificate("server"), troubles=troubles)
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:

@@ -11,9 +11,9 @@ import trio
 import trio.testing
 
 import shardkv
-from shardkv.codes import Code
-from shardkv.protocol import Method
 from shardkv.raftlog.machine import Operation
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 from tests.shardkv.served import LIMIT_S, Cluster
 
 

@@ -22,8 +22,8 @@ import trio
 import shardkv
 from shardkv.client.loop import Loop, loop
 from shardkv.client.session import WINDOW
-from shardkv.protocol import Method
 from shardkv.raftlog.net import tcp_client
+from shardkv.wire.protocol import Method
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.client_calls import check_calls, from_everywhere
 from tests.support.waiting import until

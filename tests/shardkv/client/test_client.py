@@ -17,9 +17,9 @@ from shardkv.client.in_flight import InFlightBytes
 from shardkv.client.session import WINDOW
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
-from shardkv.replies import Page, Row
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.replies import Page, Row
 from tests.support.client_calls import play
 
 

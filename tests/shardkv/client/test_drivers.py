@@ -22,7 +22,6 @@ from shardkv.client.api import find_token
 from shardkv.client.in_flight import InFlightBytes
 from shardkv.client.router import Router
 from shardkv.client.session import WINDOW, ShardSession
-from shardkv.protocol import Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps, dumps_plain
 from shardkv.raftlog.net import tcp_shared
 from shardkv.raftlog.net.client_connection import ClientConnection
@@ -30,6 +29,7 @@ from shardkv.raftlog.net.frames import encode_request
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import Put, Transact, encode_command
 from tests.raftlog.net.worlds import certificate
 from tests.shardkv.client.callers import Faulty, in_threads, on_asyncio, on_trio
 from tests.shardkv.served import LIMIT_S

@@ -11,10 +11,8 @@ import trio
 
 from shardkv.client.api import Client, make_group_client
 from shardkv.client.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, GroupCaller, RoundTrip
-from shardkv.codes import Code
 from shardkv.errors import Maybe, NotANumber, Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -22,6 +20,8 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 LOSSY = NetConditions(delay_s=(0.0001, 0.026), request_loss=0.1, reply_loss=0.1, silent=True)
 

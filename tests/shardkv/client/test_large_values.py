@@ -9,11 +9,11 @@ import trio
 
 import shardkv
 from shardkv import txn
-from shardkv.limits import MAX_STEPS
-from shardkv.protocol import Check, GetStep, SetStep, Transact
 from shardkv.testing import ProcessCluster, start_cluster
-from shardkv.tools.inspect.read.directory import open_peer
+from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.limits import MAX_STEPS
+from shardkv.wire.protocol import Check, GetStep, SetStep, Transact
 
 ONE, TWO = b"1" * (1 << 20), b"2" * (1 << 20)
 

@@ -12,11 +12,8 @@ from shardkv.client import group_caller
 from shardkv.client.api import Client, make_group_client
 from shardkv.client.in_flight import InFlightBytes, call_each
 from shardkv.client.session import RECENT_S, WINDOW
-from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
-from shardkv.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Method, Transact
 from shardkv.raftlog.net.base import Request, TooLong
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -24,6 +21,9 @@ from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
+from shardkv.wire.protocol import Method, Transact
 
 
 def client_of(world: SimWorld, name: str, addresses: Sequence[str], *, sessions: bool = True) -> Client:

@@ -9,11 +9,11 @@ import trio
 import shardkv
 from shardkv.client.api import make_client
 from shardkv.client.router import QUERY, Routing, encode_routing
-from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 
 class Network:

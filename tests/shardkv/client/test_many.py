@@ -12,12 +12,9 @@ import trio
 import shardkv
 from shardkv.client import many
 from shardkv.client.api import Client, make_group_client
-from shardkv.codes import Code, error
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
-from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Freeze, Method, Put, decode_command, encode_command
 from shardkv.raftlog.machine import AppliedAt, Operation
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.sessions import apply_operation
@@ -25,6 +22,9 @@ from shardkv.raftlog.types import FIRST_LEVEL, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code, error
+from shardkv.wire.limits import MAX_VALUE_BYTES
+from shardkv.wire.protocol import Freeze, Method, Put, decode_command, encode_command
 from tests.support.client_calls import play
 
 

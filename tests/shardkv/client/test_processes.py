@@ -9,9 +9,9 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from shardkv.codes import Code
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import Request
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
 from tests.support.client_programs import said
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from shardkv.client import scan
 from shardkv.client.api import Client
-from shardkv.replies import Page, Row
+from shardkv.wire.replies import Page, Row
 
 
 class Shards:

@@ -11,14 +11,14 @@ import shardkv
 from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.client.watch import Watch
-from shardkv.codes import Code
 from shardkv.errors import Refused
 from shardkv.machine import watches
-from shardkv.methods import METHODS
-from shardkv.protocol import Method
-from shardkv.replies import Change
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import Change
 
 pytestmark = pytest.mark.virtual
 

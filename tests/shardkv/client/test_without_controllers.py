@@ -16,10 +16,10 @@ from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Unavailable
 from shardkv.redis.calls import KeyCalls
-from shardkv.replies import Hint
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.replies import Hint
 from tests.support.waiting import LIMIT_S
 
 

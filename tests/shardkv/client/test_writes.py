@@ -9,15 +9,15 @@ import pytest
 import trio
 
 from shardkv.client.api import Client, make_group_client
-from shardkv.codes import Code
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.base import Request
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 
 async def made(world: SimWorld, *, sessions: bool = True) -> tuple[SimGroup, Client]:

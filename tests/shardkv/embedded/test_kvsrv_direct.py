@@ -23,10 +23,10 @@ import trio.testing
 import shardkv
 from shardkv import txn
 from shardkv.peer.kvsrv import WRITE
+from shardkv.store.caller_commits import SharedEngine
 from shardkv.store.data_file import FAILED_FILE, read_file_sizes
 from shardkv.store.failpoints import Failpoint, arm
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.turns import SharedEngine
 from tests.shardkv.embedded.modes import MODES
 from tests.store.helpers import disarm_all
 from tests.support.waiting import growing_deadlines, until

@@ -2,14 +2,16 @@
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.config import MAX_SHARDS
-from shardkv.limits import CLOCK_GAP_MS, MAX_ENTRIES_BYTES, MAX_PAGE_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GROUP, GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import SESSION, check_entry
-from shardkv.protocol import (
+from shardkv.raftlog.codec import CodecError, dumps
+from shardkv.store.engine import CorruptRecord
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import CLOCK_GAP_MS, MAX_ENTRIES_BYTES, MAX_PAGE_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.protocol import (
     IF_EARLIER,
     IF_LATER,
     AddStep,
@@ -27,9 +29,7 @@ from shardkv.protocol import (
     SetStep,
     Transact,
 )
-from shardkv.raftlog.codec import CodecError, dumps
-from shardkv.shard_copy import live_position
-from shardkv.store.engine import CorruptRecord
+from shardkv.wire.shard_copy import live_position
 from tests.shardkv.boxes import Box, install_empty
 
 SCOPE = bytes(versioned.SCOPE_BYTES)

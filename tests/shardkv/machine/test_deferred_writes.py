@@ -8,13 +8,13 @@ from typing import Any, cast
 import pytest
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import DeleteShard, Freeze, Install, Put, encode_command
 from shardkv.raftlog.machine import Operation, encode_operations, plain
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables, write_flip
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.shard_copy import summary_without_source
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.wire.protocol import DeleteShard, Freeze, Install, Put, encode_command
+from shardkv.wire.shard_copy import summary_without_source
 
 
 def new() -> tuple[Rsm, MemoryEngine]:

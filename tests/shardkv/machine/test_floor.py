@@ -2,10 +2,13 @@
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State, decode_record, encode_record
-from shardkv.protocol import (
+from shardkv.raftlog.codec import loads
+from shardkv.raftlog.machine import AppliedAt, Operation
+from shardkv.tools.backup.source import NoKeys, ShardSource, StoredShards
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import (
     Delete,
     Freeze,
     Install,
@@ -18,10 +21,7 @@ from shardkv.protocol import (
     Transact,
     encode_command,
 )
-from shardkv.raftlog.codec import loads
-from shardkv.raftlog.machine import AppliedAt, Operation
-from shardkv.shard_copy import EMPTY_SUMMARY, first_count, unpack_summary, with_floor
-from shardkv.tools.backup.source import NoKeys, ShardSource, StoredShards
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, first_count, unpack_summary, with_floor
 from tests.shardkv.boxes import Box, install_empty, move
 
 FLOOR = first_count(7)

@@ -4,13 +4,17 @@ from typing import Any
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.config import MAX_NUM, ShardConfig, shard_of
-from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import RESTARTS_MAX, GroupMachine, stored_shards
 from shardkv.machine.shards import State
-from shardkv.protocol import (
+from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.machine import Operation, StateMachine
+from shardkv.raftlog.sessions import Session, encode_session
+from shardkv.store.engine import CorruptRecord, FormatMismatch
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_VALUE_BYTES
+from shardkv.wire.protocol import (
     Delete,
     DeleteShard,
     Freeze,
@@ -23,11 +27,7 @@ from shardkv.protocol import (
     Revoke,
     encode_command,
 )
-from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.machine import Operation, StateMachine
-from shardkv.raftlog.sessions import Session, encode_session
-from shardkv.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, summary_without_source, unpack_summary
-from shardkv.store.engine import CorruptRecord, FormatMismatch
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, summary_without_source, unpack_summary
 from tests.shardkv.boxes import Box, install_empty, move
 
 MACHINE: StateMachine = GroupMachine()

@@ -8,12 +8,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.protocol import (
+from shardkv.raftlog.machine import Operation, plain
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import (
     Command,
     Delete,
     DeleteShard,
@@ -25,8 +26,7 @@ from shardkv.protocol import (
     Put,
     encode_command,
 )
-from shardkv.raftlog.machine import Operation, plain
-from shardkv.shard_copy import EMPTY_SUMMARY, Summary, unpack_summary
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, unpack_summary
 from tests.shardkv.boxes import Box
 from tests.shardkv.model import Model
 

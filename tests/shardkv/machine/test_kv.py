@@ -7,15 +7,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.codes import Code
-from shardkv.limits import MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_ROWS, MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.methods import METHODS
-from shardkv.protocol import Delete, DeleteShard, Keep, Method, Put, Revoke, encode_command
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Operation, StateMachine, plain
 from shardkv.store.engine import CorruptRecord
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_ROWS, MAX_VALUE_BYTES
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Delete, DeleteShard, Keep, Method, Put, Revoke, encode_command
 from tests.shardkv.boxes import Box, checked_read
 from tests.shardkv.model import Model
 

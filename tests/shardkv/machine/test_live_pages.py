@@ -5,13 +5,15 @@ from random import Random
 
 import pytest
 
-from shardkv.codes import Code
-from shardkv.limits import COMMAND_BYTES_MAX, MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_VALUE_BYTES
 from shardkv.machine import notes
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import scope_of
 from shardkv.machine.versioned import encode_row
-from shardkv.protocol import (
+from shardkv.raftlog.machine import Operation, plain
+from shardkv.store.records import prefix_stop
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.protocol import (
     Delete,
     DeleteShard,
     DeleteStep,
@@ -31,9 +33,7 @@ from shardkv.protocol import (
     for_group,
     in_epoch,
 )
-from shardkv.raftlog.machine import Operation, plain
-from shardkv.shard_copy import decode_entries, encode_entries, is_live_position, live_position, unpack_summary
-from shardkv.store.records import prefix_stop
+from shardkv.wire.shard_copy import decode_entries, encode_entries, is_live_position, live_position, unpack_summary
 from tests.shardkv.boxes import Box, install_empty
 
 FREEZE, ROW = Freeze(0, 2, 2, ("b",)), encode_row(1, b"v")

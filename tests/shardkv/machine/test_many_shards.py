@@ -9,10 +9,10 @@ import pytest
 from shardkv.config import MAX_SHARDS
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.protocol import DeleteShard, Install, ListShards, Method
 from shardkv.raftlog.codec import dumps
-from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.tools.cluster.remote.peer_calls import with_absent
+from shardkv.wire.protocol import DeleteShard, Install, ListShards, Method
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.shardkv.boxes import Box
 
 SOME = pytest.mark.parametrize("had", [(), (0,), (299,), (23, 24, 255, 256), (0, 7, 298, 299)])

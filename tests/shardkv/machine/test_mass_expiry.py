@@ -11,14 +11,14 @@ from shardkv import embedded, txn
 from shardkv.machine import expiry
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Expire, ExpireStep, SetStep, Transact, encode_command
 from shardkv.raftlog.features import FAIR_EXPIRY
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.store import overlay
-from shardkv.tools.simulate.phases.everyday import backlog
+from shardkv.tools.simulate.phases.expiry_and_lock_load import backlog
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Expire, ExpireStep, SetStep, Transact, encode_command
 from tests.shardkv.boxes import Box, install_empty
 
 

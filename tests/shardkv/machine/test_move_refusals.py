@@ -2,13 +2,13 @@
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.move_refusals import has_lost_it, is_wrong_copy
-from shardkv.protocol import DeleteShard, Freeze, Identify, Install, encode_command, for_group
 from shardkv.raftlog.machine import plain
-from shardkv.replies import decode_reply
-from shardkv.shard_copy import EMPTY_SUMMARY
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import DeleteShard, Freeze, Identify, Install, encode_command, for_group
+from shardkv.wire.replies import decode_reply
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.shardkv.boxes import Box
 
 FREEZE = encode_command(Freeze(0, 2, 2, ("b",)))

@@ -5,13 +5,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.config import all_in_shard, shard_of
-from shardkv.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_VALUE_BYTES
 from shardkv.machine.pages import ROW, SESSION, Page, Rows, checked_page, page_of, store_rows
 from shardkv.machine.shards import NO_SHARD
 from shardkv.machine.versioned import EXPIRY, ROWS, Contents, encode_row, is_row, row_hash
 from shardkv.raftlog.codec import CodecError
-from shardkv.shard_copy import decode_entries, encode_entries
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.shard_copy import decode_entries, encode_entries
 
 KEYS = st.lists(st.sampled_from([b"{", b"}", b"a", b"b", b"\0", b"\xff"]), max_size=5).map(b"".join)
 VALID = st.builds(encode_row, st.integers(1, (1 << 63) - 1), st.binary(max_size=9), st.sampled_from([0, 1, 1 << 40]))

@@ -4,12 +4,12 @@ import pytest
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.reasons import Reason
-from shardkv.protocol import AddStep, AppendStep, GetStep, Put, SetStep, Transact, encode_command
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.machine import AppliedAt, Operation, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.wire.protocol import AddStep, AppendStep, GetStep, Put, SetStep, Transact, encode_command
 
 LONG = b"\xff" * 40
 ROWS = {b"word": b"abc", LONG: b"abc", b"most": b"%d" % (2**63 - 1), b"more": b"%d" % 2**63, b"big": bytes(1 << 20)}

@@ -2,12 +2,16 @@
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.machine import expiry, live_pages
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import ROW, SESSION, check_entry
-from shardkv.protocol import (
+from shardkv.raftlog import features
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.machine import plain
+from shardkv.raftlog.sessions import Session, encode_session
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import (
     Check,
     DeleteShard,
     DeleteStep,
@@ -29,11 +33,7 @@ from shardkv.protocol import (
     for_group,
     in_epoch,
 )
-from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.machine import plain
-from shardkv.raftlog.sessions import Session, encode_session
-from shardkv.shard_copy import decode_entries, encode_entries, unpack_summary
+from shardkv.wire.shard_copy import decode_entries, encode_entries, unpack_summary
 from tests.shardkv.boxes import Box, install_empty, move
 
 DELETE = encode_command(DeleteShard(0, 1))

@@ -4,7 +4,6 @@ from itertools import product
 
 import pytest
 
-from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import (
@@ -22,10 +21,11 @@ from shardkv.machine.shards import (
     relation,
     restarts_of,
 )
-from shardkv.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Keep, Revoke, encode_command
 from shardkv.raftlog.codec import loads
-from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.engine import CorruptRecord, FormatMismatch
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Keep, Revoke, encode_command
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.shardkv.boxes import Box
 
 POSSIBLE = [

@@ -6,14 +6,15 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from shardkv.codes import Code
 from shardkv.config import shard_of
-from shardkv.limits import MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.expiry import EXPIRE_ROWS
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import EXPIRE_EVERY_MS, KvMachine
-from shardkv.protocol import (
+from shardkv.raftlog.machine import Alarm, Operation
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_STEPS, MAX_VALUE_BYTES
+from shardkv.wire.protocol import (
     KEEP_TTL,
     AddStep,
     AppendStep,
@@ -35,7 +36,6 @@ from shardkv.protocol import (
     Transact,
     encode_command,
 )
-from shardkv.raftlog.machine import Alarm, Operation
 from tests.shardkv.boxes import Box, install_empty, move
 from tests.shardkv.model import Model
 

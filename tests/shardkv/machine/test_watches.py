@@ -6,8 +6,6 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from shardkv.codes import Code
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.watches import (
@@ -20,7 +18,9 @@ from shardkv.machine.watches import (
     Watch,
     Watchers,
 )
-from shardkv.protocol import Delete, Expire, Freeze, Method, Put, RaiseFloor, SetStep, Transact
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.protocol import Delete, Expire, Freeze, Method, Put, RaiseFloor, SetStep, Transact
 from tests.shardkv.boxes import Box, install_empty
 
 

@@ -13,23 +13,23 @@ from unittest.mock import patch
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.service import create_controller, run_controller
 from shardkv.peer.host import host, run_peer
 from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import Method, Tag
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import LEVEL
-from shardkv.shard_copy import EMPTY_SUMMARY, pack_summary
 from shardkv.store.engine import WriteTxn
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
 from shardkv.tools.testkit.state_machines.simple_machine import SimpleMachine
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method, Tag
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, pack_summary
 
 LIMIT_S = 60.0
 """Only a hang takes so long."""

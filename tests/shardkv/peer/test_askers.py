@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.peer.askers import Askers
+from shardkv.peer.change_authors import Askers
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import Method
 from shardkv.raftlog.authors import OPERATOR, PEER
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.storage import JOURNAL_MAX
+from shardkv.wire.protocol import Method
 from tests.raftlog.lone_node import LoneNode
 
 GRANT = Grant("ops", bytes(32), Role.ADMIN, 0)

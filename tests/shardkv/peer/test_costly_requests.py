@@ -11,12 +11,9 @@ from typing import Any
 import pytest
 import trio
 
-from shardkv.codes import Code
-from shardkv.limits import MAX_WORK_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.watches import WAITING_MAX, Waiting, Watch, Watchers
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import Check, Command, Delete, DeleteStep, GetStep, Method, Put, SetStep, Transact, encode_command
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.limits import NodeLimits
@@ -26,6 +23,20 @@ from shardkv.raftlog.types import LogId
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_WORK_BYTES
+from shardkv.wire.protocol import (
+    Check,
+    Command,
+    Delete,
+    DeleteStep,
+    GetStep,
+    Method,
+    Put,
+    SetStep,
+    Transact,
+    encode_command,
+)
 from tests.fuzz.targets import AT, READS, serving_machine
 from tests.shardkv.boxes import checked_read
 

@@ -23,7 +23,6 @@ from shardkv.peer.hardware import Hardware
 from shardkv.peer.host import run_peer
 from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import Method
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -34,6 +33,7 @@ from shardkv.tools.cluster.files.peer_directory import set_aside
 from shardkv.tools.cluster.procedures.replacement import agreed_disk
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_status
+from shardkv.wire.protocol import Method
 from tests.support.waiting import LIMIT_S
 from tests.tools.inspect.small_peer import damage_record
 

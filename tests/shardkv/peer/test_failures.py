@@ -14,20 +14,20 @@ import trio
 
 import shardkv
 from shardkv.client.api import find_token
-from shardkv.codes import Code
 from shardkv.ctrler.api import Control
 from shardkv.failures import FAILED
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.methods import METHODS
 from shardkv.peer.metrics import MetricsServer
-from shardkv.protocol import Method, Put, SetStep, Transact, encode_command
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.store.engine import CommitFailed
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Method, Put, SetStep, Transact, encode_command
 from tests.failed_requests import failed_in_logs, failed_requests
 from tests.shardkv.peer.odd_calls import LIMIT_S, running
 from tests.shardkv.served import Cluster
@@ -46,8 +46,8 @@ def bug(*args: Any, **options: Any) -> Any:
 @pytest.mark.parametrize(
     ("kind", "broken", "method", "args", "code"),
     [
-        ("group", "shardkv.methods.array", Method.GET_MANY, [[b"k"]], Code.REFUSED),
-        ("group", "shardkv.methods.operation_of", Method.WRITE, PUT, Code.REFUSED),
+        ("group", "shardkv.wire.methods.array", Method.GET_MANY, [[b"k"]], Code.REFUSED),
+        ("group", "shardkv.wire.methods.operation_of", Method.WRITE, PUT, Code.REFUSED),
         ("group", f"{MACHINE}.get", Method.GET, [b"k"], Code.REFUSED),
         ("group", f"{MACHINE}.for_client", Method.WRITE, PUT, Code.MAYBE),
         ("group", "shardkv.peer.server.code_in", Method.WATCH, [0, b"", False, None], Code.REFUSED),

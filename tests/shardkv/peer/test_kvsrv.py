@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.codes import Code
-from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.kvsrv import QUEUE_BYTES_MAX, QUEUE_MAX, KvServer
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import Delete, Put, SetStep, Transact, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Applied, NotTaken, Operation, OperationOutcome, plain
 from shardkv.raftlog.types import Shortage
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_VALUE_BYTES
+from shardkv.wire.protocol import Delete, Put, SetStep, Transact, encode_command
 
 
 def served(world: SimWorld) -> tuple[KvServer, SimWriter]:

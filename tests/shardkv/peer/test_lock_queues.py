@@ -9,11 +9,11 @@ from shardkv.client.api import Client
 from shardkv.client.lock import _Place
 from shardkv.errors import LockHeld, Unavailable
 from shardkv.machine import expiry
-from shardkv.methods import METHODS
 from shardkv.peer import lock_queues
-from shardkv.protocol import Method
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Method
 
 pytestmark = pytest.mark.virtual
 

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.embedded.connection import Connection
 from shardkv.failures import FAILED
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.methods import METHODS, Way
-from shardkv.protocol import STEPS, Method, Tag
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import METHODS, Way
+from shardkv.wire.protocol import STEPS, Method, Tag
 from tests.failed_requests import failed_requests
 from tests.shardkv.peer.odd_calls import (
     COMMANDS,

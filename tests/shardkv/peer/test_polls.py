@@ -8,16 +8,16 @@ import trio
 
 from shardkv.client.controller_caller import ALL_S, ControllerCaller, digest_of
 from shardkv.client.router import STANDING
-from shardkv.codes import Code
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.followers import ANSWERED_S
 from shardkv.peer.standing import OwnPast, Retired, Standing
 from shardkv.peer.tokens import ASK_S
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import LEVEL
 from shardkv.testing import World, start_cluster
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 ALL = ["a:1", "b:1", "c:1"]
 FOLLOWER = [int(Code.NOT_LEADER), 0, "a:1"]

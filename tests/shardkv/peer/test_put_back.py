@@ -26,7 +26,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.testing import check_crashes
 from shardkv.tools.cluster.files.peer_directory import aside_place
-from shardkv.tools.inspect.read.directory import NotThere, environments
+from shardkv.tools.inspect.disk.peer_directory import NotThere, environments
 from tests.support.waiting import until
 
 COPY = "rescued-20260102T030405Z"

@@ -26,7 +26,6 @@ from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import find_disk
 from shardkv.peer.replica import FATAL_EXIT
 from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
-from shardkv.protocol import Method
 from shardkv.store import rescue as copying
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import end_ownership, hold_directory, locked_directory, take_ownership
@@ -44,6 +43,7 @@ from shardkv.tools.cluster.processes import ProcessError, child_environment, is_
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.wire.protocol import Method
 from tests.shardkv.peer.lone_peer import running
 from tests.support import clusters
 from tests.support.cli import call

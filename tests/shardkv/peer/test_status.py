@@ -3,12 +3,12 @@
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.service import create_controller, run_controller
 from shardkv.peer.status import BEFORE_LEVELS, HostStatus, PeerStatus, PortStatus, decode_status
-from shardkv.protocol import Method
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.remote.peer_calls import network, shut_down
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 
 @pytest.mark.parametrize("store", ["kvraft", "kvsrv"])

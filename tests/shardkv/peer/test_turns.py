@@ -9,11 +9,9 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer
-from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
 from shardkv.raftlog.node import GATHER_BYTES, GATHER_S
@@ -23,6 +21,8 @@ from shardkv.raftlog.types import LogId, RaftRole
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method, Put, encode_command
 from tests.support.peers import leads, spec_of
 
 

@@ -17,12 +17,12 @@ import pytest
 import trio
 import trio.testing
 
-from shardkv.codes import Code
-from shardkv.methods import METHODS
 from shardkv.peer import disk_views
 from shardkv.peer.calls import Checker
 from shardkv.peer.disk_views import PAGE_BYTES, VIEWS_MAX, DiskViews
-from shardkv.protocol import Method
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Method
 from tests.support.processes import children, has_ended
 
 

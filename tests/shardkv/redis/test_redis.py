@@ -21,10 +21,7 @@ from hypothesis import strategies as st
 
 from shardkv.client.api import find_token
 from shardkv.client.in_flight import call_each
-from shardkv.codes import Code
 from shardkv.errors import Unavailable
-from shardkv.limits import MAX_STEPS
-from shardkv.protocol import DeleteStep, Transact
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.redis import calls as redis_calls
@@ -39,8 +36,11 @@ from shardkv.redis.jobs import KEYS_TOGETHER, STEPS_TOGETHER, Job
 from shardkv.redis.patterns import PATTERN_BYTES, glob
 from shardkv.redis.protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
 from shardkv.redis.scripts import SCRIPTS
-from shardkv.replies import TxnOutcome
 from shardkv.tools.cluster.files.settings import new_token
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_STEPS
+from shardkv.wire.protocol import DeleteStep, Transact
+from shardkv.wire.replies import TxnOutcome
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
 

@@ -20,8 +20,6 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from shardkv.codes import Code
-from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.redis import connection as redis_connection
@@ -31,8 +29,10 @@ from shardkv.redis.calls import KeyCalls
 from shardkv.redis.connection import READABLE, Connection, Kept, Unread
 from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _typed, encode
 from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _Share
-from shardkv.replies import Row
 from shardkv.tools.cluster.files.settings import new_token
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import Row
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
 from tests.support.waiting import until

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from shardkv.client.api import find_token
-from shardkv.codes import Code
 from shardkv.config import shard_of
-from shardkv.protocol import ExpireIfStep, ExpiryStep, Transact, decode_command, encode_command
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import ExpireIfStep, ExpiryStep, Transact, decode_command, encode_command
 from tests.shardkv.redis.differential import Wire
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.support.redis_port import LEADER, OTHER, connected, logged_in

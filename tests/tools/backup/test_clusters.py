@@ -30,8 +30,8 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.old_keys import Exports, outside_controller
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
-from shardkv.tools.inspect.moments import iso
-from shardkv.tools.inspect.write.export import export_peer, restore_peer
+from shardkv.tools.inspect.copies.export import export_peer, restore_peer
+from shardkv.tools.inspect.messages.time_query import iso
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import check_history

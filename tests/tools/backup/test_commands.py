@@ -14,7 +14,6 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.errors import Refused
 from shardkv.peer import replica
-from shardkv.shard_copy import first_count
 from shardkv.store import lmdb_engine
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.tools.backup import folder as backup_folder
@@ -22,6 +21,7 @@ from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.wire.shard_copy import first_count
 from tests.store.other_process import READER, other_process
 from tests.support.cli import INIT, call, names_in
 

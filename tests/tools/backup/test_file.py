@@ -7,18 +7,18 @@ from contextlib import closing
 import pytest
 
 from shardkv.config import MAX_NUM
-from shardkv.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 from shardkv.machine.versioned import HASH_MODULUS, decode_row, encode_row, row_hash
 from shardkv.peer.tokens import NAME_MAX, TOKENS_MAX, Grant
 from shardkv.raftlog.codec import STORED_ITEMS, head
 from shardkv.raftlog.net.access import Role
-from shardkv.shard_copy import encode_entries
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
 from shardkv.tools.backup.file import MAGIC, BackupWriter, CheckingWriter, Header, NewBackup
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.common.failure import Failure
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
+from shardkv.wire.shard_copy import encode_entries
 from tests.support.backups import ROWS, WALL_MS, made, of_shard, reader, rows_of, write_shard
 
 

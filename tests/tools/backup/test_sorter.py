@@ -6,16 +6,16 @@ from random import Random
 import pytest
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import shard_of
-from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.machine.versioned import encode_row
-from shardkv.shard_copy import decode_entries, encode_entries
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup import runs, sorter
 from shardkv.tools.backup.restore import Installer, first_config
 from shardkv.tools.backup.source import NoKeys, ShardSource
 from shardkv.tools.backup.spool import Spool
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
+from shardkv.wire.shard_copy import decode_entries, encode_entries
 from tests.support.backups import WALL_MS, made, of_shard, reader, rows_of, write_shard
 
 SMALL = {b"k%d" % n: encode_row(n + 1, b"v" * (n % 50)) for n in range(MAX_COPY_ROWS + 500)}

@@ -8,11 +8,9 @@ import pytest
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.versioned import StoredRow
 from shardkv.peer.shard_views import IDLE_S, VIEWS_MAX
-from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import BackupReader, CheckingWriter, Header
 from shardkv.tools.backup.take import ClusterBackup
@@ -20,6 +18,8 @@ from shardkv.tools.simulate.backups import BackupBroken, Taken, check_moments
 from shardkv.tools.testkit.history.history import Op
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 KEYS = [b"k%02d" % number for number in range(20)]
 

@@ -13,7 +13,6 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from shardkv.protocol import Method
 from shardkv.tools.bench import redis
 from shardkv.tools.bench.etcd import GO_PACKAGES, etcd_system, has_go_client
 from shardkv.tools.bench.kv import kv_charts, kv_grids, run_kv
@@ -24,6 +23,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import child_environment, is_locked
 from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.wire.protocol import Method
 
 
 def tiny(*points: Point) -> Plan:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from shardkv.codes import Code, error
 from shardkv.tools.bench.wire import Routes, WireLoad
 from shardkv.tools.bench.workload import Workload
+from shardkv.wire.codes import Code, error
 
 
 def test_a_new_session_where_others_were_evicted_begins_as_of_now(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,8 +14,8 @@ import trio
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.chaos.forgetful import BLOCK, ForgetfulFiles
 from shardkv.tools.chaos.places import ForgetfulDisk, SmallDisk
+from shardkv.tools.chaos.power_loss_files import BLOCK, ForgetfulFiles
 
 TABLES = ("meta", "rows")
 STAMP = Stamp("state", bytes(16), 1, 0, 100)

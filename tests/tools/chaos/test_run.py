@@ -24,7 +24,7 @@ from shardkv.tools.chaos.places import ForgetfulDisk
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.inspect.judge.verdict import findings as findings_in
+from shardkv.tools.inspect.verdict.run_checks import findings as findings_in
 from tests.support.histories import read_history
 from tests.tools.inspect.small_peer import make_peer
 

@@ -47,7 +47,7 @@ def interrupted_at(module: str, folder: Path, *words: str, **options: object) ->
         (("-m", "shardkv.tools.serve"), "typing"),
         (("-m", "shardkv.tools.serve"), "shardkv.ctrler.service"),
         (("-m", "shardkv.tools.chaos.clocked_peer", "clock", "shardkv.tools.serve"), "typing"),
-        (("-m", "shardkv.tools.testkit.state_machines.machine_peer", "a:B"), "shardkv.codes"),
+        (("-m", "shardkv.tools.testkit.state_machines.machine_peer", "a:B"), "shardkv.wire.codes"),
     ],
 )
 def test_it_ends_silently_with_130(tmp_path: Path, words: tuple[str, ...], module: str) -> None:

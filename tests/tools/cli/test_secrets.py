@@ -25,7 +25,7 @@ from shardkv.tools.cli.top import Sample, frame, picture
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, certificate_files, need_manifest
 from shardkv.tools.cluster.old_keys import access_lines
 from shardkv.tools.cluster.remote.peer_calls import peer_row
-from shardkv.tools.inspect.write.export import BadFile, ExportReader
+from shardkv.tools.inspect.copies.export import BadFile, ExportReader
 from shardkv.user_files import without_secrets
 from tests.support.cluster_files import command, controller
 

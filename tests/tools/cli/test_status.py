@@ -21,7 +21,7 @@ from shardkv.tools.cli import status as command
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
 from shardkv.tools.cluster.procedures.member_change import refuse_if_needed
 from shardkv.tools.cluster.remote import running, survey
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from tests.support.fake_peers import THREE, Peers, address, config, virtually

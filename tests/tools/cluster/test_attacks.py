@@ -11,13 +11,13 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
-from shardkv.codes import Code
-from shardkv.protocol import Freeze, Method, Put, encode_command
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.frames import Deframer, Hello, Kind, decode_welcome
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_status
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Freeze, Method, Put, encode_command
 from tests.support.clusters import running
 from tests.support.tokens import CHANGES_S, first, granted, until_token
 

@@ -12,13 +12,13 @@ import trio
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
 from shardkv.errors import KvError
-from shardkv.protocol import Put, decode_command
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import LOG_TABLES, read_entries
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.wire.protocol import Put, decode_command
 from tests.support.clusters import check, clients, running, spread
 
 pytestmark = pytest.mark.process

@@ -21,8 +21,8 @@ from shardkv.store.failpoints import EXIT_CODE, FAILPOINTS
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import failpoints, group_levels, peer_statuses
-from shardkv.tools.inspect.ask.reader import peer_info
-from shardkv.tools.inspect.judge.verdict import findings
+from shardkv.tools.inspect.cluster.reader_client import peer_info
+from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.tools.serve import main as serve
 from tests.support.clusters import clients, controllers, running
 from tests.tools.inspect.small_peer import damage_record

@@ -17,10 +17,7 @@ import trio
 
 import shardkv
 from shardkv.client.lock import SURE
-from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import Install, InstallChunk, Method
-from shardkv.shard_copy import unpack_summary
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
 from shardkv.tools.backup.restore import Installer
@@ -28,9 +25,12 @@ from shardkv.tools.backup.source import ShardSource, checked_rows
 from shardkv.tools.cli.lock import GRACE
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_used
 from shardkv.tools.cluster.procedures.folder_source import open_source
-from shardkv.tools.cluster.procedures.new_files import refuse_if_used
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Install, InstallChunk, Method
+from shardkv.wire.shard_copy import unpack_summary
 from tests.shardkv.boxes import Box
 
 pytestmark = pytest.mark.process

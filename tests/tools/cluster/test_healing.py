@@ -18,7 +18,7 @@ from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.inspect.judge.verdict import findings
+from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.tools.inspect.small_peer import damage_record
 
 pytestmark = pytest.mark.process

@@ -29,7 +29,7 @@ from shardkv.tools.cluster.procedures.members import _warning_without, add_peer,
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.remote.health import judge_group
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_row
-from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import judge as judge_history
 from tests.support.pages import Shell

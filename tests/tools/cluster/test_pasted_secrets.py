@@ -13,7 +13,7 @@ from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_sh
 from shardkv.tools.cluster.files.setting_table import KEYS, File
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.inspect.ask.scope import _folder
+from shardkv.tools.inspect.cluster.discovery import _folder
 
 DIGITS = sha256(b"pasted").hexdigest()
 BASE64 = "MIGHAgEAMBMGByqGSM49/gEGCCqGSM49AwEHBG0w+wIBAQQgq7Zt0XkLp3RmVw1u"

@@ -3,12 +3,12 @@
 import trio
 
 from shardkv.peer.members import GroupMembers
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cluster.remote import peer_calls
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
+from shardkv.wire.protocol import Method
 from tests.support.fake_peers import THREE, Peers, address, virtually
 
 GROUP = [address(1, peer) for peer in range(3)]

@@ -32,7 +32,7 @@ from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.procedures import empty_peer
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
-from shardkv.tools.inspect.ask import remote
+from shardkv.tools.inspect.cluster import remote
 from tests.reference.pages import ROOT
 
 OLD, NEW, ADMIN = (Token(bytes([byte]) * 32) for byte in (1, 2, 3))

@@ -22,7 +22,6 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.config import NSHARDS
 from shardkv.ctrler.api import ControllerClient
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
 from shardkv.raftlog.storage import LOG_TABLES
@@ -33,8 +32,9 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
 from shardkv.tools.demos.demo import spread as demo_spread
-from shardkv.tools.inspect.judge.verdict import findings
-from shardkv.tools.inspect.words import clock
+from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.wire.protocol import Method
 from tests.support.clusters import check, clients, controllers, running, spread
 from tests.support.waiting import growing_deadlines
 from tests.tools.seen import Seen

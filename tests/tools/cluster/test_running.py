@@ -9,11 +9,11 @@ import trio
 from shardkv.client.api import make_client
 from shardkv.client.controller_caller import ALL_S
 from shardkv.client.router import QUERY, encode_routing
-from shardkv.codes import Code, error
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.net.base import CallFailed, StillOut, WrongServer
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
+from shardkv.wire.codes import Code, error
 from tests.support.fake_peers import THREE, Peers, address, config, virtually
 
 GROUP = [address(1, peer) for peer in range(3)]

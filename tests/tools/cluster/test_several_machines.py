@@ -21,10 +21,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 
 import shardkv
 from shardkv.client.group_caller import GroupCaller
-from shardkv.codes import Code
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.upgrade import raise_group
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import WrongServer
 from shardkv.tools.cluster.files.settings import (
     GroupSpec,
@@ -39,6 +37,8 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from shardkv.tools.cluster.remote.peer_calls import admit_replacement, network, peer_status
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 pytestmark = pytest.mark.process
 

@@ -17,9 +17,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.codes import Code
 from shardkv.config import MAX_NUM
-from shardkv.protocol import Freeze, Method, Put, encode_command
 from shardkv.raftlog.codec import MAX_INT
 from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net.access import Role, Token
@@ -40,6 +38,8 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import NO_TOKEN
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Freeze, Method, Put, encode_command
 from tests.support.tokens import first, granted, until_token
 from tests.support.waiting import until
 

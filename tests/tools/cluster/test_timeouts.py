@@ -15,14 +15,14 @@ from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.procedures.added_peer_files import _write_group
 from shardkv.tools.cluster.procedures.members import add_peer
-from shardkv.tools.cluster.procedures.new_files import _write_group
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.procedures.replacement import replace_peer
+from shardkv.tools.simulate.parameters import draw
 from shardkv.tools.simulate.run import play
-from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.watch import InvariantBroken, Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantBroken, Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.cluster_files import edit, up
 

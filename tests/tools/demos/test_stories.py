@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from shardkv.tools.cli.main import cli
 from shardkv.tools.demos.stories import STORIES, flip_bit, make
-from shardkv.tools.inspect.ask.reader import log_lines, peer_info
-from shardkv.tools.inspect.judge.verdict import findings
+from shardkv.tools.inspect.cluster.reader_client import log_lines, peer_info
+from shardkv.tools.inspect.verdict.run_checks import findings
 
 pytestmark = pytest.mark.virtual
 

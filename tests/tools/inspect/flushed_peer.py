@@ -10,7 +10,13 @@ from shardkv.config import shard_of
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.past import PastKeeper
 from shardkv.peer.past_format import FOLDER
-from shardkv.protocol import (
+from shardkv.raftlog.machine import Operation, encode_operations, plain
+from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, bootstrap_entry, write_applied, write_compaction, write_time
+from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.overlay import Overlay
+from shardkv.store.segments import DiskFiles
+from shardkv.wire.protocol import (
     AddStep,
     Check,
     Command,
@@ -29,16 +35,10 @@ from shardkv.protocol import (
     Transact,
     encode_command,
 )
-from shardkv.raftlog.machine import Operation, encode_operations, plain
-from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, bootstrap_entry, write_applied, write_compaction, write_time
-from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.shard_copy import EMPTY_SUMMARY
-from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.overlay import Overlay
-from shardkv.store.segments import DiskFiles
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.shardkv.boxes import Box, move
-from tests.tools.inspect.made import MEMBERS, NOON_MS, Made
-from tests.tools.inspect.played_peer import TABLES, step
+from tests.tools.inspect.modelled_peer import TABLES, step
+from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, Made
 
 SHARDS = 3
 

@@ -19,11 +19,11 @@ from shardkv.raftlog.storage import SlotEngine
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect import verbs
-from shardkv.tools.inspect.ask import reader
-from shardkv.tools.inspect.ask.group_history import GroupHistory
-from shardkv.tools.inspect.commitment import Commitment
-from shardkv.tools.inspect.read.directory import open_peer
-from tests.tools.inspect.played_peer import TABLES
+from shardkv.tools.inspect.cluster import reader_client
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.messages.commit_proof import Commitment
+from tests.tools.inspect.modelled_peer import TABLES
 
 
 def run(*arguments: object) -> tuple[int, str, str]:
@@ -73,7 +73,7 @@ def _ask_here(verb: str, *places: object, **options: object) -> Iterator[dict]:
         verbs.answer(verb, json.loads(json.dumps(options)), list(map(str, places)))
     for row in map(json.loads, out.getvalue().splitlines()):
         if "error" in row:
-            raise reader.Unreadable(places[0], row["error"], row["exit"])
+            raise reader_client.Unreadable(places[0], row["error"], row["exit"])
         yield row
 
 
@@ -86,7 +86,7 @@ def in_this_process() -> Iterator[None]:
             if name.startswith("shardkv.tools.") and vars(module).get("ask") is old:
                 module.ask = new
 
-    swap(real := reader.ask, _ask_here)
+    swap(real := reader_client.ask, _ask_here)
     try:
         yield
     finally:

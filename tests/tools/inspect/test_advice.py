@@ -21,18 +21,18 @@ from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u16
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.inspect.judge.findings import Kind
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.show.verdict_text import headline
+from shardkv.tools.inspect.checks.findings import Kind
+from shardkv.tools.inspect.report.verdict_text import headline
+from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.user_files import read_toml
 from tests.releases.stored import unpack
 from tests.support.cli import call
 from tests.support.disasters import killed_before
 from tests.support.disks import LOG, faults, own_log, set_hard, start, write
 from tests.support.waiting import until
-from tests.tools.inspect.advised import KEYS, Advised
-from tests.tools.inspect.made import NOON_MS, Made
-from tests.tools.inspect.played_peer import TABLES
+from tests.tools.inspect.advice_cluster import KEYS, Advised
+from tests.tools.inspect.modelled_peer import TABLES
+from tests.tools.inspect.peer_builder import NOON_MS, Made
 
 GROUP = ("server-1-0", "server-1-1", "server-1-2")
 WITHOUT_A_COMMAND = {

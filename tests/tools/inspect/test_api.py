@@ -12,12 +12,12 @@ import trio
 
 import shardkv
 from shardkv import disks
-from shardkv import protocol as p
 from shardkv.tools.cluster.fork_server import Start
+from shardkv.wire import protocol as p
 from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.support.pages import ROOT
-from tests.tools.inspect.made import Made, command, noop
-from tests.tools.inspect.played_peer import make_past
+from tests.tools.inspect.modelled_peer import make_past
+from tests.tools.inspect.peer_builder import Made, command, noop
 from tests.tools.inspect.small_peer import damage_record
 
 EXAMPLE = ROOT / "docs/examples/disk/test_controller_disk.py"
@@ -96,7 +96,7 @@ def test_damage_is_an_error_and_hides_nothing_else(tmp_path: Path, monkeypatch: 
         with pytest.raises(disks.DiskError):
             wrong()
     dies = Start(["tests.tools.inspect.dying_reader"])
-    monkeypatch.setattr("shardkv.tools.inspect.ask.reader.Start", lambda modules, words: dies)
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.Start", lambda modules, words: dies)
     with pytest.raises(disks.DiskError, match="killed the reader"):
         opened.peers["server-1-0"].state()
 

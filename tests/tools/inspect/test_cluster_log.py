@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from shardkv.ctrler.first_change import renewed_incarnation
-from shardkv.protocol import Put, SetStep, Transact, encode_command
 from shardkv.raftlog import authors
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import GIVEN_UP, Addition, Entry, EntryKind, LogId, Member, Membership
+from shardkv.wire.protocol import Put, SetStep, Transact, encode_command
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import MEMBERS, NOON_MS, Made, command, commands, noop
+from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, Made, command, commands, noop
 from tests.tools.inspect.small_peer import damage_record
 
 SHOP = bytes(range(8))

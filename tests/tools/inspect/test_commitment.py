@@ -9,9 +9,9 @@ import pytest
 
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Member, Membership
-from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.messages.commit_proof import Commitment, LogShape
 from tests.tools.inspect.helpers import commitment_of, run
-from tests.tools.inspect.made import CLUSTER, MEMBERS, Made, commands, noop
+from tests.tools.inspect.peer_builder import CLUSTER, MEMBERS, Made, commands, noop
 
 
 def log(peer: int, terms: str, term: int, commit: int = 1, voters: int = 3, base: int = 0, **more: object) -> LogShape:

@@ -18,7 +18,13 @@ from shardkv.ctrler.config_store import (
     pack_past,
 )
 from shardkv.machine.kv_machine import Control, KvMachine, kvsrv_tables
-from shardkv.protocol import (
+from shardkv.raftlog.machine import AppliedAt, plain
+from shardkv.raftlog.sessions import apply_operation
+from shardkv.raftlog.types import Entry, LogId
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.stamp import Stamp
+from shardkv.tools.inspect.disk.entry_events import events_of
+from shardkv.wire.protocol import (
     DeleteShard,
     Freeze,
     Install,
@@ -30,17 +36,11 @@ from shardkv.protocol import (
     Revoke,
     encode_command,
 )
-from shardkv.raftlog.machine import AppliedAt, plain
-from shardkv.raftlog.sessions import apply_operation
-from shardkv.raftlog.types import Entry, LogId
-from shardkv.shard_copy import EMPTY_SUMMARY
-from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.stamp import Stamp
-from shardkv.tools.inspect.read.scan import events_of
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import CLUSTER, NOON_MS, Made, command, noop
-from tests.tools.inspect.made import command as entry_of
+from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, Made, command, noop
+from tests.tools.inspect.peer_builder import command as entry_of
 
 MOVED = [shard for shard in range(4) if SECOND.shards[shard] == 2]
 

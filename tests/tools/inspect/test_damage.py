@@ -16,8 +16,8 @@ from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, fill_log, fill_state
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.judge.verdict import findings, verify_places
-from shardkv.tools.inspect.read.directory import environments, open_peer
+from shardkv.tools.inspect.disk.peer_directory import environments, open_peer
+from shardkv.tools.inspect.verdict.run_checks import findings, verify_places
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.small_peer import MEMBERS, STATE_TABLES, stamp

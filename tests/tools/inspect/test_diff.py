@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.raftlog.types import LogId
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import Made, commands, noop
+from tests.tools.inspect.peer_builder import Made, commands, noop
 from tests.tools.inspect.small_peer import damage_record
 
 OLD = [noop(2, 2, 0), *commands(3, 9, 2)]

@@ -16,14 +16,14 @@ from shardkv import disks
 from shardkv.tools.cluster.files.manifest import GroupSpec
 from shardkv.tools.cluster.procedures.renewal import _renewed
 from shardkv.tools.inspect import verbs
-from shardkv.tools.inspect.ask.beside import AtHand
-from shardkv.tools.inspect.ask.reader import Unreadable, ask_each
-from shardkv.tools.inspect.judge import doubts
-from shardkv.tools.inspect.read import survey
+from shardkv.tools.inspect.checks import doubts
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.disk import read_facts
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.doubtful_disks import BYSTANDER, CONDITIONS, KEY, make_all
 from tests.tools.inspect.helpers import browser_data, in_this_process, run
-from tests.tools.inspect.made import Made, command, noop
+from tests.tools.inspect.peer_builder import Made, command, noop
 from tests.tools.installed import made_once
 
 pytestmark = pytest.mark.slow
@@ -191,11 +191,11 @@ def test_a_running_peer_is_behind_only_if_it_stays_so(folders, tmp_path, monkeyp
             shutil.rmtree(peer)
             shutil.copytree(folders / "healthy" / peer.name, peer)
 
-    def running(*arguments: object, read=survey._shape) -> tuple:
+    def running(*arguments: object, read=read_facts._shape) -> tuple:
         shape, *rest = read(*arguments)
         return replace(shape, running=True), *rest
 
-    monkeypatch.setattr(survey, "_shape", running)
+    monkeypatch.setattr(read_facts, "_shape", running)
     monkeypatch.setattr(doubts.time, "sleep", receive)
     with in_this_process():
         assert [doubt.kind for doubt in doubts.doubts_of_peer(AtHand(peer))] == ([] if catches_up else ["behind"])

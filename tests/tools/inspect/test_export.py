@@ -19,8 +19,7 @@ from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.backup.frames import FrameWriter
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.judge.verdict import findings
-from shardkv.tools.inspect.write.export import (
+from shardkv.tools.inspect.copies.export import (
     ITEMS_MAX,
     MAGIC,
     BadFile,
@@ -30,6 +29,7 @@ from shardkv.tools.inspect.write.export import (
     export_peer,
     import_peer,
 )
+from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.store.boxes import kept_by_lmdb_1
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.small_peer import STATE_TABLES, damage_record, entry, make_peer, stamp

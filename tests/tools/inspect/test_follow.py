@@ -15,8 +15,8 @@ import pytest
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, index_key, write_compaction
 from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.read.follow import LogTail
+from shardkv.tools.inspect.cluster.reader_client import ask
+from shardkv.tools.inspect.queries.follow_log import LogTail
 from tests.tools.inspect.small_peer import MEMBERS, entry, make_peer
 
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from shardkv import protocol as p
 from shardkv.ctrler.config_store import pack_grants
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.versioned import encode_row
@@ -21,17 +20,17 @@ from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.storage import state_tables, write_applied
 from shardkv.raftlog.types import Entry
-from shardkv.shard_copy import encode_entries, live_position, summary_without_source
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.ask import peer_history
-from shardkv.tools.inspect.judge import key_history
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.state import moment
-from shardkv.tools.inspect.write.export import export_peer
+from shardkv.tools.inspect.copies.export import export_peer
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.stored_state import moment
+from shardkv.tools.inspect.history import key_in_cluster, key_on_peer
+from shardkv.wire import protocol as p
+from shardkv.wire.shard_copy import encode_entries, live_position, summary_without_source
 from tests.support.disks import FIRST, in_force, posted
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import MEMBERS, NOON_MS, Made, command, noop
-from tests.tools.inspect.played_peer import Past, make_past
+from tests.tools.inspect.modelled_peer import Past, make_past
+from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, Made, command, noop
 
 NEW = summary_without_source
 
@@ -170,7 +169,7 @@ def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others
     Made(0, entries[:3], 4, gid=0).write(tmp_path)
     second = Made(1, entries[:2], 3, gid=0).write(tmp_path)
 
-    def read_and_go_on(*args: Any, read: Any = key_history.peer_history) -> Any:
+    def read_and_go_on(*args: Any, read: Any = key_in_cluster.peer_history) -> Any:
         found = read(*args)
         shutil.rmtree(second)
         Made(1, entries, 6, gid=0, compact=entries[base - 2].id).write(tmp_path)
@@ -179,7 +178,7 @@ def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others
             write_applied(txn, entries[-1].id, MEMBERS, b"")
         return found
 
-    monkeypatch.setattr(key_history, "peer_history", read_and_go_on)
+    monkeypatch.setattr(key_in_cluster, "peer_history", read_and_go_on)
     rows, end = told(tmp_path, "k")
     assert (len(rows), [limit.partition(",")[0] for limit in end["limits"]]) == (1, gaps)
 
@@ -201,13 +200,13 @@ def test_a_write_of_the_key_after_its_operations_were_read_is_mentioned(
     entries = log(p.Put(b"k", b"1"), written)
     directory = Made(0, entries[:2], 3, gid=0).write(tmp_path)
 
-    def write_before_the_get(verb: str, *args: Any, ask: Any = peer_history.maybe, **options: Any) -> Any:
+    def write_before_the_get(verb: str, *args: Any, ask: Any = key_on_peer.maybe, **options: Any) -> Any:
         if verb == "get":
             shutil.rmtree(directory)
             Made(0, entries, 4, gid=0).write(tmp_path)
         return ask(verb, *args, **options)
 
-    monkeypatch.setattr(peer_history, "maybe", write_before_the_get)
+    monkeypatch.setattr(key_on_peer, "maybe", write_before_the_get)
     out = run("history", tmp_path, "k")[1]
     assert "last known, at index 4" in out
     assert "operations after index 3 may be missing" in out
@@ -220,12 +219,12 @@ def test_a_gap_is_named_also_if_the_newest_peer_does_not_answer(tmp_path: Path, 
     Made(1, entries[:5], 6, gid=0, compact=entries[4].id).write(tmp_path)
     newest = Made(2, entries, 8, gid=0, compact=entries[-1].id).write(tmp_path)
 
-    def read_the_others(peer: Any, *args: Any, read: Any = key_history.peer_history) -> Any:
+    def read_the_others(peer: Any, *args: Any, read: Any = key_in_cluster.peer_history) -> Any:
         if peer.place == newest:
-            raise key_history.Unreadable(newest, "no answer", 3)
+            raise key_in_cluster.Unreadable(newest, "no answer", 3)
         return read(peer, *args)
 
-    monkeypatch.setattr(key_history, "peer_history", read_the_others)
+    monkeypatch.setattr(key_in_cluster, "peer_history", read_the_others)
     assert "server-0-1: entries 1..6 are compacted" in run("history", tmp_path, "k")[1]
 
 

@@ -6,21 +6,21 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv import protocol as p
 from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, PAUSED, UNREACHABLE, Cause
 from shardkv.raftlog.types import Membership
 from shardkv.tools.demos.stories import make
-from shardkv.tools.inspect.ask.gather import survey
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.judge import mass_incidents
-from shardkv.tools.inspect.judge.incidents import incidents
-from shardkv.tools.inspect.judge.member_check import sort_out
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.show.verdict_page import Report, traces_of
-from tests.tools.inspect import made
-from tests.tools.inspect.accidents import delete, load, outage_and_delete, write_group
+from shardkv.tools.inspect.checks.member_check import sort_out
+from shardkv.tools.inspect.cluster.collect_facts import survey
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.incidents import unusual_writes
+from shardkv.tools.inspect.incidents.collect import incidents
+from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.wire import protocol as p
+from tests.tools.inspect import peer_builder
 from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.made import Made, note
+from tests.tools.inspect.incident_disks import delete, load, outage_and_delete, write_group
+from tests.tools.inspect.peer_builder import Made, note
 
 
 @pytest.fixture(autouse=True)
@@ -118,7 +118,7 @@ def test_a_delete_of_the_rest_is_no_repetition_of_narrower_ones(tmp_path):
 
 
 def test_steady_work_is_not_replayed(tmp_path, monkeypatch):
-    monkeypatch.delattr(mass_incidents, "list_runs")
+    monkeypatch.delattr(unusual_writes, "list_runs")
     assert titles(write_group(tmp_path, queue(300) + WRITES["paced batches"][0])) == []
 
 
@@ -172,7 +172,7 @@ def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_pat
 
 
 def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, monkeypatch):
-    monkeypatch.setattr(made, "MEMBERS", Membership(made.MEMBERS.voters[:1]))
+    monkeypatch.setattr(peer_builder, "MEMBERS", Membership(peer_builder.MEMBERS.voters[:1]))
     write_group(tmp_path, (), [[*LEADS, BACK[0], note(29_500, "stop", 2, boot=2)]])
     (one,) = judge([tmp_path]).incidents
     assert (one.title, one.since_ms) == ("Group 1 had no running peer for up to 29.0 s", None) and one.doubt

@@ -11,16 +11,16 @@ import trio
 
 import shardkv
 from shardkv.ctrler.config_store import FORMAT, addresses_key
-from shardkv.protocol import Put
 from shardkv.raftlog.codec import dumps
 from shardkv.testing import SimpleMachine
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import Put
 from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import browser_data, in_this_process, run
-from tests.tools.inspect.made import CLUSTER, Made, command, commands, noop, note
-from tests.tools.inspect.played_peer import make_past
+from tests.tools.inspect.modelled_peer import make_past
+from tests.tools.inspect.peer_builder import CLUSTER, Made, command, commands, noop, note
 from tests.tools.inspect.small_peer import damage_record
 
 

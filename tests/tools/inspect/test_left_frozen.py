@@ -5,12 +5,12 @@ import trio
 from click.testing import CliRunner
 
 from shardkv import disks
-from shardkv.protocol import Freeze, Keep, encode_command
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.show.verdict_text import headline
+from shardkv.tools.inspect.report.verdict_text import headline
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import Freeze, Keep, encode_command
 
 pytestmark = pytest.mark.slow
 

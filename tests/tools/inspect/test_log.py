@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-import shardkv.tools.inspect.ask.reader as reader
+import shardkv.tools.inspect.cluster.reader_client as reader
 from shardkv.config import NSHARDS, shard_of
-from shardkv.protocol import Delete, Freeze, Put, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.read.describe import diagnostic, redacted
-from shardkv.tools.inspect.read.listing import BLOCK
-from shardkv.tools.inspect.words import clock
-from tests.tools.inspect.made import NOON_MS, Made, noop
+from shardkv.tools.inspect.disk.entry_json import diagnostic, redacted
+from shardkv.tools.inspect.queries.dump_log import BLOCK
+from shardkv.tools.inspect.text.formatting import clock
+from shardkv.wire.protocol import Delete, Freeze, Put, encode_command
+from tests.tools.inspect.peer_builder import NOON_MS, Made, noop
 from tests.tools.inspect.small_peer import damage_record
 
 KEYS = [b"color", b"size", b"\x00\xff", "é".encode()]

@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import protocol as p
 from shardkv.config import ShardConfig
 from shardkv.raftlog.machine import encode_operations, plain
-from shardkv.shard_copy import summary_without_source
-from shardkv.tools.inspect.show import log_excerpt
-from shardkv.tools.inspect.words import multiline
+from shardkv.tools.inspect.report import log_excerpt
+from shardkv.tools.inspect.text.formatting import multiline
+from shardkv.wire import protocol as p
+from shardkv.wire.shard_copy import summary_without_source
 from tests.support.chromium import Tab, chromium
 from tests.support.disks import in_force, posted
-from tests.tools.inspect.accidents import outage_and_delete
 from tests.tools.inspect.helpers import browser_data, in_this_process, run
-from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
-from tests.tools.inspect.played_peer import make_past
+from tests.tools.inspect.incident_disks import outage_and_delete
+from tests.tools.inspect.modelled_peer import make_past
+from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
 
 EVIL = "</script><img/onerror=alert(1)>"
 INSTALL = command(2, 2, p.Install(0, 1, summary_without_source(1)))

@@ -9,11 +9,11 @@ from random import Random
 
 import pytest
 
-from shardkv.protocol import Check, Delete, GetStep, Put, SetStep, Transact, encode_command
 from shardkv.tools.demos.stories import flip_bit
-from shardkv.tools.inspect.judge import log_stats
+from shardkv.tools.inspect.history import log_stats
+from shardkv.wire.protocol import Check, Delete, GetStep, Put, SetStep, Transact, encode_command
 from tests.tools.inspect.helpers import contents, in_this_process, run
-from tests.tools.inspect.made import NOON_MS, Made, command
+from tests.tools.inspect.peer_builder import NOON_MS, Made, command
 
 PUTS = [Put(b"user/ann/mail", b"12345"), Put(b"user/bob", b"1"), Put(b"\x1b[2J", b"")]
 BATCH = Transact(

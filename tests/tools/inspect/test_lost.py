@@ -18,23 +18,23 @@ from shardkv import disks, txn
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
 from shardkv.errors import NoKey, VersionMismatch
-from shardkv.protocol import Method
 from shardkv.raftlog.types import LogId
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.demos import stories
-from shardkv.tools.inspect.ask.beside import AtHand, heading_of
-from shardkv.tools.inspect.ask.ledger import Ledger
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.judge.lost import _Search
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand, heading_of
+from shardkv.tools.inspect.lost_writes.database import Ledger
+from shardkv.tools.inspect.lost_writes.search import _Search
 from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.protocol import Method
 from tests.support.reconfiguration import Operator
 from tests.support.recovery import IN, SHARDS, disk_of, recover
-from tests.tools.inspect.made import Made, command, noop
+from tests.tools.inspect.peer_builder import Made, command, noop
 
 pytestmark = pytest.mark.virtual
 

@@ -25,12 +25,12 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
-from shardkv.tools.inspect.ask.last_words import TEXT_MAX, last_words
-from shardkv.tools.inspect.judge.peer_text import no_state
+from shardkv.tools.inspect.checks.peer_findings import no_state
+from shardkv.tools.inspect.cluster.event_log import TEXT_MAX, last_words
 from tests.support.cli import call, serve
 from tests.support.clusters import clients
 from tests.support.waiting import LIMIT_S, until
-from tests.tools.inspect.advised import KEYS, Advised
+from tests.tools.inspect.advice_cluster import KEYS, Advised
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(400)]
 

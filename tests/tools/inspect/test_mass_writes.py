@@ -15,7 +15,7 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cli.data import delete
-from shardkv.tools.inspect.moments import iso
+from shardkv.tools.inspect.messages.time_query import iso
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate

@@ -10,21 +10,21 @@ import pytest
 from click.testing import _NamedTextIOWrapper
 
 from shardkv import disks
-from shardkv import protocol as p
 from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.membership import write_disk_ids
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, write_clock, write_hard
 from shardkv.raftlog.types import HardState, Mode
-from shardkv.shard_copy import encode_entries, live_position, summary_without_source
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.judge.findings import Finding, Verdict
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.show.verdict_page import verdict_page
+from shardkv.tools.inspect.checks.findings import Finding, Verdict
+from shardkv.tools.inspect.report.verdict_page import verdict_page
+from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.wire import protocol as p
+from shardkv.wire.shard_copy import encode_entries, live_position, summary_without_source
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import NOON_MS, Made, command, noop, note
-from tests.tools.inspect.played_peer import TABLES
+from tests.tools.inspect.modelled_peer import TABLES
+from tests.tools.inspect.peer_builder import NOON_MS, Made, command, noop, note
 
 INSTALL = p.Install(0, 1, summary_without_source(1))
 

@@ -21,7 +21,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
 from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
 
 LOG = [noop(2, 2, 0), *commands(3, 9, 2)]
 DAY_MS = 86_400_000

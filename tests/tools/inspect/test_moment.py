@@ -21,21 +21,21 @@ import shardkv
 from shardkv import disks
 from shardkv.config import shard_of
 from shardkv.ctrler.tokens import change_tokens
-from shardkv.limits import MAX_COPY_ROWS
 from shardkv.machine.shards import State
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import open_backup
-from shardkv.tools.inspect.ask import owners
-from shardkv.tools.inspect.moments import Controllers, GroupAt, ShardAt, iso
-from shardkv.tools.inspect.times import parse_time
-from shardkv.tools.inspect.words import clock
+from shardkv.tools.inspect.messages.time_query import Controllers, GroupAt, ShardAt, iso
+from shardkv.tools.inspect.point_in_time import shard_owners
+from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.limits import MAX_COPY_ROWS
 from tests.support.cli import call
 from tests.tools.inspect.helpers import in_this_process
-from tests.tools.inspect.moment_seeds import check_seed
+from tests.tools.inspect.point_in_time_sweep import check_seed
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ def test_random_moments_equal_the_model_in_many_seeds(seed):
 
 
 def test_the_model_notices_a_shard_that_is_lost_between_two_clocks(monkeypatch):
-    monkeypatch.setattr(owners, "_handed_over", lambda deleted, source, target: deleted)
+    monkeypatch.setattr(shard_owners, "_handed_over", lambda deleted, source, target: deleted)
     with pytest.raises(AssertionError, match="Write"):
         check_seed(3)
 
@@ -74,7 +74,7 @@ def test_group_1_has_the_copy_that_counts(case):
     groups = {
         gid: SimpleNamespace(found=GroupAt(), shards={0: ShardAt(0, gid, *COPIES[case][gid - 1])}) for gid in (2, 1)
     }
-    assert owners.copy_of(0, groups, Controllers()) == groups[1].shards[0]
+    assert shard_owners.copy_of(0, groups, Controllers()) == groups[1].shards[0]
 
 
 @pytest.fixture(scope="module")

@@ -9,13 +9,13 @@ import pytest
 
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
-from shardkv.tools.inspect.ask.gather import survey
-from shardkv.tools.inspect.judge.findings import Finding
-from shardkv.tools.inspect.judge.group import Group
-from shardkv.tools.inspect.judge.peer_check import notes
-from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.inspect.checks.findings import Finding
+from shardkv.tools.inspect.checks.peer_check import notes
+from shardkv.tools.inspect.checks.replica_group import Group
+from shardkv.tools.inspect.cluster.collect_facts import survey
+from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.disks import LOG, own_log, start, write
-from tests.tools.inspect.made import MEMBERS, Made, note
+from tests.tools.inspect.peer_builder import MEMBERS, Made, note
 
 
 def log_with(members: Membership) -> list[Entry]:

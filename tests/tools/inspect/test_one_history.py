@@ -19,10 +19,10 @@ from shardkv.peer.past_format import Piece
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.tools.cli.inspect.commands import SECTIONS
 from shardkv.tools.demos.stories import LIMITS
-from shardkv.tools.inspect.ask import group_history
-from shardkv.tools.inspect.ask.beside import AtHand
-from shardkv.tools.inspect.read.follow import follow
-from shardkv.tools.inspect.read.sums import sums
+from shardkv.tools.inspect.cluster import group_history
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.queries.follow_log import follow
+from shardkv.tools.inspect.queries.range_checksums import sums
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate

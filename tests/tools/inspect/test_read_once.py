@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.protocol import Put
 from shardkv.raftlog.storage import LOG_TABLES, index_key
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.demos.stories import flip_bit
-from shardkv.tools.inspect.read import history, listing, traces
+from shardkv.tools.inspect.queries import dump_log, event_trace, key_operations
+from shardkv.wire.protocol import Put
 from tests.tools.inspect.helpers import contents, in_this_process, run
-from tests.tools.inspect.made import Made, command, commands
-from tests.tools.inspect.played_peer import make_past
+from tests.tools.inspect.modelled_peer import make_past
+from tests.tools.inspect.peer_builder import Made, command, commands
 
 
 def asked(*words: object) -> tuple[int, list[dict]]:
@@ -34,9 +34,9 @@ def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, comp
     past = make_past(1)
     peers = [past.write(tmp_path, base or 5, past.last, base, peer) for peer, base in enumerate(compacted)]
     _, *expected, _ = asked("history", peers[compacted.index(0)], "a")[1]
-    replayed, concerns = [], history._Subject.may_concern
+    replayed, concerns = [], key_operations._Subject.may_concern
     monkeypatch.setattr(
-        history._Subject, "may_concern", lambda *args: replayed.append(args[-1].index) or concerns(*args)
+        key_operations._Subject, "may_concern", lambda *args: replayed.append(args[-1].index) or concerns(*args)
     )
     code, (_, *found, end) = asked("history", tmp_path, "a")
     assert sorted(replayed) == list(range(1, past.last + 1))
@@ -46,7 +46,7 @@ def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, comp
 
 def test_equal_logs_are_compared_without_decoding_them(tmp_path: Path, monkeypatch) -> None:
     names = [peer.name for peer in replicas(tmp_path)]
-    monkeypatch.delattr(traces, "trace")
+    monkeypatch.delattr(event_trace, "trace")
     code, rows = asked("log", tmp_path, "--last", 2)
     assert (code, [(row["index"], row["peers"]) for row in rows]) == (0, [(32, names), (33, names)])
 
@@ -79,7 +79,7 @@ def test_the_reader_formats_the_committed_entries_and_the_command_the_others(tmp
     for peer in range(3):
         Made(peer, commands(2, 4 if peer else 6, 2), 3).write(tmp_path)
     expected = asked("log", tmp_path, "--last", 9)  # the command formats all entries of a tail
-    formatted, line = [], listing.cluster_line
-    monkeypatch.setattr(listing, "cluster_line", lambda form, row: formatted.append(row["index"]) or line(form, row))
+    formatted, line = [], dump_log.cluster_line
+    monkeypatch.setattr(dump_log, "cluster_line", lambda form, row: formatted.append(row["index"]) or line(form, row))
     assert asked("log", tmp_path) == expected and len(expected[1]) == 6
     assert formatted == [1, 2, 3, 4]

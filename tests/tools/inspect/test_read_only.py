@@ -22,10 +22,10 @@ from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.inspect import verbs
-from shardkv.tools.inspect.ask.reader import Unreadable, ask
-from shardkv.tools.inspect.read import follow
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.stopped import Started
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.queries import follow_log
+from shardkv.tools.inspect.stopped_peer_guard import Started
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from tests.measure.long_log import make_long_log
 from tests.store.other_process import READER, other_process
@@ -243,7 +243,7 @@ def test_the_last_commit_is_read_beside_a_reader_with_another_lock_file_than_the
 
 
 def test_follow_begins_again_if_the_peer_starts_during_its_first_reads(peer, monkeypatch):
-    style_of, starts = follow.style_of, [peer / "log"]
+    style_of, starts = follow_log.style_of, [peer / "log"]
 
     def start_meanwhile(opened):
         if starts:
@@ -251,8 +251,8 @@ def test_follow_begins_again_if_the_peer_starts_during_its_first_reads(peer, mon
         return style_of(opened)
 
     os.utime(peer / "log/owner.lock", ns=(0, 0))
-    monkeypatch.setattr(follow, "style_of", start_meanwhile)
-    with closing(follow.follow(peer)) as rows:
+    monkeypatch.setattr(follow_log, "style_of", start_meanwhile)
+    with closing(follow_log.follow(peer)) as rows:
         assert next(rows)["from"] == LAST + 1 and not starts
 
 

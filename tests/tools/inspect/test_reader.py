@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
 from tests.measure.long_log import make_long_log
 from tests.support.processes import youngest
 

@@ -19,8 +19,8 @@ def peer(tmp_path_factory):
 def test_a_peer_is_not_checked_and_the_cause_is_named(peer, monkeypatch, lacks):
     opened = disks.open(peer)
     monkeypatch.setenv("LACKS", lacks)
-    short = ["tests.tools.inspect.short_reader"]
-    monkeypatch.setattr("shardkv.tools.inspect.ask.reader.Start", lambda modules, words: Start(short, words))
+    short = ["tests.tools.inspect.starved_reader"]
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.Start", lambda modules, words: Start(short, words))
     verdict = opened.verdict()
     assert any(lacks in finding.text for finding in verdict.findings)
     assert bool(verdict.suspects) == (lacks == "EIO")  # that one is of the disk

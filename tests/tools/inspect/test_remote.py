@@ -19,7 +19,7 @@ from click.testing import CliRunner, Result
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import open_process
-from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
 from tests.support.clusters import clients, running
 from tests.support.processes import children
 

@@ -30,13 +30,13 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import HardState, InitialState, LogId, Mode
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.judge.verdict import findings
-from shardkv.tools.inspect.read.directory import structure_findings
-from shardkv.tools.inspect.stopped import Started
-from shardkv.tools.inspect.write.repair import repair_peer
+from shardkv.tools.inspect.copies.repair import repair_peer
+from shardkv.tools.inspect.disk.peer_directory import structure_findings
+from shardkv.tools.inspect.stopped_peer_guard import Started
+from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import contents
-from tests.tools.inspect.made import Made, commands, noop
+from tests.tools.inspect.peer_builder import Made, commands, noop
 from tests.tools.inspect.small_peer import LAST, MEMBERS, STATE_TABLES, damage_record, entry, make_peer
 
 
@@ -255,7 +255,7 @@ def test_a_start_between_the_check_of_the_pages_and_the_copy_is_noticed(
             return structure_findings(path)  # which checks nothing now
 
     os.utime(peer / "log/owner.lock", ns=(0, 0))
-    monkeypatch.setattr("shardkv.tools.inspect.write.repair.structure_findings", while_it_runs)
+    monkeypatch.setattr("shardkv.tools.inspect.copies.repair.structure_findings", while_it_runs)
     with pytest.raises(Started):
         repair_peer(peer, tmp_path / "new", unsafe=False)
     assert not (tmp_path / "new").exists()

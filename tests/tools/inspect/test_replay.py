@@ -15,14 +15,14 @@ from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, index_key, read_appl
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.fork_server import Start
-from shardkv.tools.inspect.judge.verdict import findings
-from shardkv.tools.inspect.read import state
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.replay import Target, replayed
-from shardkv.tools.inspect.write.export import export_peer
+from shardkv.tools.inspect.copies.export import export_peer
+from shardkv.tools.inspect.disk import stored_state
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.queries.state_at_index import Target, replayed
+from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.tools.inspect.helpers import change, run
-from tests.tools.inspect.made import MEMBERS, Made
-from tests.tools.inspect.played_peer import TABLES, Past, make_past
+from tests.tools.inspect.modelled_peer import TABLES, Past, make_past
+from tests.tools.inspect.peer_builder import MEMBERS, Made
 
 APPLIED, COMMIT, COMPACTED = 20, 28, 15
 
@@ -43,11 +43,11 @@ def replay(directory: Path, *options: object) -> tuple[int, list[dict[str, Any]]
 
 
 @pytest.mark.mostly_slow
-@pytest.mark.parametrize("spill_bytes", [state.SPILL_BYTES, 200], ids=["in memory", "spilled"])
+@pytest.mark.parametrize("spill_bytes", [stored_state.SPILL_BYTES, 200], ids=["in memory", "spilled"])
 def test_every_index_has_the_hash_of_applying_step_by_step(
     past: Past, tmp_path: Path, spill_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "SPILL_BYTES", spill_bytes)
+    monkeypatch.setattr(stored_state, "SPILL_BYTES", spill_bytes)
     directory = past.write(tmp_path, APPLIED, COMMIT)
     for index, state_hash in past.hashes():
         row = summary(directory, index)
@@ -191,7 +191,7 @@ def test_nothing_is_left_where_the_state_was_made(past: Past, tmp_path: Path, mo
     assert run("replay", directory, "--to-index", "applied")[0] == 0
 
     dies = Start(["tests.tools.inspect.dying_reader"])
-    monkeypatch.setattr("shardkv.tools.inspect.ask.reader.Start", lambda modules, words: dies)
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.Start", lambda modules, words: dies)
     code, _, err = run("replay", directory, "--to-index", "applied")
     assert code == 3 and "killed the reader with SIGKILL" in err
     assert not list(room.iterdir())

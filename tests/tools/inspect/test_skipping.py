@@ -12,12 +12,12 @@ import pytest
 from shardkv.config import NOBODY
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.past_format import Piece
-from shardkv.protocol import Delete, DeleteShard, Expire, Freeze, Identify, Put, SetStep, Transact
-from shardkv.tools.inspect.read import history
-from shardkv.tools.inspect.read.history import _Subject
-from shardkv.tools.inspect.read.lazy_replay import Replay, SkippingReplay
-from shardkv.tools.inspect.read.state import Player
-from shardkv.tools.inspect.read.write_counts import write_counts
+from shardkv.tools.inspect.disk.lazy_replay import Replay, SkippingReplay
+from shardkv.tools.inspect.disk.stored_state import Player
+from shardkv.tools.inspect.queries import key_operations
+from shardkv.tools.inspect.queries.key_operations import _Subject
+from shardkv.tools.inspect.queries.write_counts import write_counts
+from shardkv.wire.protocol import Delete, DeleteShard, Expire, Freeze, Identify, Put, SetStep, Transact
 from tests.mutants.planting import Edit, changed
 from tests.shardkv.boxes import Box, move
 from tests.support.campaigns import CAMPAIGN
@@ -28,12 +28,12 @@ FOREIGN = KEYS[0][0]
 
 
 def skipping(peer: Path, key: bytes) -> list[dict]:
-    return list(history.history(peer, key.hex(), None, SHARDS, False))
+    return list(key_operations.history(peer, key.hex(), None, SHARDS, False))
 
 
 def full(peer: Path, key: bytes) -> list[dict]:
     with pytest.raises(StopIteration) as end:
-        next(history._history(peer, key, None, SHARDS, False, None, False, skips=False, one_shard=False))
+        next(key_operations._history(peer, key, None, SHARDS, False, None, False, skips=False, one_shard=False))
     return end.value.value
 
 
@@ -114,7 +114,7 @@ BUGS = [  # the story, the arguments of `Logged.write`, a function, a part of it
     (expires_on_time, COMPLETE, _Subject.may_concern, "self.key in entry.data", "False"),
     (expires_on_time, COMPLETE, _Subject.may_concern, ">= self.due_ms", "> self.due_ms"),
     (expires_on_time, COMPLETE, _Subject.played, "self.watch(player)", "pass"),
-    (expires_on_time, AFTER_A_SNAPSHOT, history._history, "subject.watch(step)", "pass"),
+    (expires_on_time, AFTER_A_SNAPSHOT, key_operations._history, "subject.watch(step)", "pass"),
     (expires_while_the_clock_is_behind, COMPLETE, _Subject.watch, "due_ms > player.time_ms", "True"),
     (comes_back_with_a_later_time, COMPLETE, _Subject.watch, "player.record(self.shard).ahead_ms", "0"),
     (comes_back_with_a_later_time, COMPLETE, _Subject.may_concern, "not _is_from_clients(entry)", "False"),

@@ -23,15 +23,15 @@ from shardkv.raftlog.start_facts import FACTS
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId
 from shardkv.store.stamp import Stamp
 from shardkv.tools.demos.stories import LIMITS
-from shardkv.tools.inspect.ask.reader import peer_info
+from shardkv.tools.inspect.cluster.reader_client import peer_info
 from shardkv.tools.testkit.harness.crash_points import points
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.crash_points import kill, watching
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
-from shardkv.tools.testkit.sim_cluster.points import kill, watching
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.made import CLUSTER, NOON_MS, Made, command, noop, note
+from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, Made, command, noop, note
 from tests.tools.inspect.small_peer import damage_record
 
 STEPS = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1), in_force(SECOND, 1)]

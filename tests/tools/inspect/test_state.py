@@ -12,20 +12,20 @@ import pytest
 from shardkv.config import shard_of
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.versioned import encode_row
-from shardkv.protocol import InstallChunk, Put, encode_command
 from shardkv.raftlog.machine import AppliedAt, Operation, encode_operations, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.storage import LOG_TABLES, read_applied
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.shard_copy import encode_entries
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.inspect.read import state
-from shardkv.tools.inspect.read.directory import open_peer
+from shardkv.tools.inspect.disk import stored_state
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.wire.protocol import InstallChunk, Put, encode_command
+from shardkv.wire.shard_copy import encode_entries
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import CLUSTER, NOON_MS, Made, command
-from tests.tools.inspect.played_peer import CLIENTS, KEYS, SHARDS, TABLES, Past, freeze, make_past
+from tests.tools.inspect.modelled_peer import CLIENTS, KEYS, SHARDS, TABLES, Past, freeze, make_past
+from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, Made, command
 from tests.tools.inspect.small_peer import damage_record
 
 APPLIED, COMMIT = 20, 28
@@ -157,9 +157,9 @@ def test_what_cannot_be_a_key_or_a_client_is_a_usage_error(peer: Path) -> None:
 
 
 def test_a_log_with_more_effects_than_fit_in_memory_is_refused(peer: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state, "OVERLAY_BYTES_MAX", 100)
+    monkeypatch.setattr(stored_state, "OVERLAY_BYTES_MAX", 100)
     with open_peer(peer) as opened, pytest.raises(StoreError, match="too many effects for memory"):
-        with state.moment(opened, through_log=True):
+        with stored_state.moment(opened, through_log=True):
             pass
 
 

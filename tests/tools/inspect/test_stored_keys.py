@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 import shardkv
 from shardkv.tools.cli.inspect import size_commands
 from shardkv.tools.cli.main import cli
-from shardkv.tools.inspect.judge.prefix_sizes import prefix_sizes
+from shardkv.tools.inspect.point_in_time.prefix_sizes import prefix_sizes
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.write_stories import played
+from tests.tools.inspect.write_scenarios import played
 
 pytestmark = pytest.mark.slow
 

@@ -13,18 +13,18 @@ from typing import Any
 import pytest
 
 from shardkv import disks
-from shardkv.protocol import Freeze
 from shardkv.raftlog.journal_lines import CAUGHT_UP, DROPPED, LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.inspect.ask.traces import PeerTrace
-from shardkv.tools.inspect.configs import Configuration
-from shardkv.tools.inspect.judge.timeline import events
-from shardkv.tools.inspect.show.shiviz import HostEvent, ordered
-from shardkv.tools.inspect.show.timeline_page import page
-from shardkv.tools.inspect.summary import PeerSummary
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.messages.configs import Configuration
+from shardkv.tools.inspect.messages.peer_summary import PeerSummary
+from shardkv.tools.inspect.report.shiviz import HostEvent, ordered
+from shardkv.tools.inspect.report.timeline_page import page
+from shardkv.tools.inspect.timeline.merge_events import events
+from shardkv.wire.protocol import Freeze
 from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
 from tests.tools.inspect.small_peer import damage_record
 from tests.tools.seen import Seen
 

@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import METHODS, Control
-from shardkv.methods import Way
-from shardkv.peer.askers import CHANGES
+from shardkv.peer.change_authors import CHANGES
 from shardkv.raftlog.journal_lines import COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
 from shardkv.testing import ProcessCluster
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.methods import Way
 from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.made import NOON_MS, Made, commands, noop, note
+from tests.tools.inspect.peer_builder import NOON_MS, Made, commands, noop, note
 
 
 def timeline(folder, *kinds):

@@ -7,10 +7,11 @@ from math import inf
 import pytest
 
 from shardkv import disks
-from shardkv.tools.inspect.judge import incidents, outages, timeline
-from shardkv.tools.inspect.judge.crashes import Evidence
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.show.timeline_page import page
+from shardkv.tools.inspect.incidents import collect, outages
+from shardkv.tools.inspect.report.timeline_page import page
+from shardkv.tools.inspect.timeline import merge_events
+from shardkv.tools.inspect.timeline.crash_times import Evidence
+from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import in_this_process
 from tests.tools.inspect.true_history import OUTAGES, SAMPLE_S, History
@@ -40,7 +41,7 @@ def compare(history):
     assert not [event for event in found if event.kind in ("clock", "journal", "error")]
     check_configurations(history, found)
     check_order(history, found)
-    check_chart(history, page(traces, timeline.events(traces, old), [], old=old).blocks[0])
+    check_chart(history, page(traces, merge_events.events(traces, old), [], old=old).blocks[0])
 
 
 def check_outages(history, listed):
@@ -142,7 +143,7 @@ def check_chart(history, chart):
 
     lanes = {lane.name.removesuffix(" (removed)"): lane for lane in chart.lanes if lane.name.startswith("server-0-")}
     led = sorted(span for lane in lanes.values() for span in spans(lane, "leader"))
-    assert all(one[1] <= later[0] + timeline.AT_ONCE_MS for one, later in pairwise(led)), (
+    assert all(one[1] <= later[0] + merge_events.AT_ONCE_MS for one, later in pairwise(led)), (
         "two leaders are drawn at once"
     )
     end_ms = chart.axis.zero_ms + int(1000 * chart.axis.end)
@@ -171,7 +172,7 @@ def test_the_comparison_finds_invented_and_missed_outages(tmp_path, monkeypatch)
     history.play(1, monkeypatch, faults=("stop", *OUTAGES))
     compare(history)
     for module, name, bug, complaint in (
-        (incidents, "shutdowns", lambda groups: [], "a shutdown is an incident"),
+        (collect, "shutdowns", lambda groups: [], "a shutdown is an incident"),
         (outages, "LONG_MS", 60_000, "an outage is missed"),
         (outages, "_resignation", lambda term, _: outages._Onset(term.lines[0].time_ms), "an outage is invented"),
     ):
@@ -189,7 +190,7 @@ def test_the_comparison_fails_without_the_old_journals_or_without_the_evidence_o
     history.play(0, monkeypatch, faults=("restart", "replace"))
     compare(history)
     with monkeypatch.context() as patch:
-        patch.setattr(timeline, "_histories", apart)
+        patch.setattr(merge_events, "_histories", apart)
         with pytest.raises(AssertionError, match="an election is listed twice"):
             compare(history)
     monkeypatch.setattr(Evidence, "_read_journal", lambda self, disk: None)

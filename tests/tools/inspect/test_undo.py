@@ -23,14 +23,14 @@ from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect import undo_commands
 from shardkv.tools.cli.main import cli
 from shardkv.tools.common.json_rows import parse_row
-from shardkv.tools.inspect.ask.run_names import RunName
+from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.loading.writer import Writer
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
 from shardkv.tools.testkit.sim_cluster.world import WALL_MS
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.write_stories import listed, played, side_of_a_fork
+from tests.tools.inspect.write_scenarios import listed, played, side_of_a_fork
 
 pytestmark = pytest.mark.slow
 

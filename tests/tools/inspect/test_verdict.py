@@ -13,19 +13,19 @@ from typing import Any
 import pytest
 
 import shardkv
-from shardkv.protocol import Put
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.storage import LOG_TABLES, append_entries
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.ask.gather import survey
-from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.judge.cross_check import cross_check
-from shardkv.tools.inspect.judge.group import Group
-from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.inspect.checks.replica_check import cross_check
+from shardkv.tools.inspect.checks.replica_group import Group
+from shardkv.tools.inspect.cluster.collect_facts import survey
+from shardkv.tools.inspect.cluster.reader_client import ask
+from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.wire.protocol import Put
 from tests.support.disks import LOG, faults, own_log, set_hard, start, write
 from tests.tools.inspect.helpers import browser_data, run
-from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
 from tests.tools.seen import Seen
 
 # --- rollback --------------------------------------------------------------------------------------------------------

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.tools.inspect.judge.lost import lost_writes
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.show.verdict_text import headline, lines
-from shardkv.tools.inspect.words import named
-from tests.tools.inspect.operated import OPERATIONS, Truth, operate
+from shardkv.tools.inspect.lost_writes.search import lost_writes
+from shardkv.tools.inspect.report.verdict_text import headline, lines
+from shardkv.tools.inspect.text.formatting import named
+from shardkv.tools.inspect.verdict.run_checks import judge
+from tests.tools.inspect.simulated_operator import OPERATIONS, Truth, operate
 
 pytestmark = pytest.mark.virtual
 
@@ -72,7 +72,7 @@ def test_operations_on_compacted_logs(tmp_path: Path) -> None:
 def test_an_accepted_loss_is_told_after_a_later_change_and_a_compaction(tmp_path: Path, monkeypatch) -> None:
     assert "accepted-loss" in check(tmp_path / "case", operate(213, tmp_path / "case", compacted=True))
     unread = SimpleNamespace(writes=[], limits=["the keys cannot be read over the network"])
-    monkeypatch.setattr("shardkv.tools.inspect.judge.lost.lost_writes", lambda paths: unread)
+    monkeypatch.setattr("shardkv.tools.inspect.lost_writes.search.lost_writes", lambda paths: unread)
     assert "no loss" not in headline(judge([tmp_path / "case"]))
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.inspect.judge.verdict import judge
-from shardkv.tools.inspect.show.verdict_text import lines
+from shardkv.tools.inspect.report.verdict_text import lines
+from shardkv.tools.inspect.verdict.run_checks import judge
+from tests.tools.inspect.directory_faults import Case, gid_of
 from tests.tools.inspect.helpers import commitment_of
-from tests.tools.inspect.mishaps import Case, gid_of
-from tests.tools.inspect.played_cluster import GROUPS, Play, play
+from tests.tools.inspect.recorded_cluster import GROUPS, Play, play
 
 
 def check_crashes(plays: list[Play]) -> Counter[str]:

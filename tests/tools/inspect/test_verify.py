@@ -14,11 +14,11 @@ from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import DEFAULT_BYTES
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.judge.verdict import findings
+from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.measure.long_log import make_long_log
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import change
-from tests.tools.inspect.played_peer import make_past
+from tests.tools.inspect.modelled_peer import make_past
 from tests.tools.inspect.small_peer import damage_record, make_peer
 
 PAGE = LMDB_PAGE_BYTES

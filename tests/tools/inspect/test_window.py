@@ -16,9 +16,9 @@ from shardkv.peer import past_format
 from shardkv.peer.past import SPARE_BYTES, PastKeeper
 from shardkv.store.segments import DiskFiles, MemoryFiles
 from shardkv.tools.demos.stories import LIMITS
-from shardkv.tools.inspect.read.directory import NotThere, open_peer
-from shardkv.tools.inspect.read.state import Moment, rows
-from shardkv.tools.inspect.read.window import open_window
+from shardkv.tools.inspect.disk.peer_directory import NotThere, open_peer
+from shardkv.tools.inspect.disk.stored_state import Moment, rows
+from shardkv.tools.inspect.disk.undo_window import open_window
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate

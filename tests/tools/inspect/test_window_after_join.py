@@ -11,15 +11,15 @@ import trio
 from shardkv import disks
 from shardkv.peer.past import FRAME_BYTES, _read_frame
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.inspect.moments import iso
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.window import open_window
-from shardkv.tools.inspect.times import parse_time
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.undo_window import open_window
+from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import in_this_process
-from tests.tools.inspect.moment_seeds import SMALL
+from tests.tools.inspect.point_in_time_sweep import SMALL
 
 pytestmark = pytest.mark.virtual
 

@@ -10,22 +10,22 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
-from shardkv import protocol as p
 from shardkv.config import ShardConfig
 from shardkv.ctrler import config_store as records
 from shardkv.ctrler.config_store import Cancel, Change, ChangeOutcome
 from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.shard_copy import EMPTY_SUMMARY, encode_entries
 from shardkv.tools.cli.inspect.peer_commands import KINDS
-from shardkv.tools.inspect.read.directory import open_peer
-from shardkv.tools.inspect.read.replay import Target, replayed
-from shardkv.tools.inspect.read.table import fitted
-from shardkv.tools.inspect.read.wording import Narrator, outcome_words
+from shardkv.tools.inspect.disk.entry_text import Narrator, outcome_words
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.queries.state_at_index import Target, replayed
+from shardkv.tools.inspect.text.log_table import fitted
+from shardkv.wire import protocol as p
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, encode_entries
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.made import NOON_MS, Made, command
-from tests.tools.inspect.played_peer import Past, make_past
+from tests.tools.inspect.modelled_peer import Past, make_past
+from tests.tools.inspect.peer_builder import NOON_MS, Made, command
 from tests.tools.inspect.small_peer import damage_record
 
 ONE = ShardConfig(1, (1, 2, 1, 2), {1: ("a",), 2: ("b",)})

@@ -17,17 +17,18 @@ import shardkv
 from shardkv.config import shard_of
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cluster.files.settings import need_manifest
-from shardkv.tools.inspect import progress
-from shardkv.tools.inspect.ask import reader
-from shardkv.tools.inspect.ask.peer_history import Question
-from shardkv.tools.inspect.judge import key_history
-from shardkv.tools.inspect.judge.write_list import write_list
-from shardkv.tools.inspect.read import spilling_window, write_counts
-from shardkv.tools.inspect.read.state import Player
+from shardkv.tools.inspect.cluster import reader_client
+from shardkv.tools.inspect.disk import spilling_window
+from shardkv.tools.inspect.disk.stored_state import Player
+from shardkv.tools.inspect.history import key_in_cluster
+from shardkv.tools.inspect.history.key_on_peer import Question
+from shardkv.tools.inspect.history.recent_writes import write_list
+from shardkv.tools.inspect.messages import progress
+from shardkv.tools.inspect.queries import write_counts
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
 from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.write_stories import listed, played, side_of_a_fork, text
+from tests.tools.inspect.write_scenarios import listed, played, side_of_a_fork, text
 
 pytestmark = pytest.mark.slow
 
@@ -285,7 +286,7 @@ def test_the_progress_of_a_replay_only_grows(accidents, monkeypatch, key: bytes 
         if key is None:
             write_list(accidents, b"", None, lambda done, total: shares.append(done / total))
         else:
-            key_history.key_history(accidents, Question(key), lambda done, total: shares.append(done / total))
+            key_in_cluster.key_history(accidents, Question(key), lambda done, total: shares.append(done / total))
     assert shares == sorted(shares) and len(set(shares)) > 10 and shares[-1] == 1
 
 
@@ -346,16 +347,16 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
 
     def ask(verb, place, **options):
         if failed and not others_answer and place.name.startswith("server-1-"):
-            raise reader.Unreadable(place, "no answer", 3)
-        for page in reader.ask(verb, place, **options):
+            raise reader_client.Unreadable(place, "no answer", 3)
+        for page in reader_client.ask(verb, place, **options):
             yield page
             if verb == "write_counts" and page.get("rows") and not failed:
                 failed.append(place)
-                raise reader.Unreadable(place, "the connection was lost", 3)
+                raise reader_client.Unreadable(place, "the connection was lost", 3)
 
     failed = []
     folder = played(tmp_path, story, replicas=3)
-    monkeypatch.setattr("shardkv.tools.inspect.ask.runs.ask", ask)
+    monkeypatch.setattr("shardkv.tools.inspect.history.write_runs.ask", ask)
     runs, _ = listed(folder)
     assert failed and totals(runs) == [10, 0, 0]
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.protocol import Check, DeleteStep, Install, Transact
-from shardkv.shard_copy import EMPTY_SUMMARY
-from shardkv.tools.inspect.read.writes import writes
-from tests.tools.inspect.made import Made, command
+from shardkv.tools.inspect.queries.shard_history import writes
+from shardkv.wire.protocol import Check, DeleteStep, Install, Transact
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
+from tests.tools.inspect.peer_builder import Made, command
 
 UNLOCK = Transact((Check(b"lock", value=b"holder"),), (DeleteStep(b"lock"),))
 

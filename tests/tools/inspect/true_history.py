@@ -13,7 +13,7 @@ from shardkv.raftlog.state import Leader
 from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
-from shardkv.tools.testkit.sim_cluster.watch import Watch, WatchedCore
+from shardkv.tools.testkit.sim_cluster.invariants import Watch, WatchedCore
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.tools.testkit.world.base.current import for_real
 

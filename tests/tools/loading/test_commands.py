@@ -13,12 +13,12 @@ import pytest
 from click.testing import CliRunner
 
 import shardkv
-from shardkv import methods
-from shardkv.codes import Code, error
 from shardkv.tools.cli import data, load
 from shardkv.tools.cli.main import cli
 from shardkv.tools.common.json_rows import json_row
 from shardkv.tools.loading import rows
+from shardkv.wire import methods
+from shardkv.wire.codes import Code, error
 from tests.shardkv.served import LIMIT_S, Cluster
 
 VALUES = {b"": b"", b"\xff\0": b"\x80", b"hex": b"0x00", b"lines\n": b"a\r\nb", b"large": bytes(1 << 20)}

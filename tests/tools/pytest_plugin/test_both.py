@@ -12,7 +12,7 @@ import pytest
 from pytest_trio.plugin import TrioFixture
 
 from shardkv import disks
-from shardkv.tools.pytest_plugin.both import _order_fixtures
+from shardkv.tools.pytest_plugin.real_and_sim import _order_fixtures
 from tests.support.inner_pytest import failure_reports, installed, run_pytest, suite
 from tests.support.pages import ROOT, SAVED
 

@@ -35,7 +35,7 @@ from shardkv.tools.pytest_plugin import fixtures
 from shardkv.tools.pytest_plugin.items import without_seed
 from shardkv.tools.pytest_plugin.options import seed_range
 from shardkv.tools.testkit.sim_cluster.faults import FAULTS
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from tests.reference.pages import api_source
 from tests.tools.installed import CHECKOUT, Install
 

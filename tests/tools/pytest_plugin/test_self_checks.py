@@ -87,7 +87,7 @@ def test_the_workload_catches_a_leader_that_serves_stale_reads(run, half):
 
 LOST_WRITE = """
 from shardkv.machine import versioned
-from shardkv.protocol import Put
+from shardkv.wire.protocol import Put
 
 def forgetful(txn, contents, put, now_ms, apply=versioned.APPLY[Put], replies={}):
     if put.value == b"3":

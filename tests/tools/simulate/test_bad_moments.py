@@ -7,9 +7,9 @@ from itertools import count
 
 import pytest
 
-from shardkv.tools.simulate.phases.bad_moments import MOMENTS, moment_of, play_moment
-from shardkv.tools.simulate.shape import draw
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.phases.races import MOMENTS, moment_of, play_moment
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
 pytestmark = pytest.mark.virtual

@@ -9,8 +9,8 @@ from shardkv.raftlog import features
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.simulate import run as swarm
+from shardkv.tools.simulate.parameters import draw
 from shardkv.tools.simulate.phases.members import MemberChanges
-from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 

@@ -8,9 +8,9 @@ import pytest
 from shardkv.raftlog import leadership
 from shardkv.raftlog.net import tcp_server
 from shardkv.store.engine import CannotOpen
-from shardkv.tools.simulate.phases.comebacks import DRILLS, comebacks_of, play_comeback
-from shardkv.tools.simulate.phases.half_working import ProgressBroken
-from shardkv.tools.simulate.shape import draw
+from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.phases.gray_failures import ProgressBroken
+from shardkv.tools.simulate.phases.peer_recovery import DRILLS, comebacks_of, play_comeback
 from shardkv.tools.testkit.sim_cluster import hardware
 from shardkv.tools.testkit.sim_cluster.world import simulate
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import Delete, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.tools.simulate.ledger import wrong_contents
+from shardkv.wire.protocol import Delete, Put, encode_command
 from tests.shardkv.boxes import Box, install_empty
 
 pytestmark = pytest.mark.virtual

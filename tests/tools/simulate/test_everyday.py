@@ -6,12 +6,19 @@ from itertools import count
 import pytest
 
 from shardkv.machine.expiry import Debt
-from shardkv.methods import METHODS
 from shardkv.peer.lock_queues import _Waiter
-from shardkv.protocol import Method
-from shardkv.tools.simulate.phases.everyday import BUSY_LOCK, LOADS, MASS_EXPIRY, LoadBroken, loads_of, play_load
-from shardkv.tools.simulate.shape import draw
+from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.phases.expiry_and_lock_load import (
+    BUSY_LOCK,
+    LOADS,
+    MASS_EXPIRY,
+    LoadBroken,
+    loads_of,
+    play_load,
+)
 from shardkv.tools.testkit.sim_cluster.world import simulate
+from shardkv.wire.methods import METHODS
+from shardkv.wire.protocol import Method
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 

@@ -9,17 +9,17 @@ import pytest
 
 from shardkv.raftlog import leadership
 from shardkv.raftlog.messages import SnapshotChunk
-from shardkv.raftlog.net.life import Silence
+from shardkv.raftlog.net.keepalive import Silence
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.snapshot import SnapshotReceiver
-from shardkv.tools.simulate.phases.half_working import (
+from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.phases.gray_failures import (
     ANYWHERE,
     OVER_TCP,
     ProgressBroken,
     half_working_of,
     play_half_working,
 )
-from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual

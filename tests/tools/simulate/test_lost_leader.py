@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raftlog.node import Node
+from shardkv.tools.simulate.parameters import draw
 from shardkv.tools.simulate.phases.lost_leader import FailoverBroken, LostLeader
-from shardkv.tools.simulate.shape import draw
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.campaigns import CAMPAIGN
 

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from shardkv.tools.simulate.parameters import draw
 from shardkv.tools.simulate.phases.member_race import MemberRace
-from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.campaigns import CAMPAIGN
 

@@ -10,10 +10,10 @@ import trio
 
 from shardkv.tools.recovery.recovery import EMPTY, NoMember, Recovery
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.phases.operations import OperationBroken, Operations
-from shardkv.tools.simulate.phases.programs import Counter, WriteLost
+from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.phases.counter_clients import Counter, WriteLost
+from shardkv.tools.simulate.phases.operator_procedures import OperationBroken, Operations
 from shardkv.tools.simulate.run import CONVERGE_S
-from shardkv.tools.simulate.shape import draw
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 

@@ -7,17 +7,17 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Put, encode_command
 from shardkv.raftlog import leadership
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotSpace
 from shardkv.raftlog.snapshot import SnapshotReceiver
 from shardkv.raftlog.state import CoreState, Progress, SendMode
 from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
-from shardkv.tools.simulate.phases.returning import Returning
+from shardkv.tools.simulate.phases.catch_up import Returning
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Put, encode_command
 
 pytestmark = pytest.mark.virtual
 

@@ -21,7 +21,6 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Cancel
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord
@@ -30,15 +29,16 @@ from shardkv.tools.simulate.campaign import campaign, trace_elsewhere
 from shardkv.tools.simulate.faults import FAULTS, draw_faults
 from shardkv.tools.simulate.ledger import Ledger, LedgerBroken
 from shardkv.tools.simulate.nemesis import Fault, cut_off
+from shardkv.tools.simulate.parameters import draw
 from shardkv.tools.simulate.phases.drills import Scene
 from shardkv.tools.simulate.phases.order import PHASES, Phase
 from shardkv.tools.simulate.run import OPERATIONS, SAFETY_S, NoConvergence, Outcome, Run, follows, judge, play
-from shardkv.tools.simulate.shape import draw
-from shardkv.tools.simulate.story import Story
+from shardkv.tools.simulate.timeline import Story
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Method
 from tests.measure.campaign import summary
 from tests.tools.seen import Seen
 
@@ -51,7 +51,7 @@ QUICK = 17, 1015
 @pytest.fixture
 def whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """For seeds that have found something late in their faults."""
-    monkeypatch.setattr("shardkv.tools.simulate.shape.EVENTS", float("inf"))
+    monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", float("inf"))
 
 
 @pytest.mark.medium
@@ -63,7 +63,7 @@ def test_the_faults_end_when_a_world_has_had_its_events(monkeypatch: pytest.Monk
         await run._safety()
         assert world.now() - began < SAFETY_S and world._trace.count - before >= 300
 
-    monkeypatch.setattr("shardkv.tools.simulate.shape.EVENTS", 300)
+    monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", 300)
     simulate(body, seed=QUICK[0])
 
 
@@ -82,7 +82,7 @@ def test_a_run_ends_after_the_phase_that_is_named_and_is_still_judged(monkeypatc
     async def note(run: Run, phases: Sequence[Phase]) -> None:
         played.extend(phase.__name__ for phase in phases)
 
-    monkeypatch.setattr("shardkv.tools.simulate.shape.EVENTS", 300)
+    monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", 300)
     monkeypatch.setattr(Run, "_last_phases", note)
     monkeypatch.setattr(Run, "_check_end", lambda run: played.append("judged"))
     every = [phase.__name__ for phase in PHASES]

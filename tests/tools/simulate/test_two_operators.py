@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.tools.simulate.phases.two_operators import GROUPS, RECOVERIES, drill_of
 from tests.mutants.operator_bugs import OPERATORS
-from tests.tools.simulate.operators_alone import play_alone
+from tests.tools.simulate.operator_drills import play_alone
 
 pytestmark = pytest.mark.virtual
 
@@ -32,7 +32,7 @@ def test_a_planted_bug_is_found_in_the_first_seeds(bug, what, words):
 from tests.mutants.operator_bugs import OPERATORS
 from tests.mutants.planting import plant
 plant(OPERATORS[{bug}])
-from tests.tools.simulate.operators_alone import play_alone
+from tests.tools.simulate.operator_drills import play_alone
 for seed in range(5):
     play_alone({what!r}, seed)
 """

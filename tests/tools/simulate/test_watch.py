@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import index_key
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Put, encode_command
 
 pytestmark = pytest.mark.virtual
 

@@ -14,10 +14,10 @@ from shardkv.tools.cli.common import put_out
 from shardkv.tools.cli.inspect.commands import show
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, warn
 from shardkv.tools.common.json_rows import text_fields
-from shardkv.tools.inspect.judge.backup_diff import Change, KeyChange, compare_backups
-from shardkv.tools.inspect.judge.moment import KeyAt, cluster_at
-from shardkv.tools.inspect.moments import KeyRange, iso
-from shardkv.tools.inspect.words import Row, counted, named, quoted, safe
+from shardkv.tools.inspect.messages.time_query import KeyRange, iso
+from shardkv.tools.inspect.point_in_time.backup_diff import Change, KeyChange, compare_backups
+from shardkv.tools.inspect.point_in_time.cluster_state import KeyAt, cluster_at
+from shardkv.tools.inspect.text.formatting import Row, counted, named, quoted, safe
 
 
 def backup_info(file: Path, as_json: bool) -> int:

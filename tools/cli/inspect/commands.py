@@ -22,13 +22,13 @@ from shardkv.errors import Unavailable
 from shardkv.tools.cli.common import Commands, known_peers, put_out, with_cluster
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.text.formatting import Row
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
-    from shardkv.tools.inspect.ask.beside import AtHand
+    from shardkv.tools.inspect.cluster.sibling_peers import AtHand
 
 SECTIONS = {
     "What happened": {
@@ -138,7 +138,7 @@ def show(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None
 
 def key_hex(key: str, in_hex: bool) -> str:
     """A key from the command line, in hex. `in_hex`: it is given in hex. Raises `UsageError`."""
-    from shardkv.limits import MAX_KEY_BYTES
+    from shardkv.wire.limits import MAX_KEY_BYTES
 
     try:
         found = bytes.fromhex(key.removeprefix("0x")) if in_hex else os.fsencode(key)
@@ -205,7 +205,7 @@ def remarks_on_peer(peer: AtHand, last: int | None = None) -> list[str]:
     """Return the sentences of `doubts.doubts_of_peer`."""
     if not peer.others:
         return []
-    from shardkv.tools.inspect.judge.doubts import doubts_of_peer, remarks  # which takes long to load
+    from shardkv.tools.inspect.checks.doubts import doubts_of_peer, remarks  # which takes long to load
 
     return remarks(doubts_of_peer(peer, last))
 

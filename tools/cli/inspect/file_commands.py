@@ -10,8 +10,8 @@ from shardkv.peer.first_format import is_old_peer, way_on
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, show
 from shardkv.tools.common.failure import warn
-from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.cluster.reader_client import ask
+from shardkv.tools.inspect.text.formatting import Row
 
 
 def _free(context: click.Context, parameter: click.Parameter, value: Path) -> Path:

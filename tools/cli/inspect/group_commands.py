@@ -17,21 +17,21 @@ from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, progress_bar, show, write_page
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
-from shardkv.tools.inspect.ask.beside import heading_of
-from shardkv.tools.inspect.ask.group_history import GroupHistory, groups_of
-from shardkv.tools.inspect.ask.reader import is_address, read_each
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_trace, read_traces
-from shardkv.tools.inspect.configs import Configuration, ShardMove
-from shardkv.tools.inspect.judge.diff import DiffSummary, Range, compare
-from shardkv.tools.inspect.judge.doubts import DisksAtHand, remarks
-from shardkv.tools.inspect.judge.event import end_of, selected
-from shardkv.tools.inspect.judge.timeline import configurations, events
-from shardkv.tools.inspect.judge.verdict import compare_group, judge
-from shardkv.tools.inspect.show.timeline_text import timeline_lines
-from shardkv.tools.inspect.show.verdict_text import headline
-from shardkv.tools.inspect.times import FORMS
-from shardkv.tools.inspect.words import Row, clock, has_no_log, named, ranges, safe, span
+from shardkv.tools.inspect.checks.doubts import DisksAtHand, remarks
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, groups_of
+from shardkv.tools.inspect.cluster.log_diff import DiffSummary, Range, compare
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_traces, one_cluster, read_trace, read_traces
+from shardkv.tools.inspect.cluster.reader_client import is_address, read_each
+from shardkv.tools.inspect.cluster.sibling_peers import heading_of
+from shardkv.tools.inspect.messages.configs import Configuration, ShardMove
+from shardkv.tools.inspect.report.timeline_text import timeline_lines
+from shardkv.tools.inspect.report.verdict_text import headline
+from shardkv.tools.inspect.text.formatting import Row, clock, has_no_log, named, ranges, safe, span
+from shardkv.tools.inspect.text.time_parser import FORMS
+from shardkv.tools.inspect.timeline.event import end_of, selected
+from shardkv.tools.inspect.timeline.merge_events import configurations, events
+from shardkv.tools.inspect.verdict.run_checks import compare_group, judge
 from shardkv.tools.legacy.names import with_old_keys
 
 # --- diff ------------------------------------------------------------------------------------------------------------
@@ -319,7 +319,7 @@ def timeline(
     found = selected(found, since_ms, until_ms, gid)
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
-        from shardkv.tools.inspect.show.verdict_page import verdict_page
+        from shardkv.tools.inspect.report.verdict_page import verdict_page
 
         with progress_bar("checking, then the page") as progress:
             verdict = judge(directories, progress)
@@ -350,7 +350,7 @@ def causality(directories: Sequence[Path], as_json: bool) -> None:
     Example: shardkv inspect shiviz shardkv-data > cluster.log
     --json: one object per event: host clock {host: count} event.
     """
-    from shardkv.tools.inspect.show.shiviz import graph, ordered, shiviz
+    from shardkv.tools.inspect.report.shiviz import graph, ordered, shiviz
 
     _, groups, worst = _traces(directories)
     if as_json:

@@ -16,15 +16,15 @@ from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, progress
 from shardkv.tools.cli.inspect.state_commands import EXPORT, SHARDS, key_line
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
-from shardkv.tools.inspect import times
-from shardkv.tools.inspect.ask.mass_writes import MassWrite, mass_runs_of_key
-from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
-from shardkv.tools.inspect.ask.run_names import RunName, key_argument, undo_command
-from shardkv.tools.inspect.ask.runs import RunList, WriteRun
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.moments import iso
-from shardkv.tools.inspect.read.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import Row, clock, counted, key_meant, quoted, safe, span
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.history.key_on_peer import KeyHistory, Question
+from shardkv.tools.inspect.history.mass_writes import MassWrite, mass_runs_of_key
+from shardkv.tools.inspect.history.write_run_names import RunName, key_argument, undo_command
+from shardkv.tools.inspect.history.write_runs import RunList, WriteRun
+from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.text import time_parser
+from shardkv.tools.inspect.text.formatting import Row, clock, counted, key_meant, quoted, safe, span
+from shardkv.tools.inspect.text.log_table import HEADER, Screen, Table
 from shardkv.tools.legacy.names import with_old_keys
 
 SAVE = " > before.part && mv before.part before.jsonl"
@@ -42,7 +42,9 @@ NO_CLUSTER = (
 @DIRECTORY
 @click.argument("key", metavar="[KEY]", required=False)
 @click.option("--prefix", help="Without KEY: list only the writes to keys that begin with this.")
-@click.option("--since", metavar="TIME", help=f"Without KEY: only runs that end at or after this time: {times.FORMS}.")
+@click.option(
+    "--since", metavar="TIME", help=f"Without KEY: only runs that end at or after this time: {time_parser.FORMS}."
+)
 @click.option("--until", metavar="TIME", help="Without KEY: only runs that begin at or before this time.")
 @click.option("--group", "gid", type=click.IntRange(0), help="Without KEY: only runs with a write in this group.")
 @EXPORT
@@ -141,7 +143,7 @@ def _show_list(
     `directory` is the cluster or peer to read. `shards` is the cluster's number of shards, or None to find it on the disk.
     With `in_hex`, keys are shown in hex, and with `as_json` the output is JSON.
     """
-    from shardkv.tools.inspect.judge.write_list import write_list  # which takes long to load
+    from shardkv.tools.inspect.history.recent_writes import write_list  # which takes long to load
 
     with progress_bar("replaying") as progress:
         found = write_list(directory, prefix, shards, progress)
@@ -270,7 +272,7 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
     """Print the output of `shardkv inspect history` for one key: each operation on the key that the cluster or peer in
     `directory` still knows. `question` holds the key and the command's options. Return whether corrupt data on a disk has
     made the history incomplete."""
-    from shardkv.tools.inspect.judge.key_history import key_history  # which takes long to load
+    from shardkv.tools.inspect.history.key_in_cluster import key_history  # which takes long to load
 
     with progress_bar("replaying") as progress:
         found = key_history(directory, question, progress)
@@ -296,7 +298,7 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
 
 
 def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) -> Iterator[str]:
-    from shardkv.tools.inspect.judge.write_list import runs_around
+    from shardkv.tools.inspect.history.recent_writes import runs_around
 
     runs, left_out, prefix = runs_around(writes.runs, question.key)
     is_complete = all(run.whole for run in runs)
@@ -322,7 +324,7 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
 
 
 def _history_lines(found: KeyHistory) -> Iterable[str]:
-    from shardkv.tools.inspect.judge.key_history import what_concerns_the_key
+    from shardkv.tools.inspect.history.key_in_cluster import what_concerns_the_key
 
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
     rows = list(what_concerns_the_key(found.operations))

@@ -14,14 +14,14 @@ import click
 from shardkv.tools.cli.common import put_out
 from shardkv.tools.cli.inspect.commands import peer_places, progress_bar
 from shardkv.tools.common.failure import UNREACHABLE
-from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
-from shardkv.tools.inspect.ask.cluster_log import ClusterLog
-from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.judge.doubts import DisksAtHand, doubts_of_peer, remarks
-from shardkv.tools.inspect.judge.log_stats import LogStats
-from shardkv.tools.inspect.show.stats_text import stats_lines
-from shardkv.tools.inspect.words import Row, quoted, safe, shown
+from shardkv.tools.inspect.checks.doubts import DisksAtHand, doubts_of_peer, remarks
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.merged_log import ClusterLog
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand, unknown_author
+from shardkv.tools.inspect.history.log_stats import LogStats
+from shardkv.tools.inspect.report.stats_text import stats_lines
+from shardkv.tools.inspect.text.formatting import Row, quoted, safe, shown
 
 
 def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) -> int:

@@ -13,8 +13,8 @@ import click
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import progress_bar
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
-from shardkv.tools.inspect.judge.lost import LostWrite, LostWrites, lost_writes
-from shardkv.tools.inspect.words import Row, clock, counted, quoted, safe, shown
+from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, lost_writes
+from shardkv.tools.inspect.text.formatting import Row, clock, counted, quoted, safe, shown
 
 
 @click.command()

@@ -14,7 +14,6 @@ from typing import Any, get_args
 import click
 
 from shardkv.peer.cut_entries import cut_files, is_cut_file
-from shardkv.protocol import Command
 from shardkv.raftlog.types import EntryKind
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, put_out, put_table
@@ -32,15 +31,16 @@ from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.cli.legacy import FIRST, log_options
 from shardkv.tools.common.failure import NEGATIVE, warn
-from shardkv.tools.inspect import times
-from shardkv.tools.inspect.ask.beside import AtHand, unknown_author
-from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.configs import shard_config_in
-from shardkv.tools.inspect.phrases import OWN_MACHINE
-from shardkv.tools.inspect.read.table import HEADER, Screen, Table, cluster_line
-from shardkv.tools.inspect.records import owner_lines
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, safe
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.reader_client import ask, is_address, log_lines, peer_info, read_each
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand, unknown_author
+from shardkv.tools.inspect.messages.configs import shard_config_in
+from shardkv.tools.inspect.text import time_parser
+from shardkv.tools.inspect.text.controller_records import owner_lines
+from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
+from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, clock, counted, safe
+from shardkv.tools.inspect.text.log_table import HEADER, Screen, Table, cluster_line
+from shardkv.wire.protocol import Command
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
 KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
@@ -199,7 +199,7 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
 @click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with an operation of this kind.")
 @click.option("--term", type=click.IntRange(0), help="Only of this term.")
-@click.option("--since", "since_ms", type=_Time(), help=f"Not before this time: {times.FORMS}.")
+@click.option("--since", "since_ms", type=_Time(), help=f"Not before this time: {time_parser.FORMS}.")
 @click.option("--until", "until_ms", type=_Time(), help="Not after this time.")
 @click.option("--key", help="Only with an operation on this key.")
 @click.option("--prefix", help="Only with an operation on a key that begins with this.")
@@ -382,8 +382,8 @@ def _cut_log(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
 def _cluster_log(
     directory: Path, gid: int | None, form: str, wanted: Row, counts: Counter[str]
 ) -> tuple[int, list[str]]:
-    from shardkv.tools.inspect.ask.cluster_log import ClusterLog  # which takes long to load
-    from shardkv.tools.inspect.judge.doubts import DisksAtHand, remarks
+    from shardkv.tools.inspect.checks.doubts import DisksAtHand, remarks
+    from shardkv.tools.inspect.cluster.merged_log import ClusterLog  # which takes long to load
 
     if form == "diag":
         raise click.UsageError("--format diag needs the directory of a peer")

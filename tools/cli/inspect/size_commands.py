@@ -9,8 +9,8 @@ import click
 
 from shardkv.tools.cli.common import put_out
 from shardkv.tools.common.json_rows import text_fields
-from shardkv.tools.inspect.judge.prefix_sizes import prefix_sizes
-from shardkv.tools.inspect.words import Row, quoted
+from shardkv.tools.inspect.point_in_time.prefix_sizes import prefix_sizes
+from shardkv.tools.inspect.text.formatting import Row, quoted
 
 PAGE_ROWS = 50_000
 """A peer's rows are asked for in pages, because each answer waits in a temporary file with its values."""

@@ -19,14 +19,14 @@ from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key
 from shardkv.tools.cli.inspect.size_commands import peer_lengths, show_sizes
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
-from shardkv.tools.inspect.ask.beside import AtHand
-from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.ask.scope import is_folder
-from shardkv.tools.inspect.configs import shard_config_in
-from shardkv.tools.inspect.phrases import STORED_STATE
-from shardkv.tools.inspect.records import owner_lines, record_words
-from shardkv.tools.inspect.times import END, FORMS
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
+from shardkv.tools.inspect.cluster.discovery import is_folder
+from shardkv.tools.inspect.cluster.reader_client import ask
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.messages.configs import shard_config_in
+from shardkv.tools.inspect.text.controller_records import owner_lines, record_words
+from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE
+from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, clock, counted, legible, safe
+from shardkv.tools.inspect.text.time_parser import END, FORMS
 from shardkv.tools.legacy.names import with_old_keys
 
 SHORT = 64
@@ -167,7 +167,7 @@ def get(
     """
     *others, key = second, *rest
     if _is_for_a_cluster(paths := (directory, *map(Path, others)), at):
-        from shardkv.tools.cli.inspect.moment_commands import get_at
+        from shardkv.tools.cli.inspect.point_in_time_commands import get_at
 
         get_at(paths, at, bytes.fromhex(key_hex(key, in_hex)), options["shards"], in_hex, as_json)
         return
@@ -252,8 +252,8 @@ def scan(
     if sizes and at is None and (others or _peers_in(directory)):
         at = END
     if _is_for_a_cluster(paths := (directory, *others), at):
-        from shardkv.tools.cli.inspect.moment_commands import scan_at, sizes_at
-        from shardkv.tools.inspect.moments import KeyRange
+        from shardkv.tools.cli.inspect.point_in_time_commands import scan_at, sizes_at
+        from shardkv.tools.inspect.messages.time_query import KeyRange
 
         last = None if stop is None else bytes.fromhex(options["stop"])
         keys = KeyRange(bytes.fromhex(options["start"]), last, options["shard"]).within(

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from shardkv.tools.common.failure import USAGE, fail, warn
-from shardkv.tools.inspect.ask.beside import end_of_logs
-from shardkv.tools.inspect.times import LAST_MS, parse_time
-from shardkv.tools.inspect.words import clock
+from shardkv.tools.inspect.cluster.sibling_peers import end_of_logs
+from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.text.time_parser import LAST_MS, parse_time
 
 
 def understood(

@@ -24,11 +24,11 @@ from shardkv.tools.cli.inspect.state_commands import SHARDS
 from shardkv.tools.cli.inspect.time_options import understood
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 from shardkv.tools.common.json_rows import json_row, text_fields
-from shardkv.tools.inspect.ask.reader import is_address
-from shardkv.tools.inspect.ask.run_names import RunName
-from shardkv.tools.inspect.judge.undo import KeyUndo, Outcome, Request, Undo, undo_of
-from shardkv.tools.inspect.times import FORMS
-from shardkv.tools.inspect.words import Row, clock, counted, safe
+from shardkv.tools.inspect.cluster.reader_client import is_address
+from shardkv.tools.inspect.history.write_run_names import RunName
+from shardkv.tools.inspect.text.formatting import Row, clock, counted, safe
+from shardkv.tools.inspect.text.time_parser import FORMS
+from shardkv.tools.inspect.undo.plan import KeyUndo, Outcome, Request, Undo, undo_of
 
 NAMED = 100
 """The text names this many keys for each reason."""

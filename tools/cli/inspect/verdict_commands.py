@@ -13,12 +13,12 @@ from shardkv.shell import command, wrapped
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import REDACT, paths, progress_bar, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
-from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.judge.findings import Verdict
-from shardkv.tools.inspect.judge.incident import MASS_KINDS
-from shardkv.tools.inspect.judge.verdict import judge, verify_places
-from shardkv.tools.inspect.show.verdict_text import lines, title
-from shardkv.tools.inspect.words import Row, safe
+from shardkv.tools.inspect.checks.findings import Verdict
+from shardkv.tools.inspect.checks.incident import MASS_KINDS
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.report.verdict_text import lines, title
+from shardkv.tools.inspect.text.formatting import Row, safe
+from shardkv.tools.inspect.verdict.run_checks import judge, verify_places
 
 
 @click.command()
@@ -55,7 +55,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
         found = judge(directories, progress)
     report = further = None
     if html_file is not None:
-        from shardkv.tools.inspect.show.verdict_page import Report, traces_of
+        from shardkv.tools.inspect.report.verdict_page import Report, traces_of
 
         with progress_bar("the writes") as progress:
             progress(0, 1)
@@ -101,7 +101,7 @@ def _verified_file(file: Path) -> Row:
     from shardkv.tools.backup.file import is_backup, open_backup
     from shardkv.tools.backup.frames import BadFile
     from shardkv.tools.cli.backup import counter, described
-    from shardkv.tools.inspect.write.export import count_records, is_export
+    from shardkv.tools.inspect.copies.export import count_records, is_export
 
     row: Row = {"place": str(file), "findings": [], "opened": True, "unchecked": []}
     try:

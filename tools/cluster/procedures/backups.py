@@ -15,7 +15,6 @@ from random import SystemRandom
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.codes import Code
 from shardkv.ctrler.api import overview
 from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.tokens import change_tokens, read_tokens
@@ -24,11 +23,9 @@ from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import SECRET_FILE
-from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LEVEL
-from shardkv.replies import OK_FIELDS, decode_reply, level_in, reason_of, statuses_of
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import Progress, quiet
 from shardkv.tools.backup.first_state import FirstState
@@ -45,6 +42,9 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import Source, outside_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from shardkv.tools.cluster.remote.tokens import wait_for_tokens
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import OK_FIELDS, decode_reply, level_in, reason_of, statuses_of
 
 NOT_NEW = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
 

@@ -38,7 +38,6 @@ from shardkv.peer.status import empty_peer_in
 from shardkv.peer.tokens import ASK_S
 from shardkv.peer.waiting import Waiting
 from shardkv.places import peer_name
-from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.membership import decode_disk_ids
 from shardkv.raftlog.net.address import address_text
@@ -51,6 +50,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.peer_directory import is_empty
 from shardkv.tools.cluster.procedures.replacement import agreed_disk, with_present_members
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
+from shardkv.wire.protocol import Method
 
 AGAIN_S = 0.5
 """The pause between two rounds of questions."""

@@ -22,7 +22,6 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.rebuild import holdings
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import Page, checked_page, read_page
 from shardkv.machine.shards import State, scope_of
@@ -33,7 +32,6 @@ from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.shard_copy import Summary
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.floor import number_for
@@ -46,6 +44,8 @@ from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.old_keys import Source, outside_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client
 from shardkv.tools.common.failure import warn
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.shard_copy import Summary
 
 
 class FolderSource(Source):

@@ -15,7 +15,6 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import GroupMembers, admit_disk, change_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name
-from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.member_rules import added_elsewhere
 from shardkv.raftlog.refusals import NEEDS_UPGRADE
@@ -25,6 +24,7 @@ from shardkv.tools.cluster.remote.health import STILL_COUNTS, GroupHealth
 from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.survey import survey_group
+from shardkv.wire.protocol import Method
 
 AGREE_S = 30.0
 """How long a group may take to commit a change."""

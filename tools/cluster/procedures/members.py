@@ -30,18 +30,18 @@ from shardkv.tools.cluster.files.claim import REMOVED
 from shardkv.tools.cluster.files.peer_directory import keep_older, own_incarnation, refuse_foreign, set_aside
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster, UpReport
-from shardkv.tools.cluster.procedures.member_change import ASK_AGAIN_S, MemberChange
-from shardkv.tools.cluster.procedures.new_files import (
+from shardkv.tools.cluster.procedures.added_peer_files import (
     certificates_for,
     check_free,
     write_certificates,
     write_first_file,
 )
+from shardkv.tools.cluster.procedures.member_change import ASK_AGAIN_S, MemberChange
 from shardkv.tools.cluster.procedures.replacement import disk_lock
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, is_vacant
 from shardkv.tools.cluster.remote.health import GroupHealth
 from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses, running
-from shardkv.tools.cluster.remote.present import as_told, catch_up
+from shardkv.tools.cluster.remote.refresh import as_told, catch_up
 from shardkv.tools.cluster.remote.running import RunningCluster, open_cluster
 from shardkv.tools.cluster.remote.survey import survey_group
 from shardkv.tools.common.failure import warn

@@ -37,7 +37,7 @@ from shardkv.tools.cluster.files.settings import (
 )
 from shardkv.tools.cluster.files.stored_level import stamped_level
 from shardkv.tools.cluster.local import ASK_AGAIN_S, END_S, USABLE_S, LocalCluster, UpReport
-from shardkv.tools.cluster.procedures.new_files import (
+from shardkv.tools.cluster.procedures.added_peer_files import (
     certificates_for,
     first_settings,
     write_certificates,

@@ -47,10 +47,10 @@ from shardkv.tools.cluster.files.settings import (
     write_peer_settings,
 )
 from shardkv.tools.cluster.local import LocalCluster, UpReport
-from shardkv.tools.cluster.procedures.new_files import with_group
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.procedures.added_peer_files import with_group
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network, why_rescuing
-from shardkv.tools.cluster.remote.present import as_told
+from shardkv.tools.cluster.remote.refresh import as_told
 from shardkv.tools.cluster.remote.running import RunningCluster
 
 REPLACE_S = 20.0

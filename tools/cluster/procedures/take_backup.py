@@ -9,17 +9,17 @@ from random import SystemRandom
 from shardkv.client.api import make_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Routing
-from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.errors import Refused
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.replies import code_in, controllers_in
 from shardkv.tools.backup.file import Header, Progress, Totals, quiet
 from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
 from shardkv.tools.backup.target import Target, new_backup
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.common.failure import USAGE, fail
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, controllers_in
 
 
 def _wall_ms() -> int:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, TypedDict, final
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.errors import Refused
 from shardkv.peer.status import EmptyPeer, PeerStatus, Problem, decode_status, empty_peer_in
 from shardkv.places import peer_name
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TurnedAway, Unresolved
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient

@@ -19,7 +19,7 @@ from shardkv.peer.members import GroupMembers, find_members
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.manifest import Manifest
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import PeerRow, network, peer_statuses, shut_down
 from shardkv.tools.cluster.remote.search import Search
 

@@ -19,7 +19,7 @@ from shardkv.peer.members import GroupMembers, members_at
 from shardkv.peer.status import EmptyPeer, PeerStatus
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.remote.health import judge_group, members_told
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     PROBE_S,
     PeerRow,

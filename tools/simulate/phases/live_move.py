@@ -19,14 +19,14 @@ from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_types import Move
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.shard_sizes import ShardSizes
-from shardkv.protocol import DeleteStep, ExpireStep, Install, SetStep, Step, Transact, encode_command
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.types import LEVEL
-from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.wire.protocol import DeleteStep, ExpireStep, Install, SetStep, Step, Transact, encode_command
+from shardkv.wire.shard_copy import EMPTY_SUMMARY
 
 SHARE = 0.3
 """The probability that a seed has this phase."""

@@ -2,7 +2,7 @@
 
 A leader that answers new dials must stay, and so must one that only a minority cannot dial. A killed leader without a lease
 must be replaced without a time-out. That nobody is elected during a lease is checked by
-`shardkv.tools.testkit.sim_cluster.watch`.
+`shardkv.tools.testkit.sim_cluster.invariants`.
 
 The phase has a group of its own, in which only some peers read by leases. The other groups have only a bare majority left.
 """

@@ -24,7 +24,7 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import LEVEL, LogId, Membership
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.procedures.member_change import MemberChange
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.simulate.phases.members import MembersBroken
 from shardkv.tools.testkit.sim_cluster.group import SimGroup

@@ -13,24 +13,24 @@ from random import Random
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.codes import Code
 from shardkv.errors import KvError
-from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.messages import Envelope, RequestVote
 from shardkv.raftlog.refusals import TOO_FEW
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.types import Membership
-from shardkv.replies import code_in, reason_in
 from shardkv.tools.simulate.clients import SwarmClient
 from shardkv.tools.simulate.faults import FAULTS
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.phases.rebuilding import has_rebuild
-from shardkv.tools.simulate.shape import Shape
+from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.phases.controller_rebuild import has_rebuild
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, reason_in
 
 SHARE = 0.8
 """Of the worlds in which it is possible, which are a third of all."""

@@ -16,18 +16,18 @@ from shardkv.tools.simulate.clients import SwarmClient
 from shardkv.tools.simulate.ledger import Ledger
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.phases import (
-    bad_moments,
-    comebacks,
+    controller_rebuild,
     downtime,
-    everyday,
-    half_working,
+    expiry_and_lock_load,
+    gray_failures,
     live_move,
     lost_leader,
     member_race,
     members,
-    operations,
+    operator_procedures,
     outage,
-    rebuilding,
+    peer_recovery,
+    races,
     two_operators,
 )
 from shardkv.tools.simulate.phases.drills import DRILLS, THREE_GROUPS, Scene
@@ -106,8 +106,10 @@ def _restores(calm: Calm) -> Steps:
 
 def _rebuild(calm: Calm) -> Steps:
     """Not in a world with `operations`, which rebuilds controllers and changes members itself."""
-    if rebuilding.has_rebuild(calm.nemesis.shape) and not operations.has_operations(calm.nemesis.shape):
-        phase = rebuilding.Rebuilding(calm.nemesis, calm.clients, calm.nemesis.world.rng("rebuild"))
+    if controller_rebuild.has_rebuild(calm.nemesis.shape) and not operator_procedures.has_operations(
+        calm.nemesis.shape
+    ):
+        phase = controller_rebuild.Rebuilding(calm.nemesis, calm.clients, calm.nemesis.world.rng("rebuild"))
         yield "the controllers are rebuilt", partial(phase.rebuild, calm.restart_limit)
         yield "the old controllers have tried their luck", phase.bring_the_old_back
         yield "the new controllers have moved a shard", phase.go_on
@@ -116,7 +118,7 @@ def _rebuild(calm: Calm) -> Steps:
 
 def _members(calm: Calm) -> Steps:
     nemesis = calm.nemesis
-    drawn = members.has_members(nemesis.shape) and not operations.has_operations(nemesis.shape)
+    drawn = members.has_members(nemesis.shape) and not operator_procedures.has_operations(nemesis.shape)
     if drawn and (groups := members.changeable(nemesis)):
         rng = nemesis.world.rng("members")
         yield from members.MemberChanges(nemesis, rng.choice(groups), calm.clients, rng).steps()
@@ -142,26 +144,29 @@ async def _alone(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
 
 def _half_working(calm: Calm) -> Steps:
     world = calm.nemesis.world
-    for what in half_working.half_working_of(calm.nemesis.shape):
+    for what in gray_failures.half_working_of(calm.nemesis.shape):
         yield (
             f"a group goes on when {what}",
-            partial(_alone, world, partial(half_working.play_half_working, world, what)),
+            partial(_alone, world, partial(gray_failures.play_half_working, world, what)),
         )
         calm.nemesis.happened(what)
 
 
 def _bad_moment(calm: Calm) -> Steps:
     world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
-    if what := bad_moments.moment_of(calm.nemesis.shape):
-        drill = partial(bad_moments.play_moment, world, what, hosts, strict=calm.ledger.strict)
+    if what := races.moment_of(calm.nemesis.shape):
+        drill = partial(races.play_moment, world, what, hosts, strict=calm.ledger.strict)
         yield f"a cluster goes on when {what}", partial(_alone, world, drill)
         calm.nemesis.happened(what)
 
 
 def _everyday(calm: Calm) -> Steps:
     world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
-    for what in everyday.loads_of(calm.nemesis.shape):
-        yield f"a group keeps up when {what}", partial(_alone, world, partial(everyday.play_load, world, what, hosts))
+    for what in expiry_and_lock_load.loads_of(calm.nemesis.shape):
+        yield (
+            f"a group keeps up when {what}",
+            partial(_alone, world, partial(expiry_and_lock_load.play_load, world, what, hosts)),
+        )
         calm.nemesis.happened(what)
 
 
@@ -190,8 +195,11 @@ def _member_race(calm: Calm) -> Steps:
 
 def _comebacks(calm: Calm) -> Steps:
     world = calm.nemesis.world
-    for what in comebacks.comebacks_of(calm.nemesis.shape):
-        yield f"a majority serves when {what}", partial(_alone, world, partial(comebacks.play_comeback, world, what))
+    for what in peer_recovery.comebacks_of(calm.nemesis.shape):
+        yield (
+            f"a majority serves when {what}",
+            partial(_alone, world, partial(peer_recovery.play_comeback, world, what)),
+        )
         calm.nemesis.happened(what)
 
 
@@ -227,8 +235,8 @@ def phases_until(last: str) -> tuple[Phase, ...]:
 
 
 def _operations(calm: Calm) -> Steps:
-    if operations.has_operations(calm.nemesis.shape):
-        yield from operations.Operations(calm.nemesis, calm.nemesis.world.rng("operations")).steps()
+    if operator_procedures.has_operations(calm.nemesis.shape):
+        yield from operator_procedures.Operations(calm.nemesis, calm.nemesis.world.rng("operations")).steps()
 
 
 AFTERWARDS: tuple[Phase, ...] = (_operations,)

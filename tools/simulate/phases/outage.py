@@ -23,7 +23,7 @@ from shardkv.errors import Maybe
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.shape import Shape
+from shardkv.tools.simulate.parameters import Shape
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 

@@ -20,8 +20,8 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.tools.cluster.remote.changes import Dropped, Goal, joined, left, reach
 from shardkv.tools.recovery.copies import Source
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.programs import Program
-from shardkv.tools.simulate.phases.site import LOOK_S, Site, copy_of
+from shardkv.tools.simulate.phases.counter_clients import Program
+from shardkv.tools.simulate.phases.deployment import LOOK_S, Site, copy_of
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng

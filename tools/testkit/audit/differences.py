@@ -13,7 +13,7 @@ from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import hard_copies, read_boot, read_intent
 from shardkv.raftlog.types import ZERO, Entry, LogId
 from shardkv.store.engine import ReadTxn
-from shardkv.tools.inspect.words import position
+from shardkv.tools.inspect.text.formatting import position
 from shardkv.tools.testkit.audit.facts import Facts, members_words, mode_words, vote_facts
 
 

@@ -13,7 +13,7 @@ from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.types import Entry, HardState, LogId, Member, Membership, Mode
 from shardkv.store.engine import ReadTxn
-from shardkv.tools.inspect.words import position
+from shardkv.tools.inspect.text.formatting import position
 
 Facts = dict[str, str]
 

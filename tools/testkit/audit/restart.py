@@ -20,7 +20,7 @@ from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.storage import went_back
 from shardkv.raftlog.types import ZERO, HardState, LogId, Mode
 from shardkv.store.engine import Engine
-from shardkv.tools.inspect.words import position
+from shardkv.tools.inspect.text.formatting import position
 from shardkv.tools.testkit.audit.facts import Facts, RaftFields, mode_words, same_machine, state_facts, vote_facts
 from shardkv.tools.testkit.audit.results import Report, Result
 from shardkv.tools.testkit.audit.running import RunningAudit, TrialStart

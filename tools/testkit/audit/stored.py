@@ -23,7 +23,7 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError
-from shardkv.tools.inspect.read.state import Player
+from shardkv.tools.inspect.disk.stored_state import Player
 from shardkv.tools.testkit.audit.facts import Facts, RaftFields, state_facts
 
 UNREADABLE = (StoreError, CodecError, OSError)

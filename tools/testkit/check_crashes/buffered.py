@@ -23,8 +23,8 @@ from types import MethodType
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.folder import is_in
-from shardkv.tools.testkit.check_crashes.lines import source_line
-from shardkv.tools.testkit.check_crashes.watcher import BUFFERED
+from shardkv.tools.testkit.check_crashes.source_lines import source_line
+from shardkv.tools.testkit.check_crashes.strace_parser import BUFFERED
 
 BEFORE, AFTER = "before", "after"
 TURNS = {BEFORE: (1,), AFTER: (1, 2, 3, 10, 100)}

@@ -17,7 +17,7 @@ import trio
 
 from shardkv.tools.testkit.check_crashes.side_effects import side_effect_behind
 from shardkv.tools.testkit.world.base.current import NotSimulated
-from shardkv.tools.testkit.world.one_call import exited, is_failure
+from shardkv.tools.testkit.world.in_process_check import exited, is_failure
 from shardkv.tools.testkit.world.sweeps.sweep import Ending
 
 Function = Callable[..., object]

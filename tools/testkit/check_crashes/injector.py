@@ -28,7 +28,7 @@ from shardkv.tools.testkit.check_crashes.folder import is_in
 from shardkv.tools.testkit.check_crashes.functions import Misuse, noted_errors
 from shardkv.tools.testkit.check_crashes.seccomp import Request, install_filter, receive
 from shardkv.tools.testkit.world.base.current import NotSimulated
-from shardkv.tools.testkit.world.base.own_code import TOOLS
+from shardkv.tools.testkit.world.base.user_code import TOOLS
 from shardkv.tools.testkit.world.sweeps.sweep import Ending
 
 NO_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"

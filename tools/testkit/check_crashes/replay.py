@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.folder import Entry, Tree
-from shardkv.tools.testkit.check_crashes.watcher import ACKNOWLEDGED, READY, Watcher
+from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED, READY, Watcher
 from shardkv.tools.testkit.powercut import disk as tape
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED, TOO_MUCH
 from shardkv.tools.testkit.world.disk.call_log import CallLog

@@ -5,11 +5,11 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
+from shardkv.tools.testkit.check_crashes.crash_test import Trial
 from shardkv.tools.testkit.check_crashes.folder import write_tree
 from shardkv.tools.testkit.check_crashes.sweeps import FaultSweep, InterruptSweep, KillSweep, PowerCutSweep, Sweep
-from shardkv.tools.testkit.check_crashes.trial import Trial
 from shardkv.tools.testkit.world.base.current import playing
-from shardkv.tools.testkit.world.one_call import SHOWN, keep_only
+from shardkv.tools.testkit.world.in_process_check import SHOWN, keep_only
 
 KINDS: dict[str, tuple[type[Sweep], str]] = {
     "crash": (PowerCutSweep, "a power cut"),

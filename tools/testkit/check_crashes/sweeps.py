@@ -14,13 +14,13 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, NamedTuple
 
+from shardkv.tools.testkit.check_crashes.crash_test import Run, State, Trial
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
 from shardkv.tools.testkit.check_crashes.forks import HANGS
 from shardkv.tools.testkit.check_crashes.functions import Failure, refusal
 from shardkv.tools.testkit.check_crashes.injector import Fault, FileCall, Injector, calls_for
 from shardkv.tools.testkit.check_crashes.replay import KillReplay, Owed, Replay, points
 from shardkv.tools.testkit.check_crashes.side_effects import KILLED
-from shardkv.tools.testkit.check_crashes.trial import Run, State, Trial
 from shardkv.tools.testkit.world.sweeps.sweep import AFTER_A_FAILURE
 
 RUNS_PER_RECOVERY = 10

@@ -12,14 +12,14 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import KvError, NoKey
 from shardkv.peer.admin import STATUS_S
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.replies import OK_FIELDS, ShardStatus, decode_reply, statuses_of
 from shardkv.tools.testkit.harness.progress import Progress, followed_leader
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import OK_FIELDS, ShardStatus, decode_reply, statuses_of
 
 LIMIT_S = 10.0
 CLEANUP_S = 1.0

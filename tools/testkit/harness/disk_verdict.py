@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from shardkv.tools.inspect.judge.findings import Finding
-from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.inspect.checks.findings import Finding
+from shardkv.tools.inspect.verdict.run_checks import judge
 
 EXPLAINED_BY = {
     "damaged": ("damage",),

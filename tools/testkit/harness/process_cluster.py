@@ -24,7 +24,6 @@ from shardkv.peer.members import find_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
 from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file
-from shardkv.protocol import Method
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.store.data_file import table_names
@@ -49,14 +48,15 @@ from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.legacy.names import layout_fields, with_old_members
 from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
 from shardkv.tools.testkit.harness.awaits import needs_trio
-from shardkv.tools.testkit.harness.callers import ConnectsForEachCall
 from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
+from shardkv.tools.testkit.harness.controller_clients import ConnectsForEachCall
 from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, REMOVED, STOPPED, Trap, crashed_at, down_lines
 from shardkv.tools.testkit.harness.damage import Chooser
 from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import Compact, compacting, snapshot_processes
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.harness.watchdog import KILL_S, Watchdog, kill_peers, peers_in
+from shardkv.wire.protocol import Method
 
 T = TypeVar("T")
 

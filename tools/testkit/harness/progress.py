@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.tools.inspect.ask.beside import heading_of
-from shardkv.tools.inspect.ask.reader import Unreadable
+from shardkv.tools.inspect.cluster.reader_client import Unreadable
+from shardkv.tools.inspect.cluster.sibling_peers import heading_of
 
 
 class Progress(NamedTuple):

@@ -19,7 +19,7 @@ from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable
-from shardkv.tools.inspect.words import named
+from shardkv.tools.inspect.text.formatting import named
 
 T = TypeVar("T")
 

@@ -7,12 +7,12 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from shardkv.codes import Code
-from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 SNAPSHOT_S = 30.0
 POLL_S = 0.01

@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.config import ShardConfig
 from shardkv.places import peer_name
 from shardkv.tools.cluster.errors import ClusterError
-from shardkv.tools.inspect.ask.reader import Unreadable, peer_info
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, peer_info
 
 
 def read_stored_config(directory: Path, cluster: bytes, shards: int) -> ShardConfig:

@@ -22,20 +22,20 @@ import trio
 from shardkv.client.api import Client
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.router import QUERY, QUERY_FIELDS, Routing, routing_of
-from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, leaves
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.replies import decode_reply
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.inspect.words import clock, named
+from shardkv.tools.inspect.text.formatting import clock, named
 from shardkv.tools.testkit.harness.change_check import ChangeCheck, Findings, Peers
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.shard_mover import ShardMover
 from shardkv.tools.testkit.history.history import FOREVER, History, Op
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.search import SHOWN
+from shardkv.wire.codes import Code
+from shardkv.wire.replies import decode_reply
 
 CLIENTS = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
 """The fraction of each client's operations that are puts, by its name. The others are gets."""

@@ -18,18 +18,18 @@ from shardkv.config import NSHARDS
 from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.local import Layout
+from shardkv.tools.testkit.harness.await_checks import WatchedClients
 from shardkv.tools.testkit.harness.cluster import Cluster
 from shardkv.tools.testkit.harness.crash_points import down_lines
 from shardkv.tools.testkit.harness.disk_verdict import disk_faults
 from shardkv.tools.testkit.harness.fault_log import FaultLog
-from shardkv.tools.testkit.harness.peer_ends import PeerEnd, process_ends
+from shardkv.tools.testkit.harness.peer_exits import PeerEnd, process_ends
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.harness.progress import Progress, stored_progress
-from shardkv.tools.testkit.harness.story import story_lines
-from shardkv.tools.testkit.harness.watched_clients import WatchedClients
+from shardkv.tools.testkit.harness.timeline import story_lines
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.sim_cluster.simulated_half import SimulatedHalf
+    from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedHalf
     from shardkv.tools.testkit.world import World
 
 
@@ -119,7 +119,7 @@ class ClusterFactory:
     @asynccontextmanager
     async def _simulated(self, world: World, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
-        from shardkv.tools.testkit.sim_cluster.simulated_half import SimulatedHalf
+        from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedHalf
 
         cluster = self._cluster = self._simulated_half = SimulatedHalf(world, layout, self._faults, self._folder)
         async with cluster._started():

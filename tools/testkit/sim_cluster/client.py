@@ -11,7 +11,6 @@ from functools import partial
 from itertools import count
 from typing import Any, Protocol
 
-from shardkv.codes import Code
 from shardkv.peer.server import GroupServer
 from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, StateMachine
 from shardkv.raftlog.net.base import Request
@@ -21,6 +20,7 @@ from shardkv.tools.legacy.machine import OLD_SUBMIT, old_reply
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.state_machines.client import CommandClient
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from shardkv.wire.codes import Code
 
 
 class CommandServer:

@@ -23,7 +23,6 @@ from shardkv.client.api import Client, make_client, make_group_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Router, Routing
 from shardkv.client.runtime import Runtime
-from shardkv.codes import Code
 from shardkv.config import NSHARDS, ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import RemoteStore
@@ -31,7 +30,6 @@ from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.service import ControllerService
 from shardkv.ctrler.tokens import change_tokens
 from shardkv.errors import Refused
-from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.admin import STATUS_S
@@ -40,7 +38,6 @@ from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.members import ATTEMPT_S
 from shardkv.peer.server import GroupServer
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import CONTROL_METHODS, Method
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
@@ -48,21 +45,24 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
-from shardkv.replies import code_in, reason_in
 from shardkv.tools.cluster.procedures.members import KNOWN_S
 from shardkv.tools.legacy.names import with_old_members
-from shardkv.tools.testkit.harness.callers import client_of_one
+from shardkv.tools.testkit.harness.controller_clients import client_of_one
 from shardkv.tools.testkit.harness.crash_points import REMOVED, crashed_at
 from shardkv.tools.testkit.sim_cluster.crashable import CrashableGroups
 from shardkv.tools.testkit.sim_cluster.directories import Copies
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
 from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup, SimPeer, _Living, methods_of, server_name
-from shardkv.tools.testkit.sim_cluster.joined import JoinedWorld, sim_world_of
 from shardkv.tools.testkit.sim_cluster.network import SimHost
 from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, TcpDriver, TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world_adapter import JoinedWorld, sim_world_of
 from shardkv.tools.testkit.world import World
 from shardkv.tools.testkit.world.base.current import playing
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import MAX_PAGE_BYTES
+from shardkv.wire.protocol import CONTROL_METHODS, Method
+from shardkv.wire.replies import code_in, reason_in
 
 
 @dataclass(slots=True)

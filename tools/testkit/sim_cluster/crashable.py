@@ -29,9 +29,9 @@ from shardkv.tools.testkit.harness.damage import Chooser
 from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import Compact, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
+from shardkv.tools.testkit.sim_cluster.crash_points import SimTrap, kill, watching
 from shardkv.tools.testkit.sim_cluster.directories import Copies, cluster_id, open_copies, write_copies
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.points import SimTrap, kill, watching
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.current import for_real

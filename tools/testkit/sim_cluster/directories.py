@@ -27,7 +27,7 @@ from shardkv.store.stamp import KEY as STAMP_KEY
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.api import DiskError, Disks, Entry, Peer, State, open_peer
 from shardkv.tools.inspect.api import open as open_disks
-from shardkv.tools.inspect.starts import Start
+from shardkv.tools.inspect.messages.peer_starts import Start
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.current import for_real

@@ -13,14 +13,12 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.codes import Code
 from shardkv.config import NSHARDS
 from shardkv.ctrler.api import METHODS as CONTROLLERS_METHODS
 from shardkv.ctrler.start_config import config_after
 from shardkv.errors import leaves
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
-from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.admin import answer_change, answer_upgrade, levels_of
 from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
@@ -32,7 +30,6 @@ from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
 from shardkv.places import peer_name
-from shardkv.protocol import Method
 from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.levels import GroupLevel, Level
 from shardkv.raftlog.limits import NodeLimits
@@ -52,13 +49,16 @@ from shardkv.tools.testkit.harness.crash_points import STOPPED
 from shardkv.tools.testkit.sim_cluster.client import CommandServer, GroupClient
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
 from shardkv.tools.testkit.sim_cluster.hardware import SimHardware, empty_state, put_back
-from shardkv.tools.testkit.sim_cluster.joined import sim_world_of
 from shardkv.tools.testkit.sim_cluster.network import SimHost
 from shardkv.tools.testkit.sim_cluster.node import SimNode
 from shardkv.tools.testkit.sim_cluster.real_peer import empty, start_real_peer
 from shardkv.tools.testkit.sim_cluster.tcp import CLUSTER, PORT, TOKENS, TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
 from shardkv.tools.testkit.world import World
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import METHODS, Methods, Way
+from shardkv.wire.protocol import Method
 
 T = TypeVar("T")
 

@@ -14,8 +14,8 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from shardkv.tools.testkit.harness.crash_points import swept_at
+from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_all
 from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup
-from shardkv.tools.testkit.sim_cluster.points import kill_all, watching_all
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.sweeps.sweep import Ending

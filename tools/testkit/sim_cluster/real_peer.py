@@ -13,11 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shardkv.codes import Code
 from shardkv.ctrler.start_config import config_after
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
-from shardkv.methods import Methods
 from shardkv.peer.host import MakeService, host
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Replica
@@ -30,6 +28,8 @@ from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import StartEnded
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
+from shardkv.wire.codes import Code
+from shardkv.wire.methods import Methods
 
 
 class _Hosted(HostedMachine):

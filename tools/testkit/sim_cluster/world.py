@@ -24,9 +24,9 @@ from shardkv.tools.testkit.audit.results import Results
 from shardkv.tools.testkit.harness.crash_points import down_lines
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
-from shardkv.tools.testkit.sim_cluster.watch import Watch
 from shardkv.tools.testkit.world import World
 from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.seeds import Trace as Trace
@@ -154,7 +154,7 @@ class SimWorld:
     @contextmanager
     def _start_of(self, name: str) -> Iterator[None]:
         """Around the start of a peer, which a crash at one of its points may end
-        (`shardkv.tools.testkit.sim_cluster.points`)."""
+        (`shardkv.tools.testkit.sim_cluster.crash_points`)."""
         self._faults.tell(self._changed_copies(name))
         before, self._starting = self._starting, name
         try:

@@ -13,12 +13,12 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import after_a_lost_reply
-from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import Method
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, Operation, OperationOutcome, Unknown, plain
 from shardkv.raftlog.net.base import CallFailed, RpcClient, TooLong, TurnedAway, Untrusted
 from shardkv.raftlog.types import ZERO
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
 
 ANSWER_S = 1.0
 """How long a client waits for the answer of one peer."""

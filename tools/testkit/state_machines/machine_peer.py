@@ -17,17 +17,17 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from shardkv.codes import Code, error
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
-from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.serve import main as serve_main
+from shardkv.wire.codes import Code, error
+from shardkv.wire.replies import ShardStatus
 
 if TYPE_CHECKING:
     import trio

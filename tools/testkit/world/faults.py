@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import trio
 
 from shardkv.tools.common.cuts import CLIENTS, CUTS, Cut, Hosts
-from shardkv.tools.testkit.world.files.moments import AFTER_A_SEND
-from shardkv.tools.testkit.world.net.breaking import can_break_at_a_packet
+from shardkv.tools.testkit.world.files.crash_points import AFTER_A_SEND
+from shardkv.tools.testkit.world.net.connection_faults import can_break_at_a_packet
 from shardkv.tools.testkit.world.net.tcp import End
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from outcome import Outcome, acapture
 
 from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.current import HOST, HostCrashed, refuse
-from shardkv.tools.testkit.world.base.doubts import Doubts
+from shardkv.tools.testkit.world.base.fidelity_warnings import Doubts
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.disk.model import SWEPT_VERSIONS, VERSIONS
 from shardkv.tools.testkit.world.files.folder import Folder
@@ -338,7 +338,7 @@ class Host:
         speed, timeouts too: with 1.1, ten seconds last only nine."""
         now = self._world._clock.now
         if speed != 1.0 or self._system.speed is not None:
-            from shardkv.tools.testkit.world.base.clocks import (
+            from shardkv.tools.testkit.world.base.clock_drift import (
                 set_speed,  # it imports private names of Trio, which may be gone
             )
 

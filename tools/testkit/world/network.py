@@ -10,7 +10,7 @@ from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partiti
 from shardkv.tools.testkit.world.base.seeds import Trace
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 from shardkv.tools.testkit.world.host import Host
-from shardkv.tools.testkit.world.net import breaking
+from shardkv.tools.testkit.world.net import connection_faults
 from shardkv.tools.testkit.world.net.links import LinkConditions, Links
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import End
@@ -125,7 +125,7 @@ class Network(Links):
         for end in (end for host in self._ports.values() for end in host.ends):
             pair = {end.host.name, end.far_host.name}
             is_chosen = name in pair if other is None else names == pair
-            if is_chosen and breaking.can_break(end, kind) and end.peer not in found:
+            if is_chosen and connection_faults.can_break(end, kind) and end.peer not in found:
                 found[end] = None
         for end in found:
             self._break(end, kind)
@@ -133,8 +133,8 @@ class Network(Links):
 
     def _break(self, end: End, kind: str) -> None:
         self._has_broken = True
-        self._note(breaking.describe(end, kind))
-        breaking.break_connection(end, kind)
+        self._note(connection_faults.describe(end, kind))
+        connection_faults.break_connection(end, kind)
 
     def reaches(self, source: Host, target: Host) -> bool:
         """Whether a packet may pass now, as far as cuts go."""

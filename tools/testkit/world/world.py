@@ -23,31 +23,31 @@ import trio
 from shardkv.tools.common.exception_groups import alone
 from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.testkit.world import other_tools
-from shardkv.tools.testkit.world.asyncio import standins as asyncio_standins
-from shardkv.tools.testkit.world.base import hangs, late_imports, standins, tasks
+from shardkv.tools.testkit.world import tool_conflicts
+from shardkv.tools.testkit.world.asyncio import patches as asyncio_standins
+from shardkv.tools.testkit.world.base import hangs, import_hooks, patches, tasks
 from shardkv.tools.testkit.world.base.current import HOST, playing
 from shardkv.tools.testkit.world.base.seeds import Trace, sub_rng
 from shardkv.tools.testkit.world.base.system import Simulation, System
 from shardkv.tools.testkit.world.base.time_calls import dates_in_place
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.testkit.world.faults import FAULTS, OF_DISKS, USUAL, Fault, Plan, draw, draw_overlapping, inject
-from shardkv.tools.testkit.world.files import databases, statements
+from shardkv.tools.testkit.world.files import database_points, databases
+from shardkv.tools.testkit.world.files import directory_calls as directory_calls
 from shardkv.tools.testkit.world.files import log_handlers as log_handlers
-from shardkv.tools.testkit.world.files import name_calls as name_calls
 from shardkv.tools.testkit.world.files.file_calls import enter
 from shardkv.tools.testkit.world.files.host_files import Disks
 from shardkv.tools.testkit.world.host import Host
 from shardkv.tools.testkit.world.net import polling as polling
+from shardkv.tools.testkit.world.net.dns import Names
 from shardkv.tools.testkit.world.net.links import LinkConditions
-from shardkv.tools.testkit.world.net.names import Names
 from shardkv.tools.testkit.world.net.socket_calls import SocketFactory
 from shardkv.tools.testkit.world.network import Network
 from shardkv.tools.testkit.world.report import PACKETS, Packet, picture
 from shardkv.tools.testkit.world.sweeps.cancellable import Cancellable, MarkedCalls
 from shardkv.tools.testkit.world.sweeps.file_points import FilePoints
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
-from shardkv.tools.testkit.world.sweeps.play import FINE, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, Play
 from shardkv.tools.testkit.world.sweeps.thread_points import ThreadPoints
 
 T = TypeVar("T")
@@ -349,13 +349,13 @@ class World:
             if host._files.disk is not None:
                 host._files.disk.load()  # what the test has put there
         with (
-            other_tools.kept_out(),
+            tool_conflicts.kept_out(),
             dates_in_place(),
             self._everything_seeded(),
-            standins.in_place(),
-            late_imports.in_place(asyncio_standins.LIBRARIES),
+            patches.in_place(),
+            import_hooks.in_place(asyncio_standins.LIBRARIES),
             databases.in_place(),
-            statements.in_place(),
+            database_points.in_place(),
             tasks.dead_are_quiet(),
         ):
             try:

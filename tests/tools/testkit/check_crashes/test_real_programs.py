@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import NotSimulated, check_crashes
-from shardkv.tools.testkit.check_crashes.watcher import Watcher
+from shardkv.tools.testkit.check_crashes.strace_parser import Watcher
 from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, usual
 
 pytestmark = pytest.mark.system

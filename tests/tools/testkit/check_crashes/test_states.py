@@ -14,7 +14,7 @@ import pytest
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes.forks import Forks
 from shardkv.tools.testkit.check_crashes.replay import Owed, Replay
-from shardkv.tools.testkit.check_crashes.watcher import READY, Watcher
+from shardkv.tools.testkit.check_crashes.strace_parser import READY, Watcher
 from shardkv.tools.testkit.powercut.disk import BEGIN, END, Mark, Names, New, Step, Sync, Write
 from tests.support.pages import ROOT
 from tests.tools.testkit.check_crashes.corpus import CASES, sync

@@ -28,11 +28,11 @@ from shardkv.testing import (
     start_cluster,
 )
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
-from shardkv.tools.inspect.ask.reader import log_lines
-from shardkv.tools.inspect.judge.verdict import findings
+from shardkv.tools.inspect.cluster.reader_client import log_lines
+from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.tools.testkit.harness.crash_points import points
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
-from shardkv.tools.testkit.sim_cluster.points import watching
+from shardkv.tools.testkit.sim_cluster.crash_points import watching
 from tests.reference import points_page
 
 LAYOUT: dict[str, Any] = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 4}

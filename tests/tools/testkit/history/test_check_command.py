@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.history.history import FOREVER, OPS, BadHistory, Op, to_line
+from shardkv.tools.testkit.history.html_report import picture
 from shardkv.tools.testkit.history.linearizability import judge
-from shardkv.tools.testkit.history.picture import picture
 from tests.support.histories import read_history
 from tests.support.strategies import CHARACTERS
 from tests.tools.seen import Drawn, Seen

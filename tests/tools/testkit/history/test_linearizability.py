@@ -10,7 +10,7 @@ import pytest
 from shardkv.tools.testkit.history.history import FOREVER, Op
 from shardkv.tools.testkit.history.linearizability import MISSING, State, effect, judge, step
 from shardkv.tools.testkit.history.search import IMPOSSIBLE
-from tests.tools.testkit.history.steps import at_most_calls
+from tests.tools.testkit.history.call_budget import at_most_calls
 
 pytestmark = pytest.mark.virtual
 

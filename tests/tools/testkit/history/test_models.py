@@ -13,7 +13,7 @@ from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, History, Op
 from shardkv.tools.testkit.history.linearizability import HistoryBroken, VersionedModel, check_history, judge
 from shardkv.tools.testkit.history.models import MODELS, LockModel, QueueModel, RegisterModel, SetModel
 from shardkv.tools.testkit.history.search import Model
-from tests.tools.testkit.history.steps import at_most_calls
+from tests.tools.testkit.history.call_budget import at_most_calls
 
 pytestmark = pytest.mark.virtual
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op
+from shardkv.tools.testkit.history.html_report import picture
 from shardkv.tools.testkit.history.linearizability import judge
-from shardkv.tools.testkit.history.picture import picture
 from shardkv.tools.testkit.history.transactions import FORBIDDEN, AppendModel
-from tests.tools.testkit.history.steps import at_most_calls
+from tests.tools.testkit.history.call_budget import at_most_calls
 
 pytestmark = pytest.mark.virtual
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.tools.testkit.powercut.disk import ROOT, Atom, Contents, Disk, Names, Sync, Write
-from tests.tools.testkit.powercut.tape import SECTOR, Tape, sector
+from tests.tools.testkit.powercut.manual_recording import SECTOR, Tape, sector
 
 
 def every_state(disk: Disk) -> set[tuple[tuple[str, Contents | None], ...]]:

@@ -17,7 +17,7 @@ from shardkv.tools.testkit.powercut.campaign import (
 from shardkv.tools.testkit.powercut.disk import BEGIN, ROOT, Disk, Mark, Names, Recording, Tree
 from shardkv.tools.testkit.powercut.program import PrintedSoFar
 from shardkv.tools.testkit.powercut.rules import MOST_TEARS, TOO_MUCH
-from tests.tools.testkit.powercut.tape import SECTOR, Tape, sector
+from tests.tools.testkit.powercut.manual_recording import SECTOR, Tape, sector
 
 
 def saver(*, file_synced: bool = True, name_synced: bool = True, marked_last: bool = True) -> Recording:

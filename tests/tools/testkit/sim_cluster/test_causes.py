@@ -6,7 +6,7 @@ import trio
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.tools.testkit.sim_cluster.group import start_group
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual

@@ -13,22 +13,22 @@ import trio
 
 from shardkv.errors import KvError, NoKey
 from shardkv.peer.members import change_members
-from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.tools.cluster.procedures import empty_peer
 from shardkv.tools.cluster.remote import survey
 from shardkv.tools.cluster.remote.health import Health
-from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.unfinished import Situation
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
-from shardkv.tools.testkit.sim_cluster.watch import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.tools.testkit.world import HostCrashed
+from shardkv.wire.protocol import Method
 from tests.support.campaigns import CAMPAIGN
 
 pytestmark = pytest.mark.virtual

@@ -7,16 +7,16 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.members import change_members
-from shardkv.protocol import Method
 from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.testing import SimpleMachine
 from shardkv.tools.legacy.sim import GroupClient as OldClient
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
+from shardkv.tools.testkit.sim_cluster.crash_points import SimTrap, watching
 from shardkv.tools.testkit.sim_cluster.group import start_group
-from shardkv.tools.testkit.sim_cluster.points import SimTrap, watching
-from shardkv.tools.testkit.sim_cluster.watch import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
+from shardkv.wire.protocol import Method
 
 pytestmark = pytest.mark.virtual
 

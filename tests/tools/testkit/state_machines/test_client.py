@@ -11,14 +11,14 @@ import trio
 
 from shardkv import Maybe, Refused, Unavailable
 from shardkv.client.api import find_token
-from shardkv.codes import Code
-from shardkv.limits import COMMAND_BYTES_MAX
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.base import CallFailed, Denied, TurnedAway, Untrusted
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessGroup, Simulation, start_group
 from shardkv.tools.chaos.load import LoadClient, MachineClient, Meter
 from shardkv.tools.testkit.state_machines.client import CommandClient
+from shardkv.wire.codes import Code
+from shardkv.wire.limits import COMMAND_BYTES_MAX
 from tests.support.machines import Bank
 
 

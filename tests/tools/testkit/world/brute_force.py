@@ -7,7 +7,7 @@ from itertools import combinations, pairwise, product
 from random import Random
 
 from shardkv.tools.testkit.powercut.disk import ROOT, Names
-from tests.tools.testkit.powercut.tape import Tape
+from tests.tools.testkit.powercut.manual_recording import Tape
 
 OLD = b"o" * 600
 PATHS = ("a", "b", "d/a")

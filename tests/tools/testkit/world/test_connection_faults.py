@@ -16,7 +16,7 @@ from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
 from shardkv.tools.pytest_plugin.options import crash_points
 from shardkv.tools.testkit.world import LinkConditions, World
 from shardkv.tools.testkit.world.faults import FAULTS, USUAL, Fault, Plan, smallest
-from shardkv.tools.testkit.world.sweeps.play import KINDS, Cut, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import KINDS, Cut, Play
 from tests.support.inner_pytest import played, swept
 
 

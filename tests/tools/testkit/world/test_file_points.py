@@ -12,7 +12,7 @@ import trio
 
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
 from shardkv.tools.testkit.world.sweeps.file_points import IN_A_RUN, NO_KILLS
-from shardkv.tools.testkit.world.sweeps.play import AT_FILES, ONLY_OWN_CUTS, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, ONLY_OWN_CUTS, Play
 from shardkv.tools.testkit.world.sweeps.thread_points import ABANDONED, IN_A_THREAD
 from tests.support.inner_pytest import played, run_pytest, suite, swept
 from tests.support.pages import ROOT

@@ -10,7 +10,7 @@ import trio
 import trustme
 
 from shardkv.tools.testkit.world import LinkConditions
-from shardkv.tools.testkit.world.sweeps.play import PAUSE_S, Cut, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import PAUSE_S, Cut, Play
 from tests.support.inner_pytest import played, suite, swept
 from tests.tools.testkit.world.real_faults.programs import NETWORK, echo
 

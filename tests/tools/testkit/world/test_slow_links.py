@@ -17,7 +17,6 @@ import trio
 import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.peer.members import change_members, find_members
-from shardkv.protocol import Method
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.node import Node
@@ -28,6 +27,7 @@ from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.files.settings import operators_token
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.world import LinkConditions, World
+from shardkv.wire.protocol import Method
 from tests.tools.testkit.world.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers
 
 pytestmark = pytest.mark.virtual

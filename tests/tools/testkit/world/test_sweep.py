@@ -16,7 +16,7 @@ import trio
 from shardkv.testing import HostCrashed, World
 from shardkv.tools.pytest_plugin.options import crash_points
 from shardkv.tools.testkit.world.disk.model import LOSSES
-from shardkv.tools.testkit.world.sweeps.play import Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import Play
 from tests.support.inner_pytest import played, run_pytest, suite, swept
 
 

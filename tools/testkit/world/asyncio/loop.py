@@ -19,11 +19,11 @@ import trio
 from outcome import acapture
 
 from shardkv.tools.testkit.world.asyncio import internals
+from shardkv.tools.testkit.world.asyncio.patches import OWN_LOOP, loops, seeded_hash
 from shardkv.tools.testkit.world.asyncio.selector import Selector
-from shardkv.tools.testkit.world.asyncio.standins import OWN_LOOP, loops, seeded_hash
 from shardkv.tools.testkit.world.asyncio.threads import Pool, settle
 from shardkv.tools.testkit.world.base.current import HOST, playing, refuse
-from shardkv.tools.testkit.world.base.standins import NO_PROCESSES
+from shardkv.tools.testkit.world.base.patches import NO_PROCESSES
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.base.tasks import hidden
 from shardkv.tools.testkit.world.net.ports import Ports

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.world.base.own_code import is_installed, is_tool
+from shardkv.tools.testkit.world.base.user_code import is_installed, is_tool
 
 MOST_PASSED = 20_000
 """How many objects are looked at for the functions that they hold."""

@@ -12,13 +12,13 @@ from weakref import WeakKeyDictionary
 import trio
 
 from shardkv.tools.testkit.world.base.current import HOST
-from shardkv.tools.testkit.world.base.doubts import Doubts
-from shardkv.tools.testkit.world.base.pace import Pace
+from shardkv.tools.testkit.world.base.fidelity_warnings import Doubts
+from shardkv.tools.testkit.world.base.latency import Pace
 from shardkv.tools.testkit.world.base.seeds import Trace
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.base.clocks import Speed
+    from shardkv.tools.testkit.world.base.clock_drift import Speed
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES
-from shardkv.tools.testkit.world.base.own_code import Line
+from shardkv.tools.testkit.world.base.user_code import Line
 from shardkv.tools.testkit.world.disk.model import File
 
 MOST_CALLS = 10_000

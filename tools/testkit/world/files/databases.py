@@ -15,11 +15,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from shardkv.tools.testkit.world.base.cpython_patching import with_metaclass
 from shardkv.tools.testkit.world.base.current import for_real, playing, this_host
-from shardkv.tools.testkit.world.base.redirects import with_metaclass
+from shardkv.tools.testkit.world.files.crash_points import Moments
 from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for, files_or_none
-from shardkv.tools.testkit.world.files.moments import Moments
-from shardkv.tools.testkit.world.files.places import note_written, place_of
+from shardkv.tools.testkit.world.files.locations import note_written, place_of
 from shardkv.tools.testkit.world.files.wrong_folder import looks_at
 
 TAKE_CALLBACKS = (

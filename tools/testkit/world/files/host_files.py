@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
-from shardkv.tools.testkit.world.base import standins
+from shardkv.tools.testkit.world.base import patches
 from shardkv.tools.testkit.world.base.current import NotSimulated, host_or_none, playing
-from shardkv.tools.testkit.world.base.doubts import Doubt
+from shardkv.tools.testkit.world.base.fidelity_warnings import Doubt
 from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.files.cache_detection import Looks
+from shardkv.tools.testkit.world.files.crash_points import Moments
 from shardkv.tools.testkit.world.files.folder import Folder
 from shardkv.tools.testkit.world.files.handles import Handles
-from shardkv.tools.testkit.world.files.looks import Looks
-from shardkv.tools.testkit.world.files.moments import Moments
 
 
 class RelativePaths:
@@ -109,5 +109,5 @@ def files_or_none() -> HostFiles | None:
     return None if (host := host_or_none()) is None else host.part(HostFiles)
 
 
-answers_for = partial(standins.answers_for, part=HostFiles)
-stands_for = partial(standins.stands_for, part=HostFiles)
+answers_for = partial(patches.answers_for, part=HostFiles)
+stands_for = partial(patches.stands_for, part=HostFiles)

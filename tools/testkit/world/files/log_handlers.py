@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from shardkv.tools.testkit.world.base.standins import replaces
+from shardkv.tools.testkit.world.base.patches import replaces
 from shardkv.tools.testkit.world.files.host_files import files_or_none
 
 _real_add = logging.Logger.addHandler

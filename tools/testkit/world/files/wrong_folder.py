@@ -11,7 +11,7 @@ from typing import Any
 
 from shardkv.tools.testkit.world.disk.model import File
 from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for
-from shardkv.tools.testkit.world.files.places import place_of
+from shardkv.tools.testkit.world.files.locations import place_of
 
 
 def looks_at(

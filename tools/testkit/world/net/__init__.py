@@ -9,5 +9,5 @@ sockets         the socket objects that programs get, with their `socket_options
 socket_calls    the stand-ins that make sockets and look up names
 polling         those for `select` and `poll`
 
-A send is also a crash point. `Ports.watcher` tells `shardkv.tools.testkit.world.files.moments` of it.
+A send is also a crash point. `Ports.watcher` tells `shardkv.tools.testkit.world.files.crash_points` of it.
 """

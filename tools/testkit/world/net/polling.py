@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from shardkv.tools.testkit.world.base.current import fail, host_or_none, refuse
-from shardkv.tools.testkit.world.base.standins import stands_for
+from shardkv.tools.testkit.world.base.patches import stands_for
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.base.time_calls import block
 from shardkv.tools.testkit.world.net.ports import Ports

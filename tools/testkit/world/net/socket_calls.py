@@ -12,9 +12,9 @@ from typing import Any
 import trio
 
 from shardkv.tools.testkit.world.base.current import host_or_none
-from shardkv.tools.testkit.world.base.standins import OnHost, answers_for, refused, replaces, stands_for
+from shardkv.tools.testkit.world.base.patches import OnHost, answers_for, refused, replaces, stands_for
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.net.names import Names
+from shardkv.tools.testkit.world.net.dns import Names
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.sockets import FIRST_FD, RealSocket, Socket, TrioSocket, socket_pair
 

@@ -10,8 +10,8 @@ import trio
 
 from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.current import HOST, playing, this_host
-from shardkv.tools.testkit.world.base.own_code import calling_line
-from shardkv.tools.testkit.world.sweeps.play import FINE, Play
+from shardkv.tools.testkit.world.base.user_code import calling_line
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, Play
 
 
 class MarkedCalls(trio.abc.Instrument):

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shardkv.tools.testkit.world.base import tasks
+from shardkv.tools.testkit.world.files.crash_points import AFTER_A_SEND, with_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
-from shardkv.tools.testkit.world.files.moments import AFTER_A_SEND, with_line
 from shardkv.tools.testkit.world.sweeps.packets import Processes
-from shardkv.tools.testkit.world.sweeps.play import AT_FILES, ONLY_OWN_CUTS, OWN_CUT, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, ONLY_OWN_CUTS, OWN_CUT, Play
 
 NO_KILLS = 'a kill between two file calls, and then a power cut (add "kill" to `kinds`)'
 IN_A_RUN = "kills at file calls during `host.run`, or on a host without a program that starts again"

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from shardkv.tools.testkit.world.base.current import HostDown
-from shardkv.tools.testkit.world.sweeps.play import Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import Play
 
 NETWORK_ERRORS = (ConnectionError, IncompleteReadError, socket.gaierror, ssl.SSLError)
 """Memory channels raise `BrokenResourceError` too, so it counts only through its cause."""

@@ -11,12 +11,12 @@ from typing import Protocol
 
 import trio
 
-from shardkv.tools.testkit.world.net import breaking
+from shardkv.tools.testkit.world.net import connection_faults
 from shardkv.tools.testkit.world.net.links import Links
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import End
 from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
-from shardkv.tools.testkit.world.sweeps.play import FINE, ONLY_BY_NAME, PAUSE_S, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, ONLY_BY_NAME, PAUSE_S, Play
 
 IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
 UNWRITTEN = "The sweep dropped data that the host had written. What the host did after that write is not undone."
@@ -46,7 +46,7 @@ class PacketPoints:
 
     def __init__(self, play: Play, net: Links, hosts: Mapping[str, Processes], marked: MarkedCalls) -> None:
         self._play, self._net, self._hosts, self._marked = play, net, hosts, marked
-        self._breaks = tuple(kind for kind in breaking.EFFECTS if kind in play.kinds)
+        self._breaks = tuple(kind for kind in connection_faults.EFFECTS if kind in play.kinds)
         self._stops = tuple(kind for kind in ONLY_BY_NAME if kind in play.kinds)
         self._due_replies: dict[End, trio.Event] = {}
         """The clients whose latest data has had no reply, oldest first. The reply's arrival sets the event."""
@@ -84,13 +84,13 @@ class PacketPoints:
 
     def _before_accept(self, end: End) -> None:
         if kind := self._offer_break(end, ("reset",), "before it is accepted", series=FINE):
-            breaking.break_connection(end, kind)
+            connection_faults.break_connection(end, kind)
 
     def _between_packets(self, end: End, when: str, is_arriving: bool) -> None:
         if self._play.struck:
             return
         if kind := self._offer_break(end, self._breaks, when):
-            breaking.break_connection(end, kind)
+            connection_faults.break_connection(end, kind)
         if is_arriving:  # a kill or a pause stops no packet, so the point after its arrival is enough
             return
         for host in (end.host, end.far_host):
@@ -123,17 +123,17 @@ class PacketPoints:
 
     def _offer_break(self, end: End, kinds: tuple[str, ...], when: str, *, series: str = "") -> str:
         """Return how the caller must break the connection now, or ""."""
-        kinds = tuple(kind for kind in kinds if breaking.can_break_at_a_packet(end, kind))
+        kinds = tuple(kind for kind in kinds if connection_faults.can_break_at_a_packet(end, kind))
         if not kinds or not (host := self._swept_one(end.host, end.far_host)):
             return ""
         if kind := self._play.offer(host, f" {when}", kinds, series=series):
-            self._play.tell(f"{breaking.describe(end, kind)}, {when}")
+            self._play.tell(f"{connection_faults.describe(end, kind)}, {when}")
         return kind
 
     def _breaks_inside(self, sender: End, size: int, when: str) -> bool:
         if kind := self._offer_break(sender, self._breaks, when, series=FINE):
             sender.stall_after(size)
-            breaking.break_connection(sender, kind)
+            connection_faults.break_connection(sender, kind)
             sender.send_stalled()  # on a silent connection it gets lost, and TCP begins to wait
         return bool(kind)
 

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from shardkv.tools.testkit.powercut.rules import TOO_MUCH
 from shardkv.tools.testkit.world.base.current import HostCrashed
-from shardkv.tools.testkit.world.base.own_code import is_installed, is_tool
 from shardkv.tools.testkit.world.base.seeds import sub_rng
+from shardkv.tools.testkit.world.base.user_code import is_installed, is_tool
 from shardkv.tools.testkit.world.disk.model import LOSSES
-from shardkv.tools.testkit.world.sweeps.play import (
+from shardkv.tools.testkit.world.sweeps.sweep_run import (
     AT_FILES,
     FINE,
     KINDS,

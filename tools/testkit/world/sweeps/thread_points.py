@@ -10,12 +10,12 @@ import sys
 
 import trio
 
-from shardkv.tools.testkit.world.base.own_code import calling_line
-from shardkv.tools.testkit.world.base.pace import HELD_UP_S
+from shardkv.tools.testkit.world.base.latency import HELD_UP_S
 from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.user_code import calling_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
-from shardkv.tools.testkit.world.sweeps.play import AT_FILES, PAUSE_S, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, PAUSE_S, Play
 
 IN_A_THREAD = (
     "a retry between a change and its sync in one call of a thread (give the last sync a `to_thread` of its own)"

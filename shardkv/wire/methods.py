@@ -1,0 +1,262 @@
+"""The table of methods: for each call, who may make it, how it is served, and what its arguments must be.
+
+`shardkv.ctrler.api` adds the rows of the controllers. docs/reference/protocol.md says what the calls do.
+
+**The rule**: no code gets the arguments of a request before its row has checked them (`shardkv.peer.calls`), and none checks
+them again. What depends on the state is left to whoever answers, for example whether the cluster has such a shard. So is the
+command of a write: `apply` decodes it, because the reply to a wrong one must be the same on all peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
+from shardkv.raftlog.machine import operation_of
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.types import GIVEN_UP
+from shardkv.wire.limits import (
+    COMMAND_BYTES_MAX,
+    MAX_KEY_BYTES,
+    MAX_PAGE_BYTES,
+    MAX_PAGE_ROWS,
+    checked_int,
+    checked_key,
+    checked_level,
+    checked_num,
+    checked_position,
+    checked_shard,
+)
+from shardkv.wire.protocol import Field, Method, Turn, number, optional
+from shardkv.wire.shard_copy import checked_copy_position
+
+ARGUMENT_BYTES = 1 << 10
+"""A key of a read that is too long gets TOO_LARGE up to this length, and BAD_REQUEST above it."""
+MAX_PEER = (1 << 31) - 1
+"""The highest number of a peer."""
+TICKET_BYTES = 16
+"""The length of the name that a backup gives to its view of a shard, and of the value of a lock."""
+WORDS_MAX_BYTES = 16 << 10
+"""The longest command of a PEER_VIEW, in bytes."""
+
+
+class Way(Enum):
+    """How a call is served."""
+
+    WRITE = auto()
+    """It is proposed, and answered when it is applied."""
+    READ = auto()
+    """The leader reads its state, when a majority has confirmed that it leads."""
+    READ_ANYWHERE = auto()
+    """Any peer reads its own state."""
+    WATCH = auto()
+    """By the leader, and it may wait for a change."""
+    BACKUP = auto()
+    """From a view of a shard (`shardkv.peer.shard_views`)."""
+    PEER = auto()
+    """By any peer, about itself. The caller need not name a group."""
+    MEMBERS = auto()
+    """The leader changes the members or the level. The caller must name the group that it means."""
+    CONTROL = auto()
+    """By the controller that leads, also while a change runs."""
+    CHANGE = auto()
+    """By the controller that leads, one after another."""
+
+
+_READING = (Way.READ, Way.READ_ANYWHERE, Way.WATCH, Way.BACKUP)
+
+Arguments = Callable[[list[Any]], list[Any]]
+"""A `Field` for all arguments of a call. It may also raise `Refused`, for that reply."""
+
+
+class Row(NamedTuple):
+    """One method. `role` is the least that its caller needs."""
+
+    role: Role
+    way: Way
+    arguments: Arguments
+
+    @property
+    def only_reads(self) -> bool:
+        """Whether a call that fails has certainly had no effect."""
+        return self.role is Role.READ or self.way in _READING
+
+
+Methods = Mapping[int, Row]
+
+
+# --- checks ----------------------------------------------------------------------------------------------------------
+
+
+def each(*checks: Field) -> Arguments:
+    """Make a check that takes one argument for each check, and no more."""
+    if len(checks) == 1:  # most reads, in half the time
+        (only,) = checks
+        return lambda args: [only(args[0] if len(args) == 1 else array(args, 1))]
+    return lambda args: [check(value) for check, value in zip(checks, array(args, len(checks)), strict=True)]
+
+
+def ignored(args: list[Any]) -> list[Any]:
+    """Drop all arguments. Every release has answered this call whatever came with it."""
+    return []
+
+
+def list_of(check: Field) -> Field:
+    """Make the check for an array of what `check` takes."""
+    return lambda value: [check(item) for item in array(value)]
+
+
+def typed(kind: type, what: str) -> Field:
+    """Make the check for any value of this type. `what` names it in the error."""
+
+    def check(value: Any) -> Any:
+        if type(value) is not kind:
+            raise CodecError(f"{what} must be {kind.__name__}, not {shown(value)}")
+        return value
+
+    return check
+
+
+def checked_address(value: Any) -> str:
+    """Return `value` if it is a `host:port`. Raises `CodecError`."""
+    if type(value) is not str or len(value) > ARGUMENT_BYTES:
+        raise CodecError(f"an address is a text of at most {ARGUMENT_BYTES} characters")
+    try:
+        parse_address(value)
+    except ValueError as error:
+        raise CodecError(str(error)) from error
+    return value
+
+
+def _addition(args: list[Any]) -> list[Any]:
+    request = (checked_address, number(0, GIVEN_UP - 1, "a disk id")) if args[2:] else ()
+    return each(_PEER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
+
+
+def _short(value: Any) -> Any:
+    if type(value) is bytes and len(value) > ARGUMENT_BYTES:
+        raise CodecError(f"an argument of {len(value)} bytes; a key has at most {MAX_KEY_BYTES}")
+    return value
+
+
+def _key(value: Any) -> bytes:
+    return value if type(value) is bytes and len(value) <= MAX_KEY_BYTES else checked_key(_short(value))
+
+
+def _keys(value: Any) -> list[bytes]:
+    if len(array(value)) > MAX_PAGE_ROWS:
+        raise CodecError(f"{len(value)} keys; at most {MAX_PAGE_ROWS}")
+    return [_key(key) for key in value]
+
+
+def _bound(value: Any) -> bytes:
+    """Check a scan's bound, which may be one byte longer than a key: it then comes directly after the longest key."""
+    if type(value) is not bytes or len(value) > MAX_KEY_BYTES + 1:
+        raise CodecError(f"not a valid bound of a scan: {shown(value)}")
+    return value
+
+
+def _page_bytes(value: Any) -> int:
+    return min(checked_int(value, 0, MAX_INT - 1, "the size of a page"), MAX_PAGE_BYTES)
+
+
+def _ticket(value: Any) -> bytes:
+    if type(value) is not bytes or len(value) != TICKET_BYTES:
+        raise CodecError(f"a ticket is {TICKET_BYTES} bytes, not {shown(value)}")
+    return value
+
+
+def _operation(args: list[Any]) -> list[Any]:
+    operation = operation_of(args)
+    if len(operation.command) > COMMAND_BYTES_MAX:
+        raise CodecError(f"a command of {len(operation.command)} bytes; at most {COMMAND_BYTES_MAX}")
+    return [operation]
+
+
+def _held(args: list[Any]) -> list[Any]:
+    return each(typed(bool, "`held`"))(args) if args else [False]
+
+
+def _held_or_ignored(args: list[Any]) -> list[Any]:
+    """Read the flag `held`, and refuse nothing. Every release has answered this call whatever came with it."""
+    return [len(args) == 1 and args[0] is True]
+
+
+def _heir(args: list[Any]) -> list[Any]:
+    """Read the peer that is to lead; None if the arguments name no peer.
+
+    The reply to that is the one for a peer that is no member."""
+    return [args[0] if len(args) == 1 and isinstance(args[0], int) else None]
+
+
+def _view(args: list[Any]) -> list[Any]:
+    what, argument = array(args, 2)
+    if what in ("more", "close"):
+        return [what, typed(int, "the number of a view")(argument)]
+    if what != "open":
+        raise CodecError(f"a view takes open, more or close, not {shown(what)}")
+    words = array(argument)
+    if not all(type(word) is str and "\0" not in word for word in words):
+        raise CodecError("the words of a view must be strings")
+    if not words or sum(len(word.encode("utf-8", "replace")) for word in words) > WORDS_MAX_BYTES:
+        raise CodecError(f"a view needs 1 or more words, with at most {WORDS_MAX_BYTES} bytes together")
+    return [what, words]
+
+
+_PEER = number(0, MAX_PEER, "a peer")
+_WATCH = each(
+    checked_shard, _key, typed(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
+)
+_LOCK_TURN = each(_key, _ticket, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,"))
+_RANGE = (checked_shard, _bound, optional(_bound), number(1, MAX_INT - 1, "the limit of a scan"), _page_bytes)
+_SCAN, _SCAN_EXPIRY = each(*_RANGE), each(*_RANGE, typed(bool, "`expiry`"))
+_READ_SHARD = each(checked_shard, checked_num, lambda after: checked_position(_short(after)), _page_bytes)
+_READ_LIVE = each(
+    checked_shard,
+    checked_num,
+    lambda after: checked_copy_position(_short(after)),
+    _page_bytes,
+    typed(bool, "`rows_first`"),
+)
+_BACKUP_PAGE = each(_ticket, number(0, MAX_INT - 1, "the index of a view"), optional(checked_position), _page_bytes)
+
+
+# --- the table -------------------------------------------------------------------------------------------------------
+
+METHODS: Methods = {
+    Method.GET: Row(Role.READ, Way.READ, each(_key)),
+    Method.GET_MANY: Row(Role.READ, Way.READ, each(_keys)),
+    Method.SCAN: Row(Role.READ, Way.READ, lambda args: (_SCAN_EXPIRY if len(args) == 6 else _SCAN)(args)),
+    Method.TTL: Row(Role.READ, Way.READ, each(_key)),
+    Method.EXPIRY: Row(Role.READ, Way.READ, each(_key)),
+    Method.TICK: Row(Role.READ, Way.READ, each(checked_shard)),
+    Method.CHANGES: Row(Role.READ, Way.READ, _WATCH),
+    Method.WATCH: Row(Role.READ, Way.WATCH, _WATCH),
+    Method.LOCK_TURN: Row(Role.WRITE, Way.WATCH, _LOCK_TURN),
+    Method.STATUS: Row(Role.READ, Way.READ_ANYWHERE, _held),
+    Method.IDENTITY: Row(Role.PEER, Way.READ_ANYWHERE, each()),
+    Method.READ_SHARD: Row(Role.PEER, Way.READ_ANYWHERE, _READ_SHARD),
+    Method.READ_LIVE: Row(Role.PEER, Way.READ, _READ_LIVE),
+    Method.WRITE: Row(Role.WRITE, Way.WRITE, _operation),
+    Method.MOVE: Row(Role.PEER, Way.WRITE, _operation),
+    Method.BACKUP_OPEN: Row(Role.ADMIN, Way.BACKUP, each(checked_shard, _ticket)),
+    Method.BACKUP_PAGE: Row(Role.ADMIN, Way.BACKUP, _BACKUP_PAGE),
+    Method.PEER_INFO: Row(Role.READ, Way.PEER, ignored),
+    Method.PEER_STATUS: Row(Role.READ, Way.PEER, _held_or_ignored),
+    Method.PEER_MEMBERS: Row(Role.READ, Way.PEER, ignored),
+    Method.PEER_TRANSFER: Row(Role.ADMIN, Way.PEER, _heir),
+    Method.PEER_SHUTDOWN: Row(Role.ADMIN, Way.PEER, ignored),
+    Method.PEER_FAILPOINTS: Row(Role.ADMIN, Way.PEER, list_of(typed(str, "a failpoint"))),
+    Method.PEER_VIEW: Row(Role.ADMIN, Way.PEER, _view),
+    Method.PEER_COMPACT: Row(Role.ADMIN, Way.PEER, each(number(0, MAX_INT - 1, "an index"), typed(bool, "`prepare`"))),
+    Method.PEER_FLUSH: Row(Role.ADMIN, Way.PEER, each()),
+    Method.PEER_DISK_IDS: Row(Role.PEER, Way.PEER, ignored),
+    Method.PEER_REPLACE: Row(Role.ADMIN, Way.MEMBERS, each(typed(int, "a peer"), typed(int, "an incarnation"))),
+    Method.PEER_ADD: Row(Role.ADMIN, Way.MEMBERS, _addition),
+    Method.PEER_REMOVE: Row(Role.ADMIN, Way.MEMBERS, each(_PEER)),
+    Method.PEER_UPGRADE: Row(Role.PEER, Way.MEMBERS, each(checked_level)),
+}
+"""The calls that a peer of a shard group answers."""

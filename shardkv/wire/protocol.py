@@ -1,0 +1,754 @@
+"""The requests to a group's peers, and the commands in its log: their numbers and encoding.
+
+docs/reference/protocol.md has the arguments and replies of each method and command, and the order of the commands that
+move a shard. Each command and each step of a transaction has one row in `COMMANDS` or `STEPS`; encoding, decoding and
+levels come from there. `shardkv.wire.limits` checks their fields. `shardkv.wire.codes` has the codes of replies, and
+`shardkv.wire.replies` decodes them.
+
+**The rule**: the log stores commands as they were sent, and they are applied for ever. So a new command or field needs a new
+level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses CHANGES
+and TICK: its callers must be able to do without.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum, IntEnum, auto
+from operator import call
+from typing import Any, NamedTuple
+
+from shardkv.config import MAX_GID, MAX_NUM, MAX_SHARDS
+from shardkv.raftlog import features
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, shown
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.wire.limits import (
+    COMMAND_ITEMS,
+    INT64_MAX,
+    MAX_ENTRIES_BYTES,
+    MAX_KEY_BYTES,
+    MAX_STEPS,
+    MAX_TTL_MS,
+    TooLarge,
+    checked_addresses,
+    checked_bytes,
+    checked_int,
+    checked_key,
+    checked_level,
+    checked_num,
+    checked_position,
+    checked_shard,
+    checked_value,
+    checked_version,
+)
+from shardkv.wire.shard_copy import (
+    Summary,
+    checked_copy_position,
+    first_count,
+    pack_summary,
+    unpack_summary,
+)
+
+
+class Method(IntEnum):
+    """The calls that a group's peers answer. Each has a row in `shardkv.wire.methods`."""
+
+    GET = 1
+    WRITE = 2
+    SCAN = 3
+    READ_SHARD = 4
+    STATUS = 5
+    GET_MANY = 6
+    MOVE = 7
+    """Like WRITE, for the commands that move shards. It needs another role."""
+    TTL = 8
+    WATCH = 9
+    CHANGES = 10
+    TICK = 12
+    IDENTITY = 13
+    READ_LIVE = 14
+    EXPIRY = 30
+    LOCK_TURN = 15
+    PEER_INFO = 64
+    PEER_STATUS = 65
+    PEER_TRANSFER = 66
+    PEER_SHUTDOWN = 67
+    PEER_FAILPOINTS = 72
+    PEER_REPLACE = 73
+    PEER_VIEW = 74
+    PEER_DISK_IDS = 75
+    PEER_UPGRADE = 76
+    PEER_MEMBERS = 77
+    PEER_ADD = 78
+    PEER_REMOVE = 79
+    BACKUP_OPEN = 80
+    BACKUP_PAGE = 81
+    PEER_COMPACT = 82
+    PEER_FLUSH = 83
+
+
+class Turn(IntEnum):
+    """What a LOCK_TURN wants: its place in a lock's queue now, the same when its turn has come, or to give the place up."""
+
+    ASK = 0
+    WAIT = 1
+    LEAVE = 2
+
+
+CONTROL_METHODS = range(32, 64)
+"""The calls of the controllers, which `shardkv.ctrler.api` defines."""
+
+VERSION = 1
+
+
+# --- commands --------------------------------------------------------------------------------------------------------
+
+
+class Tag(IntEnum):
+    """The first item of a command."""
+
+    PUT = 1
+    DELETE = 2
+    TRANSACT = 3
+    EXPIRE = 4
+    FREEZE = 16
+    INSTALL_CHUNK = 17
+    INSTALL = 18
+    DELETE_SHARD = 19
+    KEEP = 20
+    REVOKE = 21
+    NOTE = 22
+    LIVE_CHUNK = 23
+    RAISE_FLOOR = 25
+    IN_EPOCH = 29
+    LIST_SHARDS = 30
+    IDENTIFY = 31
+    FOR_GROUP = 32
+
+
+class Put(NamedTuple):
+    """Store `value`. With a `version`, only if the key has it; 0 means that the key must be missing."""
+
+    key: bytes
+    value: bytes
+    version: int | None = None
+
+
+class Delete(NamedTuple):
+    """Remove the key. With a `version`, only if the key has it."""
+
+    key: bytes
+    version: int | None = None
+
+
+class Check(NamedTuple):
+    """A condition of a transaction: the key has this version (0 means that it is missing) and this value. Without both,
+    the key must exist."""
+
+    key: bytes
+    version: int | None = None
+    value: bytes | None = None
+
+
+KEEP_TTL = -1
+"""The `ttl_ms` of a `SetStep` that leaves the time as it is."""
+
+
+class GetStep(NamedTuple):
+    """Read a key."""
+
+    key: bytes
+
+
+class SetStep(NamedTuple):
+    """Store a value. `ttl_ms` None: it does not expire."""
+
+    key: bytes
+    value: bytes
+    ttl_ms: int | None = None
+
+
+class DeleteStep(NamedTuple):
+    """Remove a key if it exists."""
+
+    key: bytes
+
+
+class AddStep(NamedTuple):
+    """Add to a number. It is stored as decimal text, and has 64 bits."""
+
+    key: bytes
+    amount: int
+
+
+class AppendStep(NamedTuple):
+    """Add bytes at the end of a value."""
+
+    key: bytes
+    value: bytes
+
+
+class ExpireStep(NamedTuple):
+    """Let a key expire after this time, or never. Its version stays the same."""
+
+    key: bytes
+    ttl_ms: int | None
+
+
+IF_LASTING, IF_EXPIRING, IF_LATER, IF_EARLIER = 1, 2, 4, 8
+"""The conditions of an `ExpireIfStep`: the key does not expire; it does; the new time is later than its present one; it is
+earlier. No time is later than that of a key that does not expire."""
+
+
+class ExpireIfStep(NamedTuple):
+    """Let a key expire after `ttl_ms`, if it exists and all conditions in `only` hold. If that time has come, remove the
+    key. `at_ms` is the same moment as a time of day. It is taken instead if the group's time agrees (`CLOCK_GAP_MS`). A
+    `value` is stored first."""
+
+    key: bytes
+    ttl_ms: int
+    at_ms: int | None = None
+    only: int = 0
+    value: bytes | None = None
+
+
+class ExpiryStep(NamedTuple):
+    """Read when a key expires, in the group's time; 0 if it does not, or is missing."""
+
+    key: bytes
+
+
+class Transact(NamedTuple):
+    """If all checks hold, do `steps`, otherwise `otherwise`: all or nothing. All keys are in one shard. It may be a step of
+    another transaction, but then its own steps are simple ones."""
+
+    checks: tuple[Check, ...]
+    steps: tuple[Step, ...]
+    otherwise: tuple[Step, ...] = ()
+
+    @property
+    def keys(self) -> set[bytes]:
+        """All keys of the transaction. There is at least one."""
+        return set(keys_of([self]))
+
+    @property
+    def key(self) -> bytes:
+        """One of the keys."""
+        return next(keys_of([self]))
+
+
+Step = GetStep | SetStep | DeleteStep | AddStep | AppendStep | ExpireStep | ExpireIfStep | ExpiryStep | Transact
+"""What a transaction does with a key."""
+NESTED_TOO_DEEP = "a transaction inside of another one has only simple steps"
+
+
+def keys_of(parts: Iterable[Check | Step]) -> Iterator[bytes]:
+    """Yield the keys of checks and steps, in order. Some may come twice."""
+    for part in parts:
+        if isinstance(part, Transact):
+            yield from keys_of((*part.checks, *part.steps, *part.otherwise))
+        else:
+            yield part.key
+
+
+class Expire(NamedTuple):
+    """Remove keys whose time is over, in all shards that this group serves. A limited number at a time."""
+
+
+class Freeze(NamedTuple):
+    """Stop serving the shard. Configuration `num` gives it to group `gid` at `addresses`."""
+
+    shard: int
+    num: int
+    gid: int
+    addresses: tuple[str, ...]
+    level: int = LEVEL
+
+
+class InstallChunk(NamedTuple):
+    """Add entries that follow position `after` to the copy of a shard."""
+
+    shard: int
+    num: int
+    after: bytes
+    entries: bytes
+    level: int = LEVEL
+
+
+class Note(NamedTuple):
+    """Keep track of the keys that change in a shard, so that it can be copied while it is served. Nothing is stored."""
+
+    shard: int
+    num: int
+    level: int = LEVEL
+
+
+class LiveChunk(NamedTuple):
+    """Bring a live copy from position `after` to `reached`: patch its rows, and add entries. An empty `reached` drops the
+    copy. See `shardkv.machine.live_pages`."""
+
+    shard: int
+    num: int
+    after: bytes
+    reached: bytes
+    patches: bytes
+    entries: bytes
+    level: int = LEVEL
+
+
+class Install(NamedTuple):
+    """Serve the copy, if its contents agree with `summary`."""
+
+    shard: int
+    num: int
+    summary: Summary
+    level: int = LEVEL
+
+
+class DeleteShard(NamedTuple):
+    """Delete the shard, unless it is served. After this, an INSTALL of the same `num` is refused."""
+
+    shard: int
+    num: int
+
+
+class Keep(NamedTuple):
+    """Serve the shard again, or still. Configuration `num` was to take it away."""
+
+    shard: int
+    num: int
+
+
+class Revoke(NamedTuple):
+    """Like `DeleteShard`, but also if the shard is served since configuration `num`."""
+
+    shard: int
+    num: int
+
+
+class RaiseFloor(NamedTuple):
+    """Give all shards that this group serves or has frozen at least this floor (`with_floor`). They keep their sessions.
+    With a `shard`, only that one."""
+
+    floor: int
+    shard: int | None = None
+
+
+class ListShards(NamedTuple):
+    """Change nothing, and reply with the group's epoch and the records of its shards."""
+
+
+class Identify(NamedTuple):
+    """Take this identity, unless the group has one, and reply with the one that it has. It is refused unless the group serves
+    or has frozen all `shards`, which are numbers of two bytes."""
+
+    identity: int
+    shards: bytes = b""
+
+
+KeyCommand = Put | Delete | Transact
+"""The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY` says what they do."""
+
+Handover = Freeze | InstallChunk | Install | Note | LiveChunk
+"""The commands that take a shard from one group to another."""
+
+GroupCommand = Expire | RaiseFloor | ListShards | Identify
+"""The commands that are not for one shard."""
+
+Command = KeyCommand | Handover | DeleteShard | Keep | Revoke | GroupCommand
+
+# --- the table of commands and steps ---------------------------------------------------------------------------------
+
+
+class Sender(Enum):
+    """Who proposes a command."""
+
+    CLIENTS = auto()
+    LEADER = auto()
+    CONTROLLERS = auto()
+
+
+Field = Callable[[Any], Any]
+"""A function that checks one decoded item, and returns the field. Raises `CodecError`."""
+
+
+def _always(result: Any) -> bool:
+    return True
+
+
+def _never(result: Any) -> bool:
+    return False
+
+
+class Kind(NamedTuple):
+    """A command or a step, which is encoded as `[code, field ...]`."""
+
+    cls: type[Any]
+    code: int
+    fields: tuple[Field, ...]
+    sender: Sender = Sender.CLIENTS
+    since: int = FIRST_LEVEL
+    """The first level that has it (`shardkv.raftlog.features`)."""
+    together: Callable[..., None] | None = None
+    """The check of what the items must be together, before each is checked."""
+    grows: Callable[[Any], bool] = _always
+    """Whether this one needs room on the disk. If not, it is accepted while disks are short of space."""
+    light: bool = False
+    """Of a command: it takes little time, whatever its fields are."""
+    ok_fields: int = 1
+    """Of a command: how many fields its OK reply has."""
+    result: type[Any] = int
+    """Of a step: the type of its result."""
+    writes: Callable[[Any], bool] = _always
+    """Of a step: whether it has written, by its result."""
+
+
+def number(least: int, most: int, what: str) -> Field:
+    """Make the check for an integer from `least` to `most`. `what` names it in the error."""
+    return lambda value: checked_int(value, least, most, what)
+
+
+def optional(field: Field) -> Field:
+    """Make a check that takes null, or what `field` takes."""
+    return lambda value: None if value is None else field(value)
+
+
+def _each(field: Field) -> Field:
+    return lambda values: tuple(map(field, values))
+
+
+def _ttl(least: int) -> Field:
+    return number(least, MAX_TTL_MS, "a time until a key expires, in ms,")
+
+
+def _chunk(value: Any) -> bytes:
+    return checked_bytes(value, MAX_ENTRIES_BYTES, "a chunk")
+
+
+def checked_identity(value: Any) -> int:
+    """Return `value` if it can be the identity of a group."""
+    return checked_int(value, 1, INT64_MAX, "an identity")
+
+
+def _shards(value: Any) -> bytes:
+    if len(checked_bytes(value, 2 * MAX_SHARDS, "a list of shards")) % 2:
+        raise CodecError("a list of shards has two bytes for each")
+    return bytes(value)
+
+
+def _check(value: Any) -> Check:
+    key, version, wanted = array(value, 3)
+    return Check(checked_key(key), checked_version(version), None if wanted is None else checked_value(wanted))
+
+
+def _step(value: Any) -> Step:
+    code, *items = array(value) or [None]
+    kind = _STEP_CODES.get(code) if type(code) is int else None
+    if kind is None or len(kind.fields) != len(items):
+        raise CodecError(f"not a step of a transaction: {shown(value)}")
+    step: Step = _made(kind, items)
+    return step
+
+
+def _simple_step(value: Any) -> Step:
+    if array(value)[:1] == [STEPS[Transact].code]:
+        raise CodecError(NESTED_TOO_DEEP)
+    return _step(value)
+
+
+def _not_too_many(checks: Any, steps: Any, otherwise: Any) -> None:
+    if not 0 < len(array(checks)) + len(array(steps)) + len(array(otherwise)) <= MAX_STEPS:
+        raise TooLarge(f"a transaction must have 1..{MAX_STEPS} checks and steps")
+
+
+def _no_early_floor(shard: Any, num: Any, summary: Any, level: int) -> None:
+    if level < features.FLOORS:
+        array(summary, 11)
+
+
+def _a_step_grows(command: Transact) -> bool:
+    return any(STEPS[type(step)].grows(step) for step in (*command.steps, *command.otherwise))
+
+
+def _table(*kinds: Kind) -> dict[type, Kind]:
+    assert len({kind.code for kind in kinds}) == len(kinds), "two rows have one code"
+    assert all(len(kind.fields) == len(kind.cls._fields) for kind in kinds), "each field needs its check"
+    assert all(kind.since <= LEVEL for kind in kinds), "a new level needs a higher LEVEL, or nothing would refuse it"
+    return {kind.cls: kind for kind in kinds}
+
+
+_SHARD_AND_NUM = (checked_shard, checked_num)
+_CONTROLLERS = Sender.CONTROLLERS
+
+COMMANDS = _table(
+    Kind(Put, Tag.PUT, (checked_key, checked_value, checked_version), light=True),
+    Kind(Delete, Tag.DELETE, (checked_key, checked_version), grows=_never, light=True),
+    Kind(
+        Transact,
+        Tag.TRANSACT,
+        (_each(_check), _each(_step), _each(_step)),
+        together=_not_too_many,
+        grows=_a_step_grows,
+    ),
+    Kind(Expire, Tag.EXPIRE, (), Sender.LEADER, grows=_never),
+    Kind(
+        Freeze,
+        Tag.FREEZE,
+        (*_SHARD_AND_NUM, number(0, MAX_GID, "a group"), checked_addresses, int),
+        _CONTROLLERS,
+        grows=_never,
+    ),
+    Kind(InstallChunk, Tag.INSTALL_CHUNK, (*_SHARD_AND_NUM, checked_position, _chunk, int), _CONTROLLERS),
+    Kind(
+        Install,
+        Tag.INSTALL,
+        (*_SHARD_AND_NUM, unpack_summary, int),
+        _CONTROLLERS,
+        together=_no_early_floor,
+        grows=_never,
+        ok_fields=0,
+    ),
+    Kind(Note, Tag.NOTE, (*_SHARD_AND_NUM, int), _CONTROLLERS, since=features.LIVE_MOVES, grows=_never, ok_fields=2),
+    Kind(
+        LiveChunk,
+        Tag.LIVE_CHUNK,
+        (*_SHARD_AND_NUM, checked_copy_position, checked_copy_position, _chunk, _chunk, int),
+        _CONTROLLERS,
+        since=features.LIVE_MOVES,
+        ok_fields=2,
+    ),
+    Kind(DeleteShard, Tag.DELETE_SHARD, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(Keep, Tag.KEEP, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(Revoke, Tag.REVOKE, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(
+        RaiseFloor,
+        Tag.RAISE_FLOOR,
+        (number(1, first_count(MAX_NUM), "a floor"), optional(checked_shard)),
+        _CONTROLLERS,
+        since=features.FLOORS,
+        grows=_never,
+        ok_fields=0,
+    ),
+    Kind(ListShards, Tag.LIST_SHARDS, (), _CONTROLLERS, since=features.REPAIRS, grows=_never, ok_fields=3),
+    Kind(Identify, Tag.IDENTIFY, (checked_identity, _shards), _CONTROLLERS, since=features.IDENTITIES, grows=_never),
+)
+"""All commands, by their class. IN_EPOCH and FOR_GROUP are none: they contain one (`in_epoch`, `for_group`)."""
+
+STEPS = _table(
+    Kind(GetStep, 1, (checked_key,), result=list, writes=_never),
+    Kind(SetStep, 2, (checked_key, checked_value, optional(_ttl(KEEP_TTL)))),
+    Kind(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
+    Kind(AddStep, 4, (checked_key, number(-1 - INT64_MAX, INT64_MAX, "an amount"))),
+    Kind(AppendStep, 5, (checked_key, checked_value)),
+    Kind(ExpireStep, 6, (checked_key, optional(_ttl(0))), grows=_never, result=bool, writes=bool),
+    Kind(
+        Transact,
+        7,
+        (_each(_check), _each(_simple_step), _each(_simple_step)),
+        together=_not_too_many,
+        grows=_a_step_grows,
+        result=list,
+        writes=_never,  # its steps do
+    ),
+    Kind(
+        ExpireIfStep,
+        25,
+        (
+            checked_key,
+            _ttl(0),
+            optional(number(0, INT64_MAX, "a time of day, in ms,")),
+            number(0, 15, "the conditions of an expiry"),
+            optional(checked_value),
+        ),
+        since=features.EXPIRY_STEPS,
+        grows=lambda step: step.value is not None,
+        writes=bool,
+    ),
+    Kind(ExpiryStep, 26, (checked_key,), since=features.EXPIRY_STEPS, writes=_never),
+)
+"""All steps of transactions, by their class."""
+
+_TAGS = {int(kind.code): kind for kind in COMMANDS.values()}
+_STEP_CODES = {kind.code: kind for kind in STEPS.values()}
+
+
+def level_of(command: Command) -> int:
+    """Return the first level that has this command, and all its steps."""
+    return _level_of_steps(command) if type(command) is Transact else COMMANDS[type(command)].since
+
+
+def _level_of_steps(command: Transact) -> int:
+    level = FIRST_LEVEL
+    for step in (*command.steps, *command.otherwise):
+        level = max(level, _level_of_steps(step) if type(step) is Transact else STEPS[type(step)].since)
+    return level
+
+
+def prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
+    """Return how some commands begin when they are encoded without an epoch.
+
+    So they can be told from others without decoding."""
+    found = []
+    for kind in filter(which, COMMANDS.values()):
+        count = len(kind.fields)
+        for fields in (count, count - 1) if issubclass(kind.cls, Handover) else (count,):  # at first without a level
+            found.append(bytes((0x81 + fields,)) + dumps(int(kind.code)))
+    return tuple(found)
+
+
+_OF_CLIENTS = prefixes(lambda kind: kind.sender is Sender.CLIENTS)
+_NEVER_GROW = prefixes(lambda kind: kind.grows is _never)
+_MAY_GROW = prefixes(lambda kind: kind.grows not in (_never, _always))
+
+
+def moves_shards(data: bytes) -> bool:
+    """Return whether this is an encoded command that clients may not send."""
+    return not data.startswith(_OF_CLIENTS)
+
+
+def grows(data: bytes) -> bool:
+    """Return whether an encoded command needs room on the disk. It is decoded only if that depends on its fields."""
+    if not data.startswith(_MAY_GROW):
+        return not split_epoch(data[:_HEAD_BYTES])[1].startswith(_NEVER_GROW)
+    try:
+        command = decode_command(data)
+    except CodecError:
+        return False
+    return COMMANDS[type(command)].grows(command)
+
+
+# --- encoding and decoding -------------------------------------------------------------------------------------------
+
+MAX_EPOCH = INT64_MAX
+_IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
+_FOR_GROUP = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
+_HEAD_BYTES = 32
+"""Enough for an epoch, an identity and the tag of a command. To look at more would copy the entries of a chunk."""
+_PUT = prefixes(lambda kind: kind.cls is Put)[0]
+
+
+def in_epoch(epoch: int, command: bytes) -> bytes:
+    """Wrap a command of controllers that come from a rebuild: `[29, epoch as 8 bytes, command]`.
+
+    A group refuses the commands of a lower epoch than the highest that it has seen. Other controllers have epoch 0, and send
+    the command as it is."""
+    return _IN_EPOCH + epoch.to_bytes(8, "big") + command if epoch else command
+
+
+def for_group(identity: int, command: bytes) -> bytes:
+    """Wrap a command for only the group with this identity: `[32, identity as 8 bytes, command]`. An epoch goes around it."""
+    return _FOR_GROUP + identity.to_bytes(8, "big") + command
+
+
+def _opened(head: bytes, data: bytes) -> tuple[int | None, bytes]:
+    if not data.startswith(head):
+        return None, data
+    return int.from_bytes(data[len(head) : len(head) + 8], "big"), data[len(head) + 8 :]
+
+
+def split_epoch(data: bytes) -> tuple[int, bytes]:
+    """Return the epoch of a command, and the command without it and without an identity."""
+    epoch, rest = _opened(_IN_EPOCH, data)
+    return epoch or 0, _opened(_FOR_GROUP, rest)[1]
+
+
+def meant_for(data: bytes) -> int | None:
+    """Return the identity that a command names, if it does."""
+    return _opened(_FOR_GROUP, _opened(_IN_EPOCH, data[:_HEAD_BYTES])[1])[0]
+
+
+def encode_command(command: Command) -> bytes:
+    """Encode a command. Limits are checked when it is decoded."""
+    tag = int(COMMANDS[type(command)].code)
+    if isinstance(command, Transact):
+        return dumps_plain([tag, *_parts(command)])
+    if isinstance(command, (Put, Delete)):
+        return dumps_plain([tag, *command])
+    fields: tuple[Any, ...] = command
+    if isinstance(command, Handover) and command.level < features.MOVES_NAME_LEVEL:
+        fields = fields[:-1]
+    return dumps_plain([tag, *map(_packed, fields)])
+
+
+def _packed(field: Any) -> Any:
+    if not isinstance(field, tuple):
+        return field
+    return pack_summary(field) if isinstance(field, Summary) else list(field)
+
+
+def _parts(command: Transact) -> list[list[Any]]:
+    return [
+        [list(check) for check in command.checks],
+        *(
+            [[STEPS[type(step)].code, *(_parts(step) if isinstance(step, Transact) else step)] for step in steps]
+            for steps in (command.steps, command.otherwise)
+        ),
+    ]
+
+
+def decode_command(data: bytes) -> Command:
+    """Decode a command. Raises `CodecError`, and `TooLarge` if something is over its limit. An epoch and an identity are
+    left out."""
+    return _plain_put(data) or _decoded(data)
+
+
+def _decoded(data: bytes) -> Command:
+    epoch, data = _opened(_IN_EPOCH, data)
+    identity, data = _opened(_FOR_GROUP, data)
+    command = _build(array(loads(data, COMMAND_ITEMS)))
+    if epoch is not None and (COMMANDS[type(command)].sender is not _CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
+        raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
+    if identity is not None and not (identity and isinstance(command, Handover | DeleteShard)):
+        raise CodecError("only a command that hands a shard over or deletes it names an identity, which is not 0")
+    return command
+
+
+def _plain_put(data: bytes) -> Put | None:
+    """Decode the command if it is a put for any version, as nearly all are.
+
+    This takes a quarter of the usual time. Everything else gives None."""
+    last = len(data) - 1
+    if data[:2] != _PUT or last < 4 or data[last] != 0xF6:  # the version is null
+        return None
+    head = data[2]
+    begin, end = (3, head - 0x3D) if 0x40 <= head < 0x58 else _bytes_at(data, 2)
+    if end >= last or end - begin > MAX_KEY_BYTES:
+        return None
+    value_begin, value_end = _bytes_at(data, end)
+    # `tuple.__new__` takes half the time of the constructor.
+    return tuple.__new__(Put, (data[begin:end], data[value_begin:last], None)) if value_end == last else None
+
+
+def _bytes_at(data: bytes, at: int) -> tuple[int, int]:
+    """Find where the bytes begin and end that are encoded at `at`.
+
+    For another type, and for more than 64 KiB, the end is that of `data`."""
+    head = data[at]
+    if 0x40 <= head < 0x58:
+        return at + 1, at + head - 0x3F
+    if head == 0x58:
+        return at + 2, at + 2 + data[at + 1]
+    if head == 0x59:
+        return at + 3, at + 3 + int.from_bytes(data[at + 1 : at + 3], "big")
+    return at, len(data)
+
+
+def _build(items: list[Any]) -> Command:
+    tag, *fields = items or [None]
+    kind = _TAGS.get(tag) if type(tag) is int else None
+    if kind is None:
+        raise CodecError(f"unknown command {shown(tag)}")
+    if issubclass(kind.cls, Handover):  # the last field is the level, which the first level leaves out
+        if len(fields) == len(kind.fields) - 1:
+            fields.append(FIRST_LEVEL)
+        else:
+            checked_level(items[-1])
+    if len(fields) != len(kind.fields):
+        raise CodecError(f"command {tag} with {len(fields)} fields, not {len(kind.fields)}")
+    command: Command = _made(kind, fields)
+    return command
+
+
+def _made(kind: Kind, items: list[Any]) -> Any:
+    if kind.together is not None:
+        kind.together(*items)
+    return tuple.__new__(kind.cls, map(call, kind.fields, items))

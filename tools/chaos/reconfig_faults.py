@@ -1,0 +1,192 @@
+"""Changes of the configuration, also with controllers that are killed meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Any
+
+import trio
+
+from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.tools.chaos.arena import Arena, NotConverged
+from shardkv.tools.chaos.arena import NotStruck as NotStruck
+from shardkv.tools.chaos.cluster import disarm, own
+from shardkv.tools.chaos.fault import Fault, Kind
+from shardkv.tools.cluster.remote.peer_calls import controller_client
+from shardkv.tools.common.cuts import between
+from shardkv.tools.inspect.cluster import reader_client
+from shardkv.tools.proxy import PERFECT, Conditions
+
+CHANGED_S = 60.0
+"""How long a change of the configuration may take, faults included."""
+IN_MOVES = (
+    *("config.next", "config.record", "config.current", "config.cleaned"),
+    *("move.probe", "move.freeze", "move.read", "move.copy", "move.install", "move.delete"),
+)
+KILLED = "kills of a controller peer"
+IN_CHANGE = "kills of a controller peer in the middle of a change"
+
+
+def client_of(arena: Arena) -> ControllerClient:
+    """A client of the controllers that does not go through the proxy."""
+    return controller_client(own(arena).rpc, list(own(arena).cluster.addresses(0).values()))
+
+
+async def random_move(arena: Arena, rng: Random) -> str:
+    """Move a shard to another group, and wait until that is done. Raises `NotStruck` if there is only one group, and
+    `NotConverged` if it takes too long."""
+    client = client_of(arena)
+    try:
+        config = await client.query(deadline_s=CHANGED_S)
+        shard = rng.randrange(len(config.shards))
+        others = sorted(set(config.groups) - {config.shards[shard]})
+        if not others:
+            raise NotStruck("there is one group only")
+        target = rng.choice(others)
+        await client.move(shard, target, deadline_s=CHANGED_S)
+    except Refused as refused:
+        return f"refused: {refused}"  # another change was first
+    except (Maybe, Unavailable) as error:
+        raise NotConverged(f"a move was not done in {CHANGED_S:.0f} s: {error}") from error
+    return f"shard {shard} to group {target}"
+
+
+@asynccontextmanager
+async def move(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Move a few shards, one after another."""
+    yield "; ".join([await random_move(arena, rng) for _ in range(rng.randint(1, 3))])
+
+
+@asynccontextmanager
+async def leave_join(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Let a group leave, so that all its shards move, and join again."""
+    client = client_of(arena)
+    groups = own(arena).cluster.manifest.groups
+    try:
+        config = await client.query(deadline_s=CHANGED_S)
+        if len(config.groups) < 2:
+            raise NotStruck("there is one group only")
+        gid = rng.choice(sorted(config.groups))
+        await client.leave([gid], deadline_s=CHANGED_S)
+        try:
+            yield f"group {gid}"
+        finally:
+            with trio.CancelScope(shield=True):
+                await client.join({gid: groups[gid].addresses}, deadline_s=CHANGED_S)
+    except Refused as refused:
+        raise NotStruck(f"refused: {refused}") from refused  # another change was first
+    except (Maybe, Unavailable) as error:
+        raise NotConverged(f"a change was not done in {CHANGED_S:.0f} s: {error}") from error
+
+
+@asynccontextmanager
+async def kill_in_change(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill controllers while shards move. Each must have everything on its disk that it needs to continue.
+
+    Slow links between controllers and groups make the change last longer. The fault kills the leader, any controller,
+    a minority, or all, or it kills the leader at a failpoint. Then it looks at the directories of the dead
+    controllers. After its start, a controller must report exactly the configuration that was in its directory.
+    """
+    names = arena.names(0)
+    groups = [name for name in arena.names() if name not in names]
+    slowness = rng.uniform(0.1, 0.15)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(random_move, arena, rng)
+        arena.proxy.set_all(between(names, groups), Conditions(delay_s=(slowness, 2 * slowness)))
+        try:
+            victims = await _kill_some(arena, rng, names)
+        finally:
+            arena.proxy.set_all(between(names, groups), PERFECT)
+        wanted = await _on_disks(arena, victims)
+        await arena.start(victims)
+        for name, info in wanted.items():
+            _recovered(arena, name, info)
+    text = ", ".join(f"{name}{' in a change' if _in_change(info) else ''}" for name, info in wanted.items())
+    yield text
+
+
+async def _kill_some(arena: Arena, rng: Random, names: list[str]) -> list[str]:
+    leader = await arena.some_leader(0)
+    way = rng.randrange(6)
+    if way == 0:
+        where = f"{rng.choice(IN_MOVES)}.{rng.choice(('begin', 'done'))}"
+        arena.dead.add(leader)
+        if await own(arena).arm(leader, f"{where}=kill") and await arena.wait_dead(leader, 3.0):
+            return [leader]
+        await disarm(arena, leader, where)
+    if not await _wait_change(arena, leader):
+        raise NotStruck("no change came about")
+    # A peer writes its state a little later than its log. After a second the state on its disk shows the change.
+    await trio.sleep(rng.choice((rng.uniform(0.0, 1.0), *4 * [rng.uniform(1.05, 1.4)])))
+    majority = len(names) // 2
+    victims = {1: [leader], 2: [rng.choice(names)], 3: rng.sample(names, max(majority, 1))}.get(way, names)
+    await arena.kill(victims)
+    return list(victims)
+
+
+async def _wait_change(arena: Arena, leader: str) -> bool:
+    """Wait until a change is running."""
+    client = client_of(arena)
+    with trio.move_on_after(5.0):
+        while (await client.routing(deadline_s=None)).next is None:
+            await trio.sleep(0.02)
+        return True
+    return False
+
+
+async def _on_disks(arena: Arena, names: list[str]) -> dict[str, dict[str, Any]]:
+    """What `inspect info` says about the directories of these peers."""
+    found: dict[str, dict[str, Any]] = {}
+
+    async def look(name: str) -> None:
+        try:
+            found[name] = await trio.to_thread.run_sync(reader_client.peer_info, arena.folder / name)
+        except reader_client.Unreadable as problem:
+            arena.findings.append(f"{name} was killed in a change, and inspect info cannot read it: {problem}")
+            found[name] = {"config": None, "config_committed": None}
+
+    async with trio.open_nursery() as nursery:
+        for name in names:
+            nursery.start_soon(look, name)
+    return dict(sorted(found.items()))
+
+
+def _in_change(info: dict[str, Any]) -> bool:
+    """Whether a change was running, according to the committed log in the directory."""
+    config = info["config_committed"] or info["config"]
+    return config is not None and config["next"] is not None and config["next"] > config["num"]
+
+
+def _recovered(arena: Arena, name: str, info: dict[str, Any]) -> None:
+    """Compare what a peer reported after its start with what was in its directory."""
+    arena.measured(KILLED, 1)
+    if _in_change(info):
+        arena.measured(IN_CHANGE, 1)
+    said = own(arena).cluster.process(name).event("recovered")
+    told = None if said is None else said.get("config")
+    if told != info["config"]:
+        arena.findings.append(f"{name} recovered configuration {told!r}; its directory had {info['config']!r}")
+
+
+CHANGE_FAULTS = [
+    Fault("move", Kind.CHANGE, "shards move between groups", move, last_s=(0.0, 0.2), sharded=True),
+    Fault(
+        "leave-join",
+        Kind.CHANGE,
+        "a group leaves with all its shards and joins again",
+        leave_join,
+        last_s=(0.0, 0.3),
+        sharded=True,
+    ),
+    Fault(
+        "kill-in-change",
+        Kind.CHANGE,
+        "controllers killed in the middle of a change",
+        kill_in_change,
+        last_s=(0.0, 0.1),
+        sharded=True,
+    ),
+]

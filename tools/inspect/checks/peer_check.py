@@ -1,0 +1,393 @@
+"""The checks of one peer: its damage, why it ended, and how it stands in its group."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from shardkv.peer.cut_entries import cut_files
+from shardkv.peer.rescue_marker import is_marked
+from shardkv.places import peer_name, rescued_copy, split_name
+from shardkv.raftlog.types import REPAIRED, ZERO
+from shardkv.store.directory import DATA_FILE
+from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.tools.inspect.checks import peer_findings
+from shardkv.tools.inspect.checks.advice import new_controllers, replacing, start_with_its_group, way_on
+from shardkv.tools.inspect.checks.findings import Finding, Kind
+from shardkv.tools.inspect.checks.replica_group import Group, Log
+from shardkv.tools.inspect.cluster.discovery import by_its_name, has_settings, is_folder, is_served
+from shardkv.tools.inspect.cluster.event_log import LastWords, Relapse
+from shardkv.tools.inspect.messages.disk_facts import Disk
+
+# --- damage -----------------------------------------------------------------------------------------------------------
+
+
+def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
+    """Report what `verify` has found in one directory, with all damage as one finding. `whole`: it is in a whole cluster."""
+    place = str(disk.place)
+    damages = disk.damage
+    # These are a half-installed snapshot, or an empty state behind a compacted log. The peer mends both when it runs.
+    left_by_crash = [text for text in disk.problems if text not in damages]
+    yield from (Finding("note", "needs-snapshot", place, text) for text in left_by_crash)
+    yield from _cut_entries(disk, group)
+    # past/ keeps compacted entries. Damage there is only a note: a power cut can cause it, and the peer needs none of it.
+    if disk.facts and disk.facts.past_damage:
+        yield peer_findings.corrupt_past(disk, disk.facts.past_damage)
+    if not damages:
+        yield from _reservations(disk)
+        return
+    gone = _missing_databases(disk)
+    if not disk.opened and not gone:  # it is out of reach, and may well be intact
+        yield Finding("unchecked", "unreadable", place, damages[0])
+        return
+    kind, cause = peer_findings.kind_and_cause(disk.kind_of(damages[0]), gone)
+    yield peer_findings.damaged(disk, kind, cause, _choose_advice(disk, group, kind, whole))
+
+
+def _reservations(disk: Disk) -> Iterator[Finding]:
+    """Report why a disk without damage may still not be fine."""
+    # A peer makes such a copy if its files are deleted, moved or replaced while it runs.
+    if (copy := rescued_copy(disk.place)) is not None:
+        if is_marked(copy):  # the copy is the peer's newest disk, and not the files that were read
+            yield peer_findings.rescued(disk, copy)
+        else:
+            yield peer_findings.unread_copy(disk, copy)
+    if disk.facts is None:
+        # Only a running peer of an older release tells neither damage nor facts.
+        yield peer_findings.older_release(disk)
+    elif disk.facts.own_machine:
+        # The state of a user's own state machine is checked only by its checksums.
+        yield peer_findings.own_machine(disk)
+
+
+def _cut_entries(disk: Disk, group: Group | None) -> Iterator[Finding]:
+    """Name each file in which a repair has saved entries."""
+    # A peer whose log was cut is recovering until a leader has filled it, and only then a voter again.
+    caught_up = disk.facts is not None and disk.facts.mode == "voter" and not disk.damage
+    for file in cut_files(disk.place):
+        # No check reads the file, so the cluster is not fine while acknowledged writes may be only there.
+        only_copy = group is not None and _no_log_replaces_cut(disk, group)
+        yield peer_findings.cut_entries(disk, file, caught_up=caught_up, only_copy=only_copy)
+
+
+def _no_log_replaces_cut(disk: Disk, group: Group) -> bool:
+    """Tell whether the peer still lacks entries that may be committed, and that no log of its group has."""
+    if disk.facts is None or disk.facts.mode != "recovering":
+        return False
+    # `counts` leaves out recovering and forming peers, whose logs may lack anything.
+    voters = [log for log in group.later if log.shape.counts and not group.learns(log.shape.peer)]
+    has_majority = 2 * len(voters) > group.size  # one of a majority has each committed entry
+    # `recover_to` is how far the log must reach again. Any log that is as up to date can fill it.
+    return not has_majority and all(log.shape.last < disk.facts.recover_to for log in group.later)
+
+
+def _missing_databases(disk: Disk) -> list[str]:
+    """Return the databases of a peer that have no file, if that is why it cannot be opened."""
+    folders = [name for name in ("log", "state") if is_folder(disk.place / name)]
+    # A directory that has lost both databases is still known by a peer's name, server-GID-PEER.
+    is_peer = folders or (split_name(disk.place.name) and is_folder(disk.place))
+    if disk.opened or not is_peer:
+        return []
+    if not all(os.access(disk.place / name, os.X_OK) for name in (".", *folders)):
+        return []  # the files may be there, where this user cannot look
+    # A folder of `shardkv.open` and a kvsrv have only state/. `log_missing` says that this state had a log beside it.
+    may_have_no_log = folders == ["state"] and not disk.log_missing
+    needed = ["state"] if may_have_no_log else ["log", "state"]
+    return [name for name in needed if not (disk.place / name / DATA_FILE).is_file()]
+
+
+def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> str:
+    """Choose the advice for a damaged disk, by where else its data may be."""
+    has_peer_name = split_name(by_its_name(disk.place).name) is not None
+    # The peer saved this copy when its files were deleted or replaced, so it may have everything.
+    if copy := rescued_copy(disk.place):
+        return peer_findings.put_back(copy)
+    if group is None and whole and not has_peer_name:  # a damaged stray copy is no reason to restore a backup
+        return peer_findings.STRAY_COPY
+
+    state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
+    salvage = peer_findings.salvage(disk, state_only=state_only)
+    # A folder of `shardkv.open` and a kvsrv never had a log. But an unreadable state (no owner) cannot say whether it had
+    # one, and then a peer's name suggests that it did.
+    is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
+    is_controller = _is_controller(disk)
+    last_resort = peer_findings.without_its_group(disk, is_controller=is_controller, state_only=state_only)
+    if is_folder_or_kvsrv:
+        return f"{peer_findings.ONLY_PEER} {last_resort}" if is_controller else f"{peer_findings.ONLY_DISK} {salvage}"
+    # All its fellow members would be here, so none of them can be read.
+    if group is None and whole:
+        return f"{peer_findings.GROUP_UNREADABLE} {last_resort}"
+    # The other controllers may be intact elsewhere. If they are not, what is left on this disk is of no use.
+    if group is None and is_controller:
+        return f"{peer_findings.PUT_FILES_BACK} {way_on(0, disk.place, replacing(disk), (), 0, whole=False)}"
+    # It was given without its group, whose other disks may be intact elsewhere. A group of one voter has no others.
+    if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
+        return f"{peer_findings.INSPECT_THE_GROUP} {salvage}"
+    # With a size of 0, no disk names the voters, so no other is known. A whole log needs no other to make the state again.
+    can_replay = only_its_state(disk) and disk.facts is not None and not disk.facts.base
+    if group.size <= 1 and not can_replay:
+        return f"{peer_findings.ONLY_PEER} {last_resort}"
+    return _choose_advice_in_group(disk, group, kind, whole)
+
+
+def _is_controller(disk: Disk) -> bool:
+    """Tell by its owner, or by its name if it is unreadable, whether a disk is that of a controller."""
+    if disk.owner is not None:
+        # A folder of `shardkv.open` has group 0 too, and a cluster id of zeros.
+        return disk.owner.gid == 0 and any(bytes.fromhex(disk.owner.cluster))
+    return gid_in(by_its_name(disk.place).name) == 0
+
+
+def _choose_advice_in_group(disk: Disk, group: Group, kind: Kind, whole: bool) -> str:
+    """Choose the advice for a damaged disk whose group has other voters."""
+    if_lost = way_on(group.gid, disk.place, replacing(disk), able_voters(group), group.size, whole=whole)
+    if only_its_state(disk):
+        # A whole log can make the state again. A compacted one needs another peer's snapshot.
+        is_compacted = disk.facts and disk.facts.base
+        if is_compacted and all(_stateless(log) for log in group.logs):
+            otherwise = "" if group.gid else f" Otherwise {new_controllers(disk.place)}"
+            return peer_findings.PUT_STATE_BACK + otherwise
+        return f"{peer_findings.START_FOR_NEW_STATE} {start_with_its_group(disk.place)}."
+    # A start can repair corrupt records, but not the other kinds: missing files, or log/ and state/ that do not match.
+    if kind == "damaged":
+        return f"{peer_findings.START_FOR_REPAIR} {if_lost}"
+    return f"{peer_findings.PUT_FILES_BACK} {if_lost}"
+
+
+def only_its_state(disk: Disk) -> bool:
+    """Tell whether a disk is damaged, but its log is not."""
+    if gone := _missing_databases(disk):
+        return gone == ["state"]
+    return bool(disk.damage) and all(disk.kind_of(text) in ("state", "old-state") for text in disk.damage)
+
+
+def able_voters(group: Group) -> list[str]:
+    """Return the labels of the voters that can start and vote: the intact ones, and those that will get a new state."""
+    with_logs = [log for log in group.logs if only_its_state(log.disk) and not group.learns(log.shape.peer)]
+    # A compacted log needs the snapshot of an intact peer.
+    return [*group.intact, *(log.label for log in with_logs if group.intact or not log.facts.base)]
+
+
+def _stateless(log: Log) -> bool:
+    """Tell whether a peer needs a snapshot from another one."""
+    # The entries up to `base` are compacted, so the log cannot bring an older or unusable state up to date.
+    if log.facts.applied is not None:
+        return log.facts.applied.index < log.facts.base
+    # `log` may be a second reading. Only the first, `disk.facts`, has verified the disk, so it must lack the state too.
+    unusable = log.disk.facts is not None and log.disk.facts.applied is None
+    # A damaged disk is read without its state wherever the damage is, so a missing `applied` alone proves nothing.
+    return log.facts.base > 0 and unusable and only_its_state(log.disk)
+
+
+def no_state_left(group: Group) -> Iterator[Finding]:
+    """Report a group in which each peer waits for a snapshot that none can send."""
+    stateless = [log.label for log in group.later if _stateless(log)]
+    if group.size and len(stateless) >= max(group.size, len(group.later)):
+        yield peer_findings.no_state(group, stateless)
+
+
+# --- the log of events ------------------------------------------------------------------------------------------------
+
+
+def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
+    """Report why a peer died, and whether its disk is older than its log of events, which must have been read first."""
+    facts = disk.facts
+    place = by_its_name(disk.place)
+    death_is_logged = words is not None and words.dead
+    # `failed` are the databases whose last commit failed, which ends a peer. A logged death is reported below instead.
+    if facts is not None and facts.failed and not death_is_logged:
+        # A folder of `shardkv.open` has a cluster id of zeros.
+        in_folder = disk.owner is not None and not any(bytes.fromhex(disk.owner.cluster))
+        yield peer_findings.failed_commit(disk, facts.failed, in_folder=in_folder)
+    if words is None:
+        return
+    if words.unreadable:
+        yield peer_findings.unreadable_events(disk, words)
+    # A running peer has got over that error, even if its log of events shows no later start.
+    runs_again = facts is not None and facts.running
+    if death_is_logged and not runs_again:
+        yield peer_findings.died(disk, place, words)
+    # The log was found by the directory's name, so it says nothing about another peer's disk in that directory.
+    if disk.owner is not None and disk.owner.name == place.name:
+        yield from _older_than_events(disk, words)
+
+
+def _older_than_events(disk: Disk, words: LastWords) -> Iterator[Finding]:
+    """Report an undamaged disk that would vote, and has forgotten a start or a term."""
+    facts = disk.facts
+    # Without a log there are no numbers to compare, and a damaged disk has its own finding.
+    if facts is None or facts.shape is None or disk.damage:
+        return
+    # A recovering or forming peer does not vote (`counts`), so what it forgot does no harm. `boot` counts the starts: a new
+    # or migrated disk has had none, so the log of events is its predecessor's.
+    if not facts.shape.counts or not facts.boot:
+        return
+    if words.boot > facts.boot:
+        yield peer_findings.fewer_starts(disk, facts.boot, words)
+    # A copy made during the last run has the right `boot`. With a greater one, the disk is newer than the log of events.
+    elif words.boot == facts.boot and words.term > facts.shape.term:
+        yield peer_findings.earlier_term(disk, facts.shape.term, words)
+
+
+def without_logs(disks: Iterable[Disk], words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+    """Report peers without a log of events: it was deleted, or the output of `shardkv serve` goes elsewhere."""
+
+    def should_have_one(disk: Disk) -> bool:
+        has_run = disk.facts is not None and disk.facts.boot > 0
+        return is_served(disk.place) or (has_run and has_settings(disk.place))
+
+    if bare := [disk for disk in disks if words[disk.place] is None and should_have_one(disk)]:
+        yield peer_findings.without_logs(bare)
+
+
+def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+    """Report peers that have run on an old copy. The disk has gone on since, so only their logs of events still show it.
+
+    A relapse that is `ahead` is in doubt: it may have been a new disk whose first start was not logged.
+    """
+    relapsed = [(disk, events) for disk in group.disks if (events := words[disk.place]) and events.relapses]
+    if together := _simultaneous_relapses(relapsed, group.size):  # no peer can have filled another, so writes are lost
+        yield peer_findings.all_relapsed(group, together, in_doubt=any(relapse.ahead for _, _, relapse in together))
+        return
+    # A majority may have elected a leader before one of them was filled again. The disks agree either way.
+    # A size of 0 means that no disk names the voters.
+    if group.size and 2 * len(relapsed) > group.size:
+        certain = sum(_has_certain_relapse(events) for _, events in relapsed)
+        suspects = tuple(disk.label for disk, _ in relapsed)
+        yield peer_findings.most_relapsed(group, suspects, in_doubt=2 * certain <= group.size)
+    for disk, events in relapsed:
+        yield peer_findings.relapsed(disk, events.relapses[-1])
+
+
+def _has_certain_relapse(events: LastWords) -> bool:
+    return not all(relapse.ahead for relapse in events.relapses)
+
+
+def _simultaneous_relapses(
+    relapsed: Sequence[tuple[Disk, LastWords]], size: int
+) -> list[tuple[Disk, LastWords, Relapse]]:
+    """Return the latest relapses before which all `size` peers were down at one moment, if there are any."""
+    starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.relapses]
+    # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of one.
+    for moment in sorted((relapse.time_ms for _, _, relapse in starts), reverse=True):
+        down = [
+            (disk, events, relapse) for disk, events, relapse in starts if relapse.since_ms <= moment <= relapse.time_ms
+        ]
+        if 0 < size <= len({disk.label for disk, _, _ in down}):  # a size of 0 is unknown
+            return down
+    return []
+
+
+# --- what crashes leave -----------------------------------------------------------------------------------------------
+
+
+def _was_cut_off(log: Log) -> bool:
+    # A disk that has never been started has an empty journal.
+    return bool(log.facts.journal) and not log.facts.running and log.facts.journal[-1].name != "stop"
+
+
+def crashes(groups: Iterable[Group], places: int, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+    """Report the peers that neither run, nor have stopped in good order, nor have ended their last run with an error."""
+    # A start that died before it `ran` is not in the journal, so it does not explain how the last run there has ended.
+    died = {place for place, events in words.items() if events and events.dead and events.deaths[-1].ran}
+    crashed = []
+    for group in groups:
+        for log in group.logs:
+            # `failed` names the databases whose last commit failed. `own_log` reports both kinds of error.
+            ended_with_error = log.disk.place in died or log.facts.failed
+            if _was_cut_off(log) and not ended_with_error:
+                crashed.append(log.label)
+    if crashed:
+        yield peer_findings.crashed(crashed, places)
+
+
+def or_copied_live(fault: Finding, groups: Iterable[Group]) -> Finding:
+    """Add a harmless explanation to a rollback if none of its suspects has stopped in good order.
+
+    A copy of a running peer looks like a crashed one, and lacks what the later copies have. Nothing tells them apart.
+    """
+    unstopped = {log.label for group in groups for log in group.logs if _was_cut_off(log)}
+    if fault.kind in ("rolled-back", "old-group") and fault.advice and unstopped >= set(fault.suspects):
+        return peer_findings.or_copied_live(fault)
+    return fault
+
+
+def notes(group: Group) -> Iterator[Finding]:
+    """Report what is normal after crashes, but may answer a question."""
+    for log in group.logs:
+        for kind, text in (*_standing(log, group), *_journal(log)):
+            yield Finding("note", kind, str(log.disk.place), text)
+    yield from (*_learners(group), *_open_removals(group))
+
+
+def _learners(group: Group) -> Iterator[Finding]:
+    """Report each learner, or the change of it that is not known to be committed."""
+    # None of the group's logs can be read.
+    if (newest := group.newest) is None:
+        return
+    logs = {log.shape.peer: log for log in group.logs}
+    at_stored_commit = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
+    # A peer of an older release does not tell the learners at the end of its log.
+    latest = at_stored_commit if newest.facts.last_learners is None else dict(newest.facts.last_learners)
+    committed = latest if _has_settled_members(group, newest) else at_stored_commit
+    for peer in sorted(latest | committed):
+        name = peer_name(group.gid, peer)
+        if peer in latest and peer in committed:
+            yield peer_findings.learner(group, name, logs.get(peer))
+        elif peer in latest:
+            yield peer_findings.open_change(group, newest, "addition", name)
+        # It is no learner at the end of the log, so it has either become a voter or left.
+        elif peer in dict(newest.shape.voters):
+            yield peer_findings.open_change(group, newest, "promotion", name)
+        else:
+            yield peer_findings.open_change(group, newest, "removal", name)
+
+
+def _open_removals(group: Group) -> Iterator[Finding]:
+    """Report each removal of a voter that is not known to be committed."""
+    newest = group.newest
+    if newest is not None and not _has_settled_members(group, newest):
+        for peer in sorted(group.voters - group.needed):
+            yield peer_findings.open_change(group, newest, "removal", peer_name(group.gid, peer))
+
+
+def _has_settled_members(group: Group, log: Log) -> bool:
+    """Tell whether a log's last change of members is committed. The stored commit index lags, so all logs are asked."""
+    # A peer of an older release does not tell the index. Then its whole log must be committed.
+    at = log.facts.members_at
+    return group.commitment.through(log.shape) >= (log.shape.last.index if at is None else at)
+
+
+def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:
+    """Say why a peer does not vote, and how the end of its log differs from what is committed."""
+    shape = log.shape
+    commitment = group.commitment
+    # A forming peer is new, and waits for all members to answer. A recovering one waits for entries that it has lost.
+    if log.facts.mode == "forming":
+        yield "forming", peer_findings.FORMING
+    elif log.facts.mode == "recovering":
+        yield "recovering", peer_findings.recovering(log.facts.recover_to)
+    if log.facts.running:  # its log goes on, and was read at another moment than the others
+        return
+    first_open = commitment.through(shape) + 1
+    if shape.holds(commitment.last) is False:  # None would mean that it has compacted the entry
+        yield "behind", peer_findings.behind(shape.last, commitment.last)
+    if first_open <= shape.last.index:
+        # If the first entry of the tail can never be committed, neither can those after it.
+        # The tail is not compacted, so it has a position: `ZERO` is only for the type checker.
+        is_doomed = commitment.of(shape.position(first_open) or ZERO) == "no"
+        yield peer_findings.tail(first_open, shape.last.index, is_doomed=is_doomed)
+
+
+def _journal(log: Log) -> Iterator[tuple[Kind, str]]:
+    """Say what trouble the journal has recorded since the peer's last start."""
+    last_run = [line for line in log.facts.journal if line.boot == log.facts.boot]
+    if about_space := [line for line in last_run if line.name in ("no space", "space again")]:
+        yield "no-space", peer_findings.journal_line(about_space[-1])  # the last line says whether the shortage is over
+    for line in last_run:
+        # The rest of such a name says what was repaired. Unlike a shortage, each repair or rollback is a note of its own.
+        if line.name.startswith(REPAIRED):
+            yield "repaired", peer_findings.journal_line(line)
+        elif line.name == "went back in time":
+            yield "went-back", peer_findings.journal_line(line)

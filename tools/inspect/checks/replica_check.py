@@ -1,0 +1,315 @@
+"""What is wrong with the peers of one group together, although each directory may be fine by itself.
+
+**The rule**: a fault is something that no crash, partition or repair can leave. Each check has a sentence of Raft behind
+it that holds at every moment:
+
+* What a peer has stored as committed is on a majority, and in the log of every leader of a later term.
+* A term that had a leader is stored by a majority, and by that leader. It has only one leader.
+* A peer has stored a term before it asks for votes in it.
+* Two entries with one position are equal, and so are two states with one position.
+
+A peer that knows what it has lost is recovering and does not vote, so it is no suspect.
+
+Running peers are read at different moments, and one may lack something only because it was read early. So a check takes
+what has happened from `group.logs`, the first reading, and what a peer lacks from `group.later`, the second.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+
+from shardkv.places import peer_name
+from shardkv.raftlog.types import ZERO, LogId
+from shardkv.tools.inspect.checks import replica_findings
+from shardkv.tools.inspect.checks.findings import Finding
+from shardkv.tools.inspect.checks.replica_group import Group, Log
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.consistency_rules import contradiction
+from shardkv.tools.inspect.messages.disk_facts import Disk, Line
+
+
+def cross_check(group: Group) -> Iterator[Finding]:
+    """Yield the faults of a group, with at most one fork."""
+    forks = list(_different_entries(group)) or list(_different_histories(group))
+    forks += [*_two_leaders(group), *_seen_forks(group)]
+    if forks:  # they are signs of one event, which would also explain different states
+        yield replica_findings.merge_forks(forks)
+    else:
+        yield from _different_states(group)
+    lost = list(_lost_entries(group))
+    forgotten = list(_forgotten_terms(group))
+    if forks:  # it is too late to start the peers in turn
+        lost = [replace(fault, advice=forks[0].advice) for fault in lost]
+    yield from lost
+    yield from forgotten
+    if not lost and not forgotten:
+        yield from _lost_election(group)
+
+
+def lacks_what_it_had(group: Group, old: Disk) -> bool:
+    """Tell whether a disk that is no member has a committed entry that the group has lost."""
+    shape = old.facts.shape if old.facts else None
+    # Without a readable log it proves nothing, and a new peer commits entry 1 by itself.
+    if shape is None or shape.commit <= 1:
+        return False
+    # A shape has a position at its own commit index, so ZERO is only for the type.
+    committed = shape.position(shape.commit) or ZERO
+    # `holds` is None if the entry is compacted. A recovering or forming peer does not count: it may lack anything.
+    lacking = [log for log in group.later if log.shape.holds(committed) is False and log.shape.counts]
+    # "no" means that the group has committed other entries in its place.
+    if group.leave_no_majority(lacking) or group.commitment.of(committed) == "no":
+        return True
+    # The positions show no loss, but after a fork one position can have different contents.
+    for disk in group.disks:
+        conflicts = GroupHistory.of(group.gid, (old, disk)).conflicts
+        # A later conflict is in the old disk's tail, which is not known to be committed.
+        if any(index <= shape.commit for index, _, _ in conflicts):
+            return True
+    return False
+
+
+# --- a peer that went back in time ------------------------------------------------------------------------------------
+
+
+def _stored_commits(group: Group) -> list[tuple[LogId, Log]]:
+    """Return the position that each peer has stored as committed, the greatest first."""
+    commits = [(log.shape.position(log.shape.commit) or ZERO, log) for log in group.logs]
+    return sorted(commits, key=lambda commit: commit[0], reverse=True)
+
+
+def _knows_its_loss(log: Log, at: LogId) -> bool:
+    """Tell whether the peer may have had this entry, and will not vote until it has it again."""
+    facts = log.facts
+    if facts.mode == "recovering":
+        # ZERO: it went back in time, and does not know how much it has lost. `highest` is how far its log has reached.
+        return facts.recover_to == ZERO or max(facts.recover_to, facts.highest) >= at
+    # A damaged peer is not recovering yet, but its next start finds the damage.
+    return bool(log.disk.damage) and facts.highest >= at
+
+
+def _lost_entries(group: Group) -> Iterator[Finding]:
+    """Report the greatest stored commit that is no longer on a majority."""
+    for at, witness in _stored_commits(group):
+        # `holds` is None if the entry is compacted, which proves no loss.
+        lacking = [log for log in group.later if log.shape.holds(at) is False and not _knows_its_loss(log, at)]
+        # A recovering peer that is still among them has never had the entry, so it was not part of its majority.
+        suspects = [log for log in lacking if log.shape.counts]  # neither recovering nor forming
+        # A minority may only lag. And a fault needs a suspect: a peer that would vote without the entry.
+        if group.leave_no_majority(lacking) and suspects and at.index > 1:  # a new peer makes entry 1 itself
+            yield replica_findings.lost_entries(group, at, witness, lacking, suspects)
+            return
+
+
+def _terms_taken(group: Group, log: Log) -> Iterator[tuple[int, str]]:
+    """Yield the terms that a peer must have stored, as a leader or a candidate, each with its proof."""
+    peer = log.shape.peer
+    journal = log.facts.journal
+    # A disk that replaces a lost one need not reach a term in which the old one was only a candidate.
+    # A first disk starts in term 1, and a replacement in term 0. Only the line of start number 1 shows which it is.
+    # A full journal drops its oldest lines, and then the disk may be either.
+    # A disk without a journal has never started. If it is a replacement, it is recovering, and the caller skips it.
+    is_first_disk = not journal or (journal[0].boot <= 1 and journal[0].name == "start" and journal[0].term > 0)
+    proving_lines = ("follow", "vote") if is_first_disk else ("follow",)
+    for other in group.logs:
+        for term, leader in other.facts.leaders:
+            if leader == peer:
+                yield term, replica_findings.proof_by_entry(other, term)
+        for line in other.facts.journal:
+            if line.peer == peer and line.name in proving_lines:
+                yield line.term, replica_findings.proof_by_journal(other, line)
+
+
+def _forgotten_terms(group: Group) -> Iterator[Finding]:
+    """Report each peer that would vote, and is in an earlier term than it has been in."""
+    for log in group.later:
+        term, proof = max(_terms_taken(group, log), default=(0, ""))
+        if log.shape.counts and term > log.shape.term:
+            yield replica_findings.forgotten_term(log.disk, log.shape.term, term, proof, log.standing())
+
+
+def _lost_election(group: Group) -> Iterator[Finding]:
+    """Report if no majority has stored the term of the newest entry, although one has elected its leader."""
+    if (witness := group.newest) is None:
+        return
+    lacking = [log for log in group.later if log.shape.counts and log.shape.term < witness.shape.last.term]
+    if group.leave_no_majority(lacking):
+        yield replica_findings.lost_election(group, witness, lacking)
+
+
+def revise_rollback_advice(group: Group, findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings, without the advice to replace a rolled-back peer if the group has no majority to do that."""
+    places = {str(disk.place) for disk in group.disks}
+    rolled_back = {finding.place for finding in findings if finding.kind == "rolled-back"} & places
+    unfit = rolled_back | {str(disk.place) for disk in group.disks if disk.damage}
+    # A lost directory has no disk that names its group, so it is matched by its name.
+    # One of `places` that has lost a database is "missing" too, but already counts as damaged.
+    missing = {finding.place for finding in findings if finding.kind == "missing"} - places
+    voters = {peer_name(group.gid, peer) for peer in group.voters}
+    missing_voters = sum(Path(place).name in voters for place in missing)
+    # `spare` is the largest minority, so the rest are a majority and can replace these peers.
+    if len(unfit) + missing_voters <= group.spare:
+        return list(findings)
+
+    sound = [disk.label for disk in group.disks if str(disk.place) not in unfit]
+    advice = replica_findings.advice_without_majority(group, sound)
+    return [
+        replace(finding, advice=advice) if finding.kind == "rolled-back" and finding.place in rolled_back else finding
+        for finding in findings
+    ]
+
+
+# --- two histories ----------------------------------------------------------------------------------------------------
+
+
+def contradict(one: Log, other: Log) -> bool:
+    """Tell whether two logs of a group have forked: a term has two leaders, or they have committed different entries."""
+    leaders = dict(one.facts.leaders)
+    if any(leaders.get(term, peer) != peer for term, peer in other.facts.leaders):
+        return True
+    for a, b in ((one.shape, other.shape), (other.shape, one.shape)):
+        at, theirs = a.position(a.commit), b.position(b.commit)
+        if at and theirs and b.holds(at) is False and (theirs.index >= at.index or theirs.term > at.term):
+            return True
+    return False
+
+
+def fork_between(one: Disk, other: Disk) -> Finding | None:
+    """Look for a fork between two disks that `cross_check` does not see together, because one is a twin."""
+    assert one.owner is not None
+    pair = Group(one.owner.gid, (one, other))
+    fork = next(_different_entries(pair), None)
+    if fork is None and len(pair.logs) == 2 and contradict(*pair.logs):
+        return _fork(pair, pair.labels, replica_findings.contradicting_logs(one, other))
+    return fork
+
+
+def _fork(group: Group, involved: Sequence[str], sign: replica_findings.ForkSign) -> Finding:
+    """Choose the suspects for a sign of a fork. The peers that are `involved` in it need not be those that went back."""
+    culprits = dict(_restarted_in_the_past(group))
+    if culprits:
+        suspects = tuple(culprits)
+    elif len(involved) < 2:  # one peer against the rest: either side may be at fault
+        suspects = group.labels
+    else:
+        suspects = tuple(label for label in group.labels if label in involved)
+    witness = next((log for log in group.logs if log.label in involved), None)
+    return replica_findings.fork(group, sign, suspects, culprits.values(), witness)
+
+
+def _restarted_in_the_past(group: Group) -> Iterator[tuple[str, str]]:
+    """Yield (label, proof) for the peers that started in an old term after an election, and then chose a second leader.
+
+    That compares the clocks of different peers, so it only names suspects, and never proves a fork.
+    """
+    for leader in group.logs:
+        elections = [line for line in leader.facts.journal if line.name == "leader"]
+        for election in elections:
+            for log in group.logs:
+                if (start := _start_in_older_term(log, election)) is None:
+                    continue
+                # Such a start alone is normal for a peer that was down during the election.
+                had_two_leaders = len(_leaders_of(group).get(election.term, ())) > 1
+                if had_two_leaders and _chose_another(log, election.term, leader):
+                    yield log.label, replica_findings.proof_by_restart(log, start, leader, election.term)
+
+
+def _start_in_older_term(log: Log, election: Line) -> Line | None:
+    """Find the peer's first start after an election at which it was still in an earlier term."""
+    after = [line for line in log.facts.journal if line.time_ms >= election.time_ms]
+    return next((line for line in after if line.name == "start" and line.term < election.term), None)
+
+
+def _chose_another(log: Log, term: int, leader: Log) -> bool:
+    # A candidate votes for itself. Its line has no `peer`, so it always counts.
+    votes = (line for line in log.facts.journal if line.term == term and line.name in ("vote", "candidate"))
+    return any(line.peer != leader.shape.peer for line in votes)
+
+
+def _leaders_of(group: Group) -> dict[int, dict[int, str]]:
+    """Map each term to its leaders, and each of those to the source that says so."""
+    leaders: dict[int, dict[int, str]] = {}
+    for log in group.logs:
+        for line in log.facts.journal:
+            # A line "follow" without a `peer` only says that its writer has stepped down.
+            if line.name in ("leader", "follow") and line.peer is not None:
+                leaders.setdefault(line.term, {})[line.peer] = f"the journal of {log.label}"
+        for term, peer in log.facts.leaders:
+            leaders.setdefault(term, {})[peer] = f"the log of {log.label}"
+    return leaders
+
+
+def _two_leaders(group: Group) -> Iterator[Finding]:
+    """Report the first term that had two leaders."""
+    for term, leaders in sorted(_leaders_of(group).items()):
+        if len(leaders) > 1:
+            yield _fork(group, group.labels, replica_findings.two_leaders(term, leaders))
+            return
+
+
+def _seen_forks(group: Group) -> Iterator[Finding]:
+    """Report the forks that peers have noticed while they ran."""
+    for log in group.logs:
+        if lines := [line for line in log.facts.journal if line.name == "forked"]:
+            yield _fork(group, [log.label], replica_findings.seen_fork(log, lines[-1]))
+
+
+def _different_histories(group: Group) -> Iterator[Finding]:
+    """Report the first `contradiction` that the positions in the logs show."""
+    terms = {log.label: log.shape.term for log in group.later}
+    for at, witness in _stored_commits(group):
+        for log in group.logs:
+            if log.shape.holds(at) is not False:
+                continue
+            theirs = log.shape.position(log.shape.commit) or ZERO
+            both_committed = theirs.index >= at.index or theirs.term > at.term
+            rule = contradiction(at.term, terms.get(witness.label, math.inf), log.shape.last.term, both_committed)
+            if rule == "both committed":
+                yield _fork(group, [witness.label], replica_findings.different_commits(witness, at, log, theirs))
+                return
+            if rule == "later leader":  # in the same term the log may only be shorter: see `_different_entries`
+                yield _fork(group, [witness.label], replica_findings.leader_without_entry(witness, at, log))
+                return
+
+
+def _different_entries(group: Group) -> Iterator[Finding]:
+    """Report the first index at which two peers differ and must not, and the peers that differ from most."""
+    if not group.history.conflicts:
+        return
+    index = group.history.conflicts[0][0]
+    # The digest is empty for a peer that does not have the index.
+    digest_of = {label: digests.read(index, index) for label, (_, digests) in group.history.read.items()}
+    # `read` has each peer's commit index, and its digests.
+    committers = [disk for disk in group.disks if group.history.read[disk.label][0] >= index]
+    commits_differ = len({digest_of[disk.label] for disk in committers} - {b""}) > 1
+    # If the commits agree, the conflict is between entries of one term, which must be equal even if uncommitted.
+    compared = committers if commits_differ else group.disks
+    versions: dict[bytes, list[Disk]] = {}
+    for disk in compared:
+        if digest := digest_of[disk.label]:
+            versions.setdefault(digest, []).append(disk)
+    most, *others = sorted(versions.values(), key=len, reverse=True)
+    odd = list(chain.from_iterable(others))
+    # With one label, `_fork` clears no peer: the larger side may be the one that went back.
+    yield _fork(group, [odd[0].label], replica_findings.different_entries(index, odd, most, committed=commits_differ))
+
+
+def _different_states(group: Group) -> Iterator[Finding]:
+    """Report undamaged peers that have applied the same entries, and have different states."""
+    states: dict[LogId, dict[str, list[Log]]] = {}
+    for log in group.logs:
+        # An unusable state has no position, and that of a user's own state machine has no hash here.
+        # Damage has its own finding, and would explain a difference.
+        if log.facts.applied and log.facts.state_hash and not log.disk.damage:
+            states.setdefault(log.facts.applied, {}).setdefault(log.facts.state_hash, []).append(log)
+    for at, by_hash in states.items():
+        most, *others = sorted(by_hash.values(), key=len, reverse=True)
+        if not others:
+            continue
+        # Only a majority of the voters shows which state is right. Without one, all are suspects.
+        has_majority = 2 * sum(log.shape.peer in group.voters for log in most) > group.size
+        suspects = chain.from_iterable(others if has_majority else by_hash.values())
+        yield replica_findings.diverged(group, at, by_hash, suspects)

@@ -1,0 +1,113 @@
+"""Ask several places about their disks, and keep the answers as values."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from itertools import takewhile
+from pathlib import Path
+
+from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address, maybe_each
+from shardkv.tools.inspect.messages.disk_facts import Disk, Facts, Owner, Problem
+from shardkv.tools.inspect.messages.entry_digests import Digests
+from shardkv.tools.inspect.text.formatting import Row
+
+Progress = Callable[[int, int], None]
+"""Gets how much is done, and of how much."""
+STEPS = 100
+"""The progress that one place makes."""
+
+
+def labels_of(places: Sequence[Path]) -> dict[Path, str]:
+    """Return the shortest name that tells each place from the others."""
+    names = {place: place.name or str(place) for place in places}
+    uses = Counter(names.values())
+    return {place: name if uses[name] == 1 else str(place) for place, name in names.items()}
+
+
+def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
+    """Verify each place, and get its facts."""
+    labels = labels_of(places)
+    disks: list[Disk] = []
+    while rest := places[len(disks) :]:
+        # One process verifies consecutive directories. An address needs a process of its own.
+        batch = list(takewhile(lambda place: not is_address(place), rest)) or rest[:1]
+        batch_end = len(disks) + len(batch)
+        digests = Digests()
+        try:
+            # "all" adds the digests of the entries, which take time and only serve to compare peers.
+            for answer in ask("verify", *batch, compared="all" if len(places) > 1 else "alone"):
+                # Only the first part of the digests has an index. They begin anew if a running peer is checked again.
+                if answer.get("first") is not None:
+                    digests = Digests()
+                if "digests" in answer:
+                    digests.add(answer["first"] or digests.last + 1, answer["digests"])
+                place_is_done = "findings" in answer
+                if place_is_done:
+                    place = places[len(disks)]
+                    disks.append(_disk(place, labels[place], answer, digests))
+                    digests = Digests()
+                # Reports of progress have "done" and "total". A place's last answer has neither.
+                if "total" in answer or place_is_done:
+                    # The total is counted beforehand, so a running peer may exceed it.
+                    part = min(STEPS, STEPS * answer.get("done", 0) // (answer.get("total") or 1))
+                    progress(STEPS * len(disks) + part, STEPS * len(places))
+        except Unreadable as error:
+            # Only the place that was being read is to blame. The next batch begins after it.
+            # If all places have answered before the error, none is to blame.
+            if len(disks) < batch_end:
+                failed = places[len(disks)]
+                # UNREACHABLE means that the disk was not opened, so it may be intact.
+                disks.append(Disk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
+    for disk in disks:
+        # A damaged disk has given no facts. But beside other disks, its log may be the only proof of a loss. A place
+        # with neither facts nor problems is a running peer of an older release, which cannot tell any.
+        if disk.facts is None and disk.problems and len(disks) > 1:
+            disk.owner, disk.facts = _surveyed(disk, with_state=False)
+        # Until `read_again` renews it, the first reading is also the latest.
+        disk.later = disk.facts
+    return disks
+
+
+def _disk(place: Path, label: str, answer: Row, digests: Digests) -> Disk:
+    # A disk that cannot be opened has no owner and no facts. A running peer of an older release lacks some keys.
+    owner = Owner(*answer["owner"]) if answer.get("owner") else None
+    facts = Facts.from_row(answer["facts"]) if answer.get("facts") else None
+    missing = answer.get("log_missing", False)
+    texts = answer["findings"]
+    kinds = answer["kinds"] if "kinds" in answer else {text: _kind_in_words(text) for text in texts}
+    return Disk(place, label, texts, answer["opened"], owner, facts, None, digests, missing, kinds)
+
+
+def _kind_in_words(text: str) -> Problem:
+    """Classify a finding of a running peer before 0.6.0, which tells no kinds. It runs, so its log/ and state/ fit."""
+    if text.endswith(("when the peer runs", "the next start does it")):  # tidy: the words of those releases
+        return "crash"
+    return "state" if text.startswith(("state/", "shard ", "the state ")) else "log"  # tidy: the same
+
+
+def survey(places: Sequence[Path]) -> list[Disk]:
+    """Get the facts of each place, without verifying it. A place that cannot be read has none."""
+    disks = [Disk(place, label, []) for place, label in labels_of(places).items()]
+    answers = maybe_each("survey", places, with_state=True)
+    for disk in disks:
+        if found := answers[disk.place]:
+            disk.owner = Owner(*found["owner"])
+            disk.later = disk.facts = Facts.from_row(found)
+    return disks
+
+
+def read_again(disks: Iterable[Disk]) -> None:
+    """Renew `Disk.later`. A place that cannot be read now, or has another disk, is not known to lack anything."""
+    for disk in disks:
+        owner, facts = _surveyed(disk, with_state=not disk.damage) if disk.facts else (None, None)
+        disk.later = facts if owner == disk.owner else None
+
+
+def _surveyed(disk: Disk, *, with_state: bool) -> tuple[Owner | None, Facts | None]:
+    with suppress(Unreadable):
+        (found,) = ask("survey", disk.place, with_state=with_state)
+        return Owner(*found["owner"]), Facts.from_row(found)
+    return disk.owner, None

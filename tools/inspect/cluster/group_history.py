@@ -1,0 +1,413 @@
+"""The history of one group, joined from the logs and kept pasts of its peers: who has which entries, which of them are
+committed, where they fork, and which are missing."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, cached_property
+from itertools import combinations, groupby, pairwise, product, zip_longest
+from operator import attrgetter, itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, read_trace
+from shardkv.tools.inspect.cluster.quick_compare import agreeing_logs
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address, log_lines, maybe_each
+from shardkv.tools.inspect.messages.commit_proof import Commitment, Committed, LogShape
+from shardkv.tools.inspect.messages.entry_digests import Digests
+from shardkv.tools.inspect.messages.json_lines import Elected, Logged, Members
+from shardkv.tools.inspect.messages.peer_summary import PeerSummary
+from shardkv.tools.inspect.text.formatting import Row
+
+if TYPE_CHECKING:
+    from shardkv.tools.inspect.messages.disk_facts import Disk
+
+T = TypeVar("T")
+BEFORE, AFTER = 2, 20
+"""How many entries before a fork are read, and from it on."""
+LAST_ONES = 64
+"""So many entries nearly always include a command, whose time makes it unique to one history."""
+KEPT = 0
+"""In place of the term of a `Run` that only the kept past has. Its entries were applied, so they are committed."""
+
+_LINE = re.compile(r"^ *(\d+) .*", re.MULTILINE)
+
+
+class Side(NamedTuple):
+    """Logs with the same entry at a fork, its term, and the lines of the first log around it, by index."""
+
+    names: tuple[str, ...]
+    term: int
+    lines: Mapping[int, str]
+
+
+class Fork(NamedTuple):
+    """The first index at which two logs of a group have different entries."""
+
+    at: int
+    sides: tuple[Side, ...]
+
+
+class Run(NamedTuple):
+    """Consecutive entries of one term that just these logs have."""
+
+    first: int
+    last: int
+    term: int
+    names: tuple[str, ...]
+
+
+def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
+    """Count how often this controller was renewed later. Renewed ones begin a new log, which is no fork."""
+    same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
+    later = [incarnation for incarnation in same if incarnation > head.incarnation]
+    if not later:
+        return 0
+    from shardkv.ctrler.first_change import is_renewed  # which loads Trio
+
+    return sum(map(is_renewed, later))
+
+
+class GroupHistory:
+    """The history of group `gid`, from its `places` by name. What cannot be read is left out.
+
+    Without `shapes`, it asks for them when they are needed, and keeps those of this `cluster` (in hex).
+    """
+
+    def __init__(
+        self, cluster: str, gid: int, places: Mapping[str, Path], shapes: dict[str, LogShape] | None = None
+    ) -> None:
+        self._cluster, self.gid, self.places, self._shapes = cluster, gid, places, shapes
+        self._proofs: dict[tuple[str, ...], Commitment] = {}
+        self._kept: dict[str, tuple[int, int]] | None = None
+        self.traces: dict[str, PeerTrace] = {}
+        self.read: dict[str, tuple[int, Digests]] = {}
+        """Of the peers whose entries were read: the last committed index, and the digests."""
+        self._unread: set[str] = set()
+        # Peers give no checksums over the network.
+        directories = [place for place in places.values() if not is_address(place)]
+        self._all_sums = cache(lambda edges: maybe_each("sums", directories, edges=edges))
+
+    @classmethod
+    def of(cls, gid: int, disks: Sequence[Disk]) -> GroupHistory:
+        """Build a history from disks, by their labels. A peer before 0.5.0 may tell only the digests of committed entries."""
+        found = cls("", gid, {disk.label: disk.place for disk in disks}, {})
+        for disk in disks:
+            commit = 0 if disk.problems else disk.digests.last
+            if disk.facts and (shape := disk.facts.shape):
+                found.shapes[disk.label], commit = shape, shape.commit
+            found.read[disk.label] = commit, disk.digests
+        found._kept = {disk.label: disk.facts.kept for disk in disks if disk.facts and disk.facts.kept}
+        return found
+
+    @classmethod
+    def traced(cls, gid: int, traces: Mapping[str, PeerTrace], *, compared: bool = False) -> GroupHistory:
+        """Build a history from traces, by name. It finds forks if they were read to be `compared`."""
+        shapes = {name: one.head.shape for name, one in traces.items() if one.head.shape}
+        found = cls("", gid, {name: one.place for name, one in traces.items()}, shapes)
+        found.traces = dict(traces)
+        if compared:
+            found._compare_pasts({name: (one.first, one.base) for name, one in traces.items()})
+        return found
+
+    def _compare_pasts(self, kept: Mapping[str, tuple[int, int]]) -> None:
+        """Compare the compacted entries (first, last) of these peers. They are many, so decode them only if checksums
+        differ.
+        """
+        # Peers give no checksums over the network.
+        local = [name for name in kept if not is_address(self.places[name])]
+        last_kept = max((last for _, last in kept.values()), default=0)
+        # A checksum covers the entries between two edges. So each peer has all of them, or is not compared there.
+        # A peer that begins after `last_kept` has nothing to compare.
+        starts = {first for first, _ in kept.values() if first <= last_kept}
+        # Logs may rightly differ after their commit index.
+        ends = {min(log.commit, last_kept) + 1 for log in self.shapes.values()}
+        edges = sorted(starts | ends)
+        if len(local) < 2 or len(edges) < 2:
+            return
+        if not self._differ(local, edges):
+            # A peer without any checksums could not be read, so it has not agreed.
+            self._unread = {name for name in local if not self._sums(name, tuple(edges))}
+            return
+        self._unread = set(local)
+        for name in local:
+            with suppress(Unreadable):
+                self.traces[name] = trace = read_trace(self.places[name], compared="all")
+                self._unread.discard(name)
+                # A peer that installs a snapshot still has its old log, which may never have been committed.
+                if not trace.head.installing:
+                    # Prefer the index from `of`: `durable` trusts the state even if the log does not lead to it, as when
+                    # log/ is an old copy, whose uncommitted end would then look like a fork.
+                    committed = self.read[name][0] if name in self.read else trace.durable
+                    self.read[name] = committed, trace.digests
+
+    def uncompared(self) -> list[str]:
+        """Return a limit for each peer that the comparison of pasts has left out."""
+        return [f"the recent past of {name} could not be read, so it was not compared" for name in sorted(self._unread)]
+
+    def _sums(self, name: str, edges: tuple[int, ...]) -> list[int | None]:
+        return list(self._all_sums(edges).get(self.places[name], {}).get("sums", ()))
+
+    @cached_property
+    def pasts(self) -> dict[str, Row]:
+        """How far back each peer reaches: its answer to the verb "kept", which is empty if it gives none."""
+        answers = maybe_each("kept", self.places.values())
+        return {name: answers[place] for name, place in self.places.items()}
+
+    def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
+        sums = zip_longest(*(self._sums(name, tuple(edges)) for name in names))
+        # A peer that lacks some entries of a range gives None for it, which is no disagreement.
+        return any(len({*some} - {None}) > 1 for some in sums)
+
+    @property
+    def shapes(self) -> dict[str, LogShape]:
+        """The logs that can be read, and are of this group."""
+        if self._shapes is None:
+            self._shapes = {}
+            answers = maybe_each("shape", self.places.values())
+            for name, place in self.places.items():
+                found = answers[place]
+                if found.get("shape") and (found["cluster"], found["gid"]) == (self._cluster, self.gid):
+                    self._shapes[name] = LogShape.from_row(found["shape"])
+        return self._shapes
+
+    def shape_at(self, place: Path) -> LogShape | None:
+        """Return the shape of the log at one of the places, or None if it is not among `shapes`."""
+        return next((log for name, log in self.shapes.items() if self.places[name] == place), None)
+
+    def unread_majority(self) -> Iterator[str]:
+        """Yield a limit if the voters that were not read are a majority, which can commit alone."""
+        if not self.shapes:
+            return
+        voters = dict(max(self.shapes.values(), key=lambda shape: shape.last).voters)
+        # A recovering or forming peer may lack committed entries, so it does not count.
+        # Nor does a learner, a removed peer, or a disk that was replaced.
+        voting = (log for log in self.shapes.values() if log.counts and log.peer in voters)
+        read = len({log.peer for log in voting if log.incarnation >= voters[log.peer]})
+        if 2 * read < len(voters):
+            yield f"the newest writes of group {self.gid}: only {read} of {len(voters)} voters were read"
+
+    def commitment(self, *names: str) -> Commitment:
+        """Return what these logs prove together, by default all."""
+        if names not in self._proofs:
+            self._proofs[names] = Commitment(log for name, log in self.shapes.items() if not names or name in names)
+        return self._proofs[names]
+
+    def diverged(self, *, by_checksums: bool = True) -> Iterator[tuple[str, str]]:
+        """Yield the pairs of disks whose last committed entries differ.
+
+        Terms alone do not show that: copies of a group that ran apart count the same terms. So only a caller that has
+        compared the entries itself can do without checksums.
+        """
+        for pair in combinations(self.shapes, 2):
+            index = min(self.commitment().through(self.shapes[name]) for name in pair)
+            positions = {self.shapes[name].position(index) for name in pair}
+            if len(positions - {None}) > 1 or (
+                by_checksums
+                and self._differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2))
+                and not any(read_trace(self.places[name], compared="log").head.installing for name in pair)
+            ):
+                yield pair
+
+    @cached_property
+    def conflicts(self) -> list[tuple[int, str, str]]:
+        """(index, peer, peer) in order: where two first differ in committed entries, or within a term."""
+        if self._kept is None:  # nobody has read the logs either
+            self._kept = {name: (self.pasts[name].get("first", 1), log.commit) for name, log in self.shapes.items()}
+        self._compare_pasts(self._kept)
+        return sorted((index, *pair) for pair in combinations(self.read, 2) if (index := self._conflict(pair)))
+
+    @cached_property
+    def all_agree(self) -> bool:
+        """Whether all logs are intact, and no two peers have different entries at an index."""
+        skimmed = agreeing_logs(self.places)
+        if skimmed and self._kept is None:  # only the compacted entries are left to compare
+            self._kept = {name: (trace.first, trace.base) for name, trace in skimmed.items()}
+        return bool(skimmed) and not self.conflicts
+
+    def _conflict(self, pair: tuple[str, str]) -> int:
+        (last, ours), (commit, theirs) = (self.read[name] for name in pair)
+        last = min(last, commit)
+        logs = [(self.shapes[name], self.read[name][1]) for name in pair if name in self.shapes]
+        if len(logs) == 2 and not any(log.running and digests.read_later for log, digests in logs):
+            last = max(last, logs[0][0].common(logs[1][0]))
+        return ours.compare(theirs, last)[1]
+
+    @staticmethod
+    def join(items: Iterable[T], key: Callable[[T], tuple[Any, ...]], rank: Callable[[T], int]) -> list[T]:
+        """Merge what several peers say of their entries. Keep for each `key` the first item with the highest `rank`.
+
+        A key begins with the index, and all but its last part give the order.
+        """
+        found: dict[tuple[Any, ...], T] = {}
+        for item in items:
+            if rank(found.setdefault(at := key(item), item)) < rank(item):
+                found[at] = item
+        return [found[at] for at in sorted(found, key=lambda at: at[:-1])]
+
+    @cached_property
+    def told(self) -> list[tuple[Logged, Committed]]:
+        """What the entries say, and whether they are committed. Not each log knows what is new in a membership."""
+        said = [
+            ((one.index, one.term, repr(one)), one, one.index <= trace.durable)
+            for trace in self.traces.values()
+            for one in trace.told
+        ]
+        sure = {key for key, _, is_stored in said if is_stored}
+        found = self.join(said, itemgetter(0), lambda one: isinstance(one[1], Members) and bool(one[1].change))
+        return [(one, "yes" if key in sure else self.commitment().of((one.term, one.index))) for key, one, _ in found]
+
+    @property
+    def leaders(self) -> dict[int, int]:
+        """The leader of each term whose first entry is at hand."""
+        return {told.term: told.leader for told, _ in self.told if isinstance(told, Elected)}
+
+    def table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[Run]]]:
+        """Yield all indexes in ranges: (first, last, the different entries there). Each of `cuts` begins a range."""
+        traces = self.traces
+        # `kept` are the runs of the recent past, if it was decoded, and `runs` those of the log.
+        runs_by_peer = {name: [*trace.kept, *trace.runs] for name, trace in traces.items()}
+        for first, end in pairwise(sorted({*cuts, *self._edges()})):
+            # Nothing changes between two edges, so the first entry stands for the whole range.
+            sides: dict[tuple[int, bytes], list[str]] = {}
+            for name, runs in runs_by_peer.items():
+                begun = bisect_right(runs, first, key=itemgetter("first"))
+                # Otherwise the range is before the peer's first run, among damaged entries, or after its end.
+                if begun and first <= runs[begun - 1]["last"]:
+                    # The term is not enough: copies of a group that ran apart count the same terms.
+                    term_and_digest = runs[begun - 1]["term"], traces[name].digests.read(first, first)
+                    sides.setdefault(term_and_digest, []).append(name)
+            yield first, end - 1, [Run(first, end - 1, term, tuple(names)) for (term, _), names in sides.items()]
+
+    def _edges(self) -> set[int]:
+        """Return the indexes at which a peer's run or recent past begins or has ended, or two peers part or agree again."""
+        edges: set[int] = set()
+        for trace in self.traces.values():
+            edges.update((trace.first, trace.base + 1))
+            for run in (*trace.kept, *trace.runs):
+                edges.update((run["first"], run["last"] + 1))
+        for trace, other in combinations(self.traces.values(), 2):
+            edges.update(first for first, _, _ in trace.digests.stretches(other.digests))
+        return edges
+
+    @cached_property
+    def runs(self) -> list[Run]:
+        """All entries that some peer has, in order of the indexes."""
+        runs: list[Run] = []
+        for first, last, sides in self.table():
+            keepers = tuple(name for name, trace in self.traces.items() if trace.first <= first <= trace.base)
+            if sides:
+                runs += sides
+            elif keepers:
+                runs.append(Run(first, last, KEPT, keepers))
+        return [run._replace(names=tuple(sorted(run.names))) for run in runs]
+
+    @cached_property
+    def _partings(self) -> list[list[Run]]:
+        """The sides of each fork."""
+        partings = []
+        already_apart: set[frozenset[str]] = set()
+        for _, runs in groupby(self.runs, key=attrgetter("first")):
+            sides = list(runs)
+            pairs = {frozenset(pair) for a, b in combinations(sides, 2) for pair in product(a.names, b.names)}
+            if not pairs <= already_apart:
+                partings.append(sorted(sides, key=attrgetter("names")))
+            already_apart |= pairs
+        return partings
+
+    @property
+    def is_one_line(self) -> bool:
+        """Whether traces that were read to be compared are whole, and have only one entry at each index."""
+        return not (self._partings or self._unread or any(trace.gaps for trace in self.traces.values()))
+
+    def gaps(self, *, damaged: bool = True) -> list[str]:
+        """Return limits for the entries that no peer has: the compacted ones and, if asked, the `damaged` ones."""
+        compacted = max((one.base for one in self.traces.values()), default=0)
+        problems = {name: one.problem for name, one in self.traces.items()}
+        spans = [run[:2] for run in self.runs if damaged or run.first <= compacted]
+        never_written = [(0, trace.origin) for trace in self.traces.values()]
+        return self.uncompared() + gaps_in(self.gid, [*never_written, *spans], compacted, problems)
+
+    def forks(self, style: Row) -> Iterator[Fork]:
+        """Yield the forks, with the entries of each side. `style` has options of `listing.log`."""
+        for sides in self._partings:
+            found = (Side(names, term, _around(self.places[names[0]], at, style)) for at, _, term, names in sides)
+            yield Fork(sides[0].first, tuple(found))
+
+    def fate(self, run: Run, index: int) -> Row:
+        """Return {fate, forked} for an entry of a run: whether it is committed, and whether it lies after a fork.
+
+        A tail that was never committed is forked, but does not make the group's own log so.
+        """
+        # Pasts whose checksums differ are decoded, and their runs have real terms. So no rival of a KEPT run is known.
+        if run.term == KEPT:
+            return {"fate": "yes", "forked": False}
+        holders = set(run.names)
+        own_side_lost = False
+        rival_fates = []
+        for sides in self._partings:
+            # A fork says nothing about earlier entries, or about peers that are on none of its sides.
+            follows_fork = sides[0].first <= index and any(holders.intersection(side.names) for side in sides)
+            if not follows_fork:
+                continue
+            for side in sides:
+                side_fate = self._fate_among(sides, side)
+                if holders.isdisjoint(side.names):
+                    rival_fates.append(side_fate)
+                elif side_fate == "no":
+                    own_side_lost = True
+
+        fate = self.commitment().of((run.term, index))
+        if fate == "unknown" and own_side_lost:  # it follows an entry that can never be committed
+            fate = "no"
+        rival_may_be_committed = any(rival != "no" for rival in rival_fates)
+        # A compacted entry was committed, although no log shows its term any more.
+        if any(index <= self.traces[name].base for name in holders):
+            return {"fate": "yes", "forked": rival_may_be_committed}
+        # A lost entry is forked even if its rivals have lost too. Without a rival, it is only a tail.
+        forked = rival_may_be_committed or (fate == "no" and bool(rival_fates))
+        if forked and fate == "yes":  # the proof may be the other side's, if both have this term
+            fate = self.commitment(*run.names).of((run.term, index))
+        return {"fate": fate, "forked": forked}
+
+    def _fate_among(self, sides: Sequence[Run], side: Run) -> Committed:
+        """Return whether a side of a fork is committed. A compacted side was, though no log proves it any more."""
+        compacted = [one for one in sides if any(one.first <= self.traces[name].base for name in one.names)]
+        fate = "yes" if side in compacted else self.commitment().of((side.term, side.first))
+        # Only one entry can be committed at an index, so the rival of a compacted side has lost.
+        return "no" if compacted and fate == "unknown" else fate
+
+
+def groups_of(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:
+    """Return the history of each group, in order of the groups."""
+    by_group = groupby(sorted(traces, key=attrgetter("gid")), key=attrgetter("gid"))
+    return {gid: GroupHistory.traced(gid, {one.name: one for one in some}) for gid, some in by_group}
+
+
+def gaps_in(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems: Mapping[str, str]) -> list[str]:
+    """Say what a group lacks whose peers have these ranges of entries. `problems` are those of their pasts, by name."""
+    why = "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
+    gaps = []
+    done = 0
+    for first, last in [*sorted(spans), (compacted + 1, compacted)]:  # the empty span reveals a gap at the end
+        if first > done + 1:
+            state = f"are compacted{why}" if first - 1 <= compacted else "cannot be read"
+            gaps.append(f"group {gid}: entries {done + 1}..{first - 1} {state}")
+        done = max(done, last)
+    return gaps
+
+
+def _around(place: Path, index: int, style: Row) -> dict[int, str]:
+    lines: list[tuple[int, str]] = []
+    with suppress(Unreadable):
+        for block in log_lines(
+            place, first=max(index - BEFORE, 0), last=index + AFTER - 1, kept=not is_address(place), **style
+        ):
+            lines += ((int(line[1]), line[0].replace("\t", "  ")) for line in _LINE.finditer(block["text"]))
+    return {
+        at: "\n".join(f"term {text.split(None, 1)[-1]}" for _, text in some)
+        for at, some in groupby(lines, key=itemgetter(0))
+    }

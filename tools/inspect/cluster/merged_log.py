@@ -1,0 +1,285 @@
+"""One log for a cluster: each entry that some disk has, once.
+
+The order within a group is that of its log, whatever the clocks say. Times only decide which group goes on. Each group's
+entries wait in a temporary file, so only the readers of one group run at a time.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from heapq import merge
+from io import BytesIO
+from operator import attrgetter, itemgetter
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO
+
+from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.inspect.cluster.collect_facts import labels_of
+from shardkv.tools.inspect.cluster.discovery import Scope
+from shardkv.tools.inspect.cluster.group_history import KEPT, GroupHistory, Run, renewals_after
+from shardkv.tools.inspect.cluster.peer_cache import Peers
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, one_cluster, read_trace
+from shardkv.tools.inspect.cluster.quick_compare import agreeing_logs
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address, log_lines, read_each
+from shardkv.tools.inspect.cluster.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand, heading_of, token_names_of, unknown_author
+from shardkv.tools.inspect.messages.peer_summary import PeerSummary
+from shardkv.tools.inspect.text.formatting import Row, has_no_log
+
+ALL_ENTRIES: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
+"""The options that `ClusterLog.entries` needs, without any condition."""
+
+
+class ClusterLog:
+    """The logs at these places, or those of group `gid`. What cannot be read goes to `report`, and `worst` becomes its exit
+    code. `limits` fills with what the disks no longer have, and `totals` with the number of entries of each group. Raises
+    `Failure` for several clusters. `peers` has the answers that the places have given already."""
+
+    def __init__(
+        self,
+        places: Sequence[Path],
+        gid: int | None,
+        labels: Mapping[Path, str] | None = None,
+        report: Callable[[str], None] = warn,
+        peers: Peers | None = None,
+    ) -> None:
+        self._peers = known = peers or Peers(Scope(tuple(places), (), (), ()))
+        heads, self.worst = read_each(lambda place: (place, known.heads.get(place) or heading_of(place)), places)
+        self._heads = dict(heads)
+        self._labels = labels or labels_of(places)
+        self._gid = gid
+        self._report = report
+        self.totals: Counter[int] = Counter()
+        one_cluster(list(self._heads.values()), USAGE)
+        if gid is not None and not self.worst and all(head.gid != gid for head in self._heads.values()):
+            fail(f"there is no peer of group {gid} here", USAGE)
+        self.limits: list[str] = []
+        self.histories: dict[int, GroupHistory] = {}
+        """Of each group that was read. Of renewed controllers it is the latest one."""
+
+    def entries(self, form: str, wanted: Row, condense: Callable[[Row], Row] = dict) -> Iterator[Row]:
+        """Yield the objects of `listing.log` in the form jsonl, brief or page, with gid, peers, fate and forked.
+
+        `wanted` are its options, without `limit`. With `tail`, each group gives at least its last so many entries.
+        `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
+        With `line_form` among the options, the readers turn most entries into objects of `table.cluster_line` at once.
+        """
+        groups = self._groups_to_read(wanted)
+        # `_completed` needs a readable peer, and there may be none.
+        if groups:
+            wanted = self._completed(wanted)
+        with ExitStack() as stack:
+            # `_group` holds a tail in memory anyway.
+            in_memory = wanted["tail"] is not None
+            files = [BytesIO() if in_memory else stack.enter_context(TemporaryFile()) for _ in groups]
+            for (gid, generation), file in zip(sorted(groups), files, strict=True):
+                heads = groups[gid, generation]
+                rows = map(condense, self._group(gid, heads, form, wanted))
+                file.writelines(map(_spooled, rows))
+                file.seek(0)
+                if generation < 0:
+                    names = ", ".join(self._labels[place] for place in heads)
+                    self.limits.append(f"the controllers were renewed, so the log of {names} has indexes of its own")
+            timed_logs = (_due(_unspooled(file)) for file in files)
+            yield from map(itemgetter(1), merge(*timed_logs, key=itemgetter(0)))
+
+    def _groups_to_read(self, wanted: Row) -> dict[tuple[int, int], dict[Path, PeerSummary]]:
+        """Return the peers by group and generation. That is 0, or -n for controllers that were renewed n times since."""
+        groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
+        for place, head in self._heads.items():
+            if self._gid in (None, head.gid):
+                generation = -renewals_after(head, self._heads.values())
+                groups.setdefault((head.gid, generation), {})[place] = head
+        if all(wanted[name] is None for name in ("key", "prefix", "shard")):
+            return groups
+        # The controllers' records are no keys of the cluster, so they are searched only if there is nothing else.
+        shard_groups = {(gid, generation): heads for (gid, generation), heads in groups.items() if gid}
+        return shard_groups or groups
+
+    def _completed(self, wanted: Row) -> Row:
+        """Add to the options what a peer cannot know alone: the number of shards, and the names of tokens."""
+        controllers = [place for place, head in self._heads.items() if head.gid == 0]
+        any_head = next(iter(self._heads.values()))
+        # A shard group stores the number with its first shard. A controller's heading has it only from a settings file.
+        counts = (head.shard_count for head in self._heads.values() if head.gid)
+        # The last resort searches the settings and directories beside one place. `max` only makes the choice of that
+        # place independent of the order of the arguments.
+        shards = wanted["shards"] or next(filter(None, counts), None) or AtHand(max(self._heads)).shards
+        names = token_names_of(controllers, any_head.cluster)
+        self.limits += unknown_author(wanted.get("by"), names)
+        return wanted | {"shards": shards, "authors": True, "names": names}
+
+    def _group(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
+        """Yield the entries of one group in order. Then report the peers that could not be read."""
+        for place, head in heads.items():
+            # A single configuration server runs without Raft.
+            if head.store == "kvsrv":
+                self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
+        logs = {self._labels[place]: place for place in heads}
+        problems: dict[Path, Unreadable] = {}
+        history = _compared(gid, logs, problems)
+        runs = history.runs
+        self.histories[gid] = history
+        if history.is_one_line and not problems and heads.keys() >= set(self._peers.places_of(gid)):
+            self._peers.agreeing.add(gid)
+        self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
+        self.limits += history.gaps()
+        # The controllers, group 0, have no shards.
+        options = wanted | ({} if gid else {"shards": None})
+        line_form = options.pop("line_form", None)
+        shares: list[Iterable[tuple[Row, Run]]] = []
+        tail_indexes: list[int] = []
+        for name, share in _shares(history):
+            if wanted["tail"] is None:
+                # A running peer may be too old to make the lines.
+                makes_lines = line_form and not is_address(logs[name])
+                lines = {"lines": _settled(history, share) | {"form": line_form}} if makes_lines else {}
+                shares.append(self._read(logs[name], share, form, options | lines, problems))
+                continue
+            # The shares of a fork overlap, so only entries after this share's end count against the tail.
+            still_needed = wanted["tail"] - sum(index > share[-1].last for index in tail_indexes)
+            if still_needed > 0:
+                entries = list(self._read(logs[name], share, form, options | {"tail": still_needed}, problems))
+                shares.append(entries)
+                tail_indexes += (row["index"] for row, _ in entries for _ in range(_weight(row)))
+        for row, run in merge(*shares, key=lambda entry: (entry[0]["index"], entry[1].names)):
+            yield row if "line" in row else row | {"gid": gid, "peers": run.names, **history.fate(run, row["index"])}
+        for problem in problems.values():
+            self._report(problem.message)
+            self.worst = max(self.worst, problem.exit_code)
+
+    def _read(
+        self, place: Path, runs: Sequence[Run], form: str, wanted: Row, problems: dict[Path, Unreadable]
+    ) -> Iterator[tuple[Row, Run]]:
+        """Yield the wanted entries of consecutive `runs` from one peer, each with its run. Add damage to `problems`."""
+        first = max(wanted["first"], runs[0].first)
+        last = runs[-1].last if wanted["last"] is None else min(wanted["last"], runs[-1].last)
+        # An empty log has no first entry.
+        first_in_log = self._heads[place].first
+        begins_before_log = not first_in_log or first < first_in_log.index
+        # Compacted entries are in KEPT runs, unless the pasts differed and were decoded: then they have real terms, and
+        # only the index shows them. A past is never decoded over the network, and a peer before 0.7.0 fails on "kept".
+        needs_past = any(run.term == KEPT for run in runs) or (not is_address(place) and begins_before_log)
+        if first > last:
+            return
+        options = wanted | {"first": first, "last": last, "kept": needs_past}
+        done = first - 1
+        try:
+            for block in log_lines(place, form, **options):
+                done = block["through"]
+                # A running peer may have compacted since the logs were compared. A tail begins later anyway.
+                if block["first"] > first and wanted["tail"] is None:
+                    self.limits.append(f"{place} has compacted entries {first}..{block['first'] - 1} just now")
+                    first = block["first"]  # each block repeats it, and one limit is enough
+                for row in block.get("rows") or map(json.loads, block["text"].splitlines()):
+                    run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
+                    # A running peer may have replaced the entry since the logs were compared. A KEPT run has no term to
+                    # compare, and its entries are committed.
+                    if run.term in (row["term"], KEPT):
+                        yield row, run
+        except Unreadable as error:
+            problems.setdefault(place, error)
+            # Outcomes need the state, and the log may be readable without it. The page always asks for them, so it
+            # tries the rest once more without. In other forms the user has asked for them.
+            if form == "page" and wanted["outcomes"]:
+                yield from self._read(place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems)
+
+
+def _compared(gid: int, logs: Mapping[str, Path], problems: dict[Path, Unreadable]) -> GroupHistory:
+    """Compare the replicas of a group, and decode them only if their checksums differ. Add damage to `problems`."""
+    if skimmed := agreeing_logs(logs):
+        history = GroupHistory.traced(gid, skimmed, compared=True)
+        # Pasts that differ are decoded, which replaces those traces. Their digests cannot be compared with a skim's, so
+        # then all logs are decoded.
+        pasts_were_decoded = any(history.traces[name] is not trace for name, trace in skimmed.items())
+        if not pasts_were_decoded:
+            return history
+    traces: dict[str, PeerTrace] = {}
+    for name, place in logs.items():
+        try:
+            traces[name] = read_trace(place, compared="log")
+            # Gaps are damaged entries. They are reported, but the rest of that log is still listed.
+            if gaps := traces[name].gaps:
+                problems[place] = Unreadable(place, gaps[0]["text"])
+        except Unreadable as error:
+            problems[place] = error
+    return GroupHistory.traced(gid, traces, compared=True)
+
+
+def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
+    """Decide which peer reads which consecutive runs. The newest come first."""
+    held = {  # without terms, because entries that were never committed are listed too
+        name: Holdings(trace.head.last.index, first=trace.first, has_state=not trace.head.without_state)
+        for name, trace in sorted(history.traces.items())
+    }
+    order = reading_order(held)
+    found: list[tuple[str, list[Run]]] = []
+    latest: dict[str, list[Run]] = {}
+    for run in history.runs:
+        name = min(run.names, key=order.index)
+        # A reader takes one range of indexes, so a gap begins a new share.
+        if name not in latest or latest[name][-1].last + 1 != run.first:
+            latest[name] = []
+            found.append((name, latest[name]))
+        latest[name].append(run)
+    return sorted(found, key=lambda share: -share[1][-1].last)
+
+
+def _settled(history: GroupHistory, share: Sequence[Run]) -> Row:
+    """Return {gid, runs}: [first, last, peers] for the entries of a share that are committed and before any fork."""
+    runs: list[tuple[int, int, tuple[str, ...]]] = []
+    for run in share:
+        first, last = run.first, _last_settled(history, run)
+        # The option must stay short, also after thousands of terms.
+        if runs and runs[-1][1:] == (first - 1, run.names):
+            first = runs.pop()[0]
+        runs.append((first, last, run.names))
+        if last < run.last:
+            break
+    return {"gid": history.gid, "runs": runs}
+
+
+def _last_settled(history: GroupHistory, run: Run) -> int:
+    def is_in_doubt(index: int) -> bool:
+        return history.fate(run, index) != {"fate": "yes", "forked": False}
+
+    # Within a run, a doubt about one entry holds for all later ones.
+    return run.first + bisect_left(range(run.first, run.last + 1), True, key=is_in_doubt) - 1
+
+
+def _weight(row: Row) -> int:
+    """Return how much an entry counts for `tail`: in the form page, once for each key."""
+    # The reader counts its tail in the same way, so that large batches cannot overfill the page.
+    return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
+
+
+def _spooled(row: Row) -> bytes:
+    """Encode an object for the temporary file. A finished `line` follows as it is, because escaping it is slow."""
+    if "line" not in row:
+        return f"{json.dumps(row)}\n".encode()
+    line: bytes = row["line"].encode(errors="surrogatepass")
+    return f"{json.dumps(row | {'line': len(line)})}\n".encode() + line
+
+
+def _unspooled(file: IO[bytes]) -> Iterator[Row]:
+    for head in file:
+        row = json.loads(head.decode())
+        if "line" in row:
+            row["line"] = file.read(row["line"]).decode(errors="surrogatepass")
+        yield row
+
+
+def _due(rows: Iterable[Row]) -> Iterator[tuple[int, Row]]:
+    """Yield each entry with the time by which it is merged. One without a time takes that of the next."""
+    waiting: list[Row] = []
+    for row in rows:
+        waiting.append(row)
+        if row["time_ms"]:
+            yield from ((row["time_ms"], one) for one in waiting)
+            waiting = []
+    yield from ((0, one) for one in waiting)

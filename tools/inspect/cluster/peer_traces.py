@@ -1,0 +1,184 @@
+"""Read what the journals and logs of peers say about the past. `judge.timeline` puts it in order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import groupby
+from pathlib import Path
+
+from shardkv.raftlog.types import RESTORED_AT
+from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.inspect.cluster.event_log import Death, last_words
+from shardkv.tools.inspect.cluster.reader_client import ask, is_address, maybe, read_each
+from shardkv.tools.inspect.messages.entry_digests import Digests
+from shardkv.tools.inspect.messages.json_lines import ConfigRecord, Logged, Members, logged, typed
+from shardkv.tools.inspect.messages.peer_summary import PeerSummary
+from shardkv.tools.inspect.text.formatting import Row, safe
+
+
+@dataclass
+class PeerTrace:
+    """What one peer knows about the past: its summary, and the objects of its trace by type. `told` are those
+    of log entries. It has the compacted entries from index `first` on, and `problem` says why not more."""
+
+    head: PeerSummary
+    journal: list[Row] = field(default_factory=list)
+    runs: list[Row] = field(default_factory=list)
+    told: list[Logged] = field(default_factory=list)
+    stored: list[ConfigRecord] = field(default_factory=list)
+    current: list[Row] = field(default_factory=list)
+    gaps: list[Row] = field(default_factory=list)
+    deaths: Sequence[Death] = ()
+    place: Path = Path()
+    kept: list[Row] = field(default_factory=list)
+    first: int = 1
+    problem: str = ""
+    digests: Digests = field(default_factory=Digests)
+    past_reaches_restore: bool = False
+
+    @property
+    def origin(self) -> int:
+        """The index after which the entries of its group begin: 0, unless it shows that a restore has made the group."""
+        return RESTORED_AT.index if self.past_reaches_restore or self.head.base == RESTORED_AT else 0
+
+    @property
+    def name(self) -> str:
+        """`server-<gid>-<peer>`."""
+        return self.head.name
+
+    @property
+    def gid(self) -> int:
+        """Its group."""
+        return self.head.gid
+
+    @property
+    def base(self) -> int:
+        """The last index that it has compacted."""
+        return self.head.base.index
+
+    @property
+    def durable(self) -> int:
+        """The last index that the peer has stored as committed."""
+        return self.head.durable
+
+
+def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = "") -> PeerTrace:
+    """Read a peer's trace. To save time, leave out compacted entries that one of the `others` has.
+
+    With `compared`, the trace has only entries and their digests: those of the "log", or "all". Raises `Unreadable`.
+    """
+    # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
+    # entries (`kept`), or begins at entry 1.
+    with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == other.origin + 1))
+    known = [(other.gid, other.first, other.durable) for other in with_whole_past]
+    # A running peer may be of an older release, which knows neither option.
+    if is_address(place):
+        answers = _sketch(place) if compared else ask("trace", place)
+    else:
+        answers = ask("trace", place, known=known, compared=compared)
+    head = PeerSummary.from_row(next(answers))
+    trace = PeerTrace(head, place=place)
+    # An empty log has no first entry, and begins after the last compacted one.
+    trace.first = head.base.index + 1 if head.first is None else head.first.index
+    # The digests are read after the shape. In between, a running peer may replace uncommitted entries.
+    trace.digests.read_later = True
+    # A comparison needs only the entries.
+    words = None if compared else last_words(place)
+    # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
+    if words and place.name == trace.name:
+        trace.deaths = words.deaths
+    _fill(trace, answers)
+    return trace
+
+
+def _fill(trace: PeerTrace, answers: Iterable[Row]) -> None:
+    """Sort the objects of an answer into the fields of a trace, and drop those of an unknown type."""
+    kinds = {
+        "journal": trace.journal,
+        "run": trace.runs,
+        "current": trace.current,
+        "gap": trace.gaps,
+        "kept": trace.kept,
+    }
+    for answer in answers:
+        if digests := answer.pop("digests", ""):
+            trace.digests.add(answer["first"], digests)
+        if answer["type"] == "stored":
+            trace.stored.append(typed(ConfigRecord, answer))
+        elif answer["type"] == "past":
+            if answer.get("last"):  # otherwise its recent past is empty
+                trace.first = answer["first"]
+            trace.problem = answer.get("problem", "")
+            trace.past_reaches_restore = answer.get("restored", False)
+        elif event := logged(answer):
+            trace.told.append(event)
+        elif answer["type"] in kinds:
+            kinds[answer["type"]].append(answer)
+
+
+def _sketch(place: Path) -> Iterator[Row]:
+    """Ask a running peer for its digests in the form that all releases know, and yield them as objects of a trace."""
+    answers = ask("sketch", place)
+    # The heading of a sketch has no shape, and a peer of an older release cannot tell one.
+    yield next(answers) | ({"shape": shape} if (shape := maybe("shape", place).get("shape")) else {})
+    for batch in answers:
+        # A row is (index, term, digest, kind, voters), or (first, last, text, "gap", None). Within a run, the index
+        # minus the row's position stays the same.
+        for _, some in groupby(
+            enumerate(batch["rows"]), lambda one: (one[1][0] - one[0], one[1][1], one[1][3] == "gap")
+        ):
+            (first, term, text, kind, _), *_ = rows = [row for _, row in some]
+            run = {"type": "run", "first": first, "last": rows[-1][0], "term": term}
+            gap = {"type": "gap", "index": first, "last": term, "text": text}
+            yield gap if kind == "gap" else run | {"digests": "".join(row[2] for row in rows)}
+            # Only a change of members has voters.
+            yield from (Members(row[4], [], index=row[0], term=term).as_row() for row in rows if row[4] is not None)
+    yield {"type": "past", **maybe("kept", place)}
+
+
+def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
+    """Return the traces of the places that can be read. The caller reports the others itself."""
+    found: list[PeerTrace] = []
+    read_each(lambda place: found.append(read_trace(place, found)), places, lambda error: None)
+    return found
+
+
+def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
+    """Return the traces in order of group and peer, and an exit code as `reader.read_each` does.
+
+    Raises `Failure` if the places are of several clusters, or two of them are one peer.
+    """
+    traces: list[PeerTrace] = []
+    _, worst = read_each(lambda place: traces.append(read_trace(place, traces)), places)
+    one_cluster([trace.head for trace in traces], USAGE)
+    for trace in (trace for trace in traces if trace.gaps):
+        more = f", and {len(trace.gaps) - 1} more gaps" if len(trace.gaps) > 1 else ""
+        warn(f"{trace.head.directory}: {trace.gaps[0]['text']}{more}")
+        worst = max(worst, NEGATIVE)
+    seen: dict[tuple[int, int], PeerTrace] = {}
+    for trace in traces:
+        twin = seen.setdefault((trace.gid, trace.head.peer), trace)
+        if twin is not trace:
+            fail(f"{twin.head.directory} and {trace.head.directory} are both {trace.name}", USAGE)
+    return [seen[key] for key in sorted(seen)], worst
+
+
+def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
+    """Raise `Failure` with this exit code if the peers are not of one cluster."""
+    other = next((head for head in heads if head.cluster != heads[0].cluster), None)
+    if other is not None:
+        a, b = (f"{head.directory} is of cluster {head.cluster[:8]}" for head in (heads[0], other))
+        fail(f"{a}, {b}: give the peers of one cluster", code)
+
+
+def old_traces(old: Iterable[PeerTrace], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
+    """Return the traces of old disks, each named after its directory. Skip those of another cluster, with a warning."""
+    found, names = [], {trace.name for trace in traces}
+    for trace in old:
+        if any(trace.head.cluster != other.head.cluster for other in traces):
+            warn(f"{trace.place} is of another cluster: this answer is without it")
+            continue
+        names.add(name := safe(str(trace.place) if trace.place.name in names else trace.place.name))
+        found.append(replace(trace, head=replace(trace.head, name=name)))
+    return found

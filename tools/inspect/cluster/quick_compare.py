@@ -1,0 +1,45 @@
+"""Show cheaply that replicas have intact and equal logs, so that only one of them has to be decoded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from itertools import combinations
+from pathlib import Path
+
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
+from shardkv.tools.inspect.messages.peer_summary import PeerSummary
+from shardkv.tools.inspect.text.formatting import Row
+
+
+def agreeing_logs(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
+    """Return traces that say only which entries each place has, by name.
+
+    Return none if a log is damaged, if two have different entries at an index, or if a place is an address. The caller must
+    then decode the logs, which also explains what is wrong.
+    """
+    if any(map(is_address, places.values())):
+        return {}
+    try:
+        with closing(ask("skim", *places.values())) as answer:
+            traces = {name: _skimmed(place, answer) for name, place in places.items()}
+            next(answer, None)  # only at its end it says whether all of it could be read
+    except Unreadable:
+        return {}
+    pairs = combinations((trace.digests for trace in traces.values()), 2)
+    agree = all(is_equal for ours, theirs in pairs for _, _, is_equal in ours.stretches(theirs))
+    return traces if agree else {}
+
+
+def _skimmed(place: Path, answer: Iterator[Row]) -> PeerTrace:
+    trace = PeerTrace(PeerSummary.from_row(next(answer)), place=place)
+    for row in answer:
+        if "digests" in row:
+            trace.digests.add(row["first"], row.pop("digests"))
+            trace.runs.append(row)
+        else:
+            trace.first = row["first"] if row["last"] else trace.base + 1
+            trace.problem = row["problem"]
+            break  # the next place begins
+    return trace

@@ -1,0 +1,224 @@
+"""Questions about a peer's disk, without opening a file of it.
+
+LMDB trusts the file that it maps, so a damaged file can kill the process that reads it. `ask` therefore forks another
+process for each question: `shardkv.tools.inspect.verbs` for a directory, `shardkv.tools.inspect.cluster.remote` for a
+running peer. If that process dies, the caller gets `Unreadable`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import ExitStack, closing, suppress
+from itertools import count
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Any, TextIO, TypeVar
+
+from shardkv.store.directory import owner_mark
+from shardkv.store.held_files import WriterFiles, writer_files
+from shardkv.store.semaphores import remove_unused_below
+from shardkv.systems import need_linux_or_macos, widen_pipe
+from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, warn
+from shardkv.tools.inspect.cluster import older_releases
+from shardkv.tools.inspect.reader_failures import why_failed, why_killed
+from shardkv.tools.inspect.stopped_peer_guard import Started
+from shardkv.tools.inspect.text.formatting import Row
+
+_DATABASES = ("log", "state")
+PIPE_BYTES = 1 << 20
+"""How much a process may write before it is read. So several can work while their answers are read in turn."""
+READERS_MAX = 4
+"""The most processes that read one log."""
+ALONE = 50_000
+"""A log with at most this many entries is read by one process. To start another one takes as long as to read them."""
+
+FAILED = 1
+"""The exit code of a process that could not be started."""
+
+_ADDRESS = re.compile(r"[^/\s]+:\d{1,5}")
+
+T = TypeVar("T")
+
+
+class Unreadable(Failure):
+    """A place cannot be read. The message is a complete line; `why` is the same without the place. The exit code is 3
+    if there is nothing to read or the reader has trouble of its own, 1 if its contents are wrong."""
+
+    def __init__(self, place: str | Path, why: str, code: int = NEGATIVE) -> None:
+        super().__init__(why if str(place) in why else f"{place}: {why}", code)
+        self.why = why
+
+
+def is_address(place: str | Path) -> bool:
+    """Return whether a place is the address of a running peer. A directory of that name goes first."""
+    return _ADDRESS.fullmatch(str(place)) is not None and not Path(place).exists()
+
+
+def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, None]:
+    """Yield the objects that answer a verb of `shardkv.tools.inspect.verbs`. Raises `Unreadable`, also after some."""
+    need_linux_or_macos("reading a peer's disk")
+    words = [verb, json.dumps(older_releases.question(verb, options)), *map(str, places)]
+    module = "cluster.remote" if is_address(words[-1]) else "verbs"
+    folder = ""
+    with suppress(OSError):  # most questions need no temporary files
+        folder = mkdtemp(prefix="shardkv-inspect-")  # the process may die and leave them
+    starts = [_starts(place) for place in places]
+    answer_pipe, stdout = _pipe()
+    complaint_pipe, stderr = _pipe()
+    start = Start([f"shardkv.tools.inspect.{module}"], words)
+    exit_status = fork_server().start(start, stdout, stderr, environment={**child_environment(), "TMPDIR": folder})
+    os.close(stdout)
+    os.close(stderr)
+
+    line_is_whole = True
+    cut_off = ""  # why the answer is incomplete; raised only after all that could be read
+    try:
+        for line in answer_pipe:
+            line_is_whole = line.endswith("\n")
+            if not line_is_whole:  # the process ended while it wrote
+                break
+            answer = json.loads(line)
+            if "error" in answer:
+                raise Unreadable(places[0], answer["error"], answer["exit"])
+            if warning := answer.pop("warning", ""):
+                warn(warning)
+            cut_off = answer.pop("cut_off", cut_off)
+            # A running peer answers in the form of its own release.
+            yield answer if module == "verbs" else older_releases.answer(verb, answer)
+    finally:
+        answer_pipe.close()  # first, or a process with more to write would never end
+        with complaint_pipe, exit_status:
+            complaints = complaint_pipe.read().strip().splitlines()
+            # There is nothing to read if the fork server itself has ended.
+            code = int(exit_status.read() or FAILED)
+        if folder:
+            remove_unused_below(Path(folder))
+            shutil.rmtree(folder, ignore_errors=True)
+
+    if code < 0:  # killed by a signal
+        for place, before in zip(places, starts, strict=True):
+            # A peer that did not know of the reader may have overwritten the pages that were being read.
+            if _starts(place) != before or WriterFiles.OTHER in (
+                writer_files(Path(place, kind)) for kind in _DATABASES
+            ):
+                raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
+        raise Unreadable(places[0], *why_killed(-code))
+    # A process that fails in good order writes an "error" line, which was raised above. So this is a crash, and the
+    # last line of its traceback says why. Exempting UNREACHABLE is only defensive: it always comes with such a line.
+    if code not in (0, UNREACHABLE) or not line_is_whole:
+        raise Unreadable(places[0], *why_failed(complaints[-1] if complaints else f"exit code {code}"))
+    if cut_off:
+        raise Unreadable(places[0], cut_off)
+
+
+def maybe(verb: str, place: Path, **options: Any) -> Row:
+    """Return an answer of one object. Empty if the place cannot be read, which is reported when its entries are."""
+    with suppress(Unreadable):
+        (found,) = ask(verb, place, **options)
+        return found
+    return {}
+
+
+def ask_each(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Row | Unreadable]:
+    """Return each place's answer of one object, or its error. One process reads all directories, unless it fails."""
+    places = list(places)
+    answers: dict[Path, Row | Unreadable] = {}
+    directories = [place for place in places if not is_address(place)]
+    if len(directories) > 1:
+        with suppress(Unreadable):  # those that are left are asked one by one, which shows who is to blame
+            for number, row in enumerate(ask("each", *directories, questions={verb: options})):
+                answers[directories[number]] = row[verb]
+    for place in places:
+        if place not in answers:
+            try:
+                (answers[place],) = ask(verb, place, **options)
+            except Unreadable as error:
+                answers[place] = error
+    return {place: answers[place] for place in places}
+
+
+def maybe_each(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Row]:
+    """Return what `maybe` returns for each place."""
+    answers = ask_each(verb, places, **options)
+    return {place: {} if isinstance(answer, Unreadable) else answer for place, answer in answers.items()}
+
+
+def _starts(place: str | Path) -> list[object]:
+    """Return a value that is different after each start of the peer in this directory."""
+    return [owner_mark(Path(place, kind)) for kind in _DATABASES]
+
+
+def _pipe() -> tuple[TextIO, int]:
+    """Open a pipe. Return the end to read text from, and the descriptor to write to."""
+    source, target = os.pipe()
+    widen_pipe(source, PIPE_BYTES)
+    return os.fdopen(source, encoding="utf-8"), target
+
+
+def read_each(
+    read: Callable[[Path], T], places: Iterable[Path], report: Callable[[Unreadable], None] | None = None
+) -> tuple[list[T], int]:
+    """Call `read` for each place. Return the results, and the worst exit code of the unreadable places, or 0.
+
+    An unreadable place has no result. Its error goes to `report`, or else to standard error.
+    """
+    found: list[T] = []
+    worst = 0
+    for place in places:
+        try:
+            found.append(read(place))
+        except Unreadable as error:
+            report(error) if report else warn(error.message)
+            worst = max(worst, error.exit_code)
+    return found, worst
+
+
+def peer_info(place: Path) -> Row:
+    """Return what `inspect info --json` shows of a peer. Raises `Unreadable`."""
+    (found,) = ask("info", place)
+    return found
+
+
+# --- the log ---------------------------------------------------------------------------------------------------------
+
+
+def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
+    """Yield the entries of a log as text, block by block. Raises `Unreadable`, also after some blocks.
+
+    A block is {text, counts (by kind), through (an index), first, last (of the whole log)}. `form` is table, jsonl or
+    diag, or count for no text. `wanted` are fields of `listing.Wanted`.
+
+    Several processes read a long log, each its share of the blocks. The first one says how many are useful. The others
+    are started when their first block is due, so the first lines appear as soon as with one process.
+    """
+    # A limit and a tail count entries over the whole log, which a reader of one share cannot do.
+    # For an address, each reader would be one more process on the running peer's machine.
+    needs_one_reader = wanted.get("limit") or wanted.get("tail") or is_address(place)
+    answers: list[Generator[Row, None, None]] = []
+    with ExitStack() as stack:
+
+        def start(**share: Any) -> Row:
+            answers.append(stack.enter_context(closing(ask("log", place, form=form, **share, **wanted))))
+            return next(answers[-1])
+
+        heading = start(readers=1 if needs_one_reader else min(READERS_MAX, os.cpu_count() or 1), alone=ALONE)
+        readers = heading.pop("readers")
+        for turn in count():
+            if turn == len(answers) < readers:  # the first turn of a further reader
+                # All must divide the same range, also if the log grows meanwhile.
+                start(readers=readers, reader=turn, within=[heading["first"], heading["last"]])
+            while (block := next(answers[turn % readers], None)) is not None:
+                yield block | heading
+                if not block["more"]:  # the next reader's turn
+                    break
+            # The reader whose turn it is has no block left, so the log has ended.
+            if block is None:
+                break
+        for answer in answers:
+            for _ in answer:  # only at its end it says whether all of it could be read
+                pass

@@ -1,0 +1,75 @@
+"""Ask a running peer about its disk: `python -m shardkv.tools.inspect.cluster.remote VERB OPTIONS HOST:PORT`.
+
+The peer starts `shardkv.tools.inspect.verbs` for its directory. This process writes the same lines to standard
+output.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+import trio
+
+from shardkv.client.api import find_token
+from shardkv.errors import leaves
+from shardkv.raftlog.net.base import NetworkError, RpcClient, TurnedAway
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.tools.inspect.messages.json_lines import NOTHING, fail
+from shardkv.tools.inspect.reader_failures import why_killed
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+
+TIMEOUT_S = 10.0
+"""How long a peer may take for a page of the answer."""
+
+
+class ViewRefused(Exception):
+    """The peer does not show its disk."""
+
+
+async def _call(rpc: RpcClient, address: str, what: str, argument: Any) -> list[Any]:
+    body = await rpc.call(address, int(Method.PEER_VIEW), [what, argument], timeout_s=TIMEOUT_S)
+    if not isinstance(body, list) or not body or body[0] != int(Code.OK):
+        raise ViewRefused(str(body[1]) if isinstance(body, list) and len(body) > 1 else f"it answered {body!r:.60}")
+    return body[1:]
+
+
+async def show(words: list[str], address: str) -> int:
+    """Write the answer to standard output. Returns the exit code. Raises `NetworkError`, `ViewRefused`."""
+    async with TcpRpcClient(token=find_token()) as rpc:
+        (number,) = await _call(rpc, address, "open", words)
+        code: int | None = None
+        while code is None:
+            page, code, complaint = await _call(rpc, address, "more", number)
+            sys.stdout.buffer.write(page)
+            sys.stdout.buffer.flush()
+    if code < 0:
+        return fail(*why_killed(-code, "the peer's reader"))
+    if complaint:
+        sys.stderr.write(complaint + "\n")
+    return int(code)
+
+
+def main(arguments: list[str]) -> int:
+    """Do what the arguments say. Returns the exit code."""
+    *words, address = arguments
+    try:
+        return trio.run(show, words, address)
+    except* BrokenPipeError:  # the reader of the answer is gone; the peer ends a view that is not asked for more
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        code = 0
+    except* TurnedAway as group:  # its text begins with the address
+        code = fail(str(leaves(group)[0]), NOTHING)
+    except* (NetworkError, OSError) as group:
+        code = fail(f"{address} does not answer: {leaves(group)[0]}", NOTHING)
+    except* ValueError as group:  # SHARDKV_TOKEN is no token
+        code = fail(str(leaves(group)[0]), NOTHING)
+    except* ViewRefused as group:
+        code = fail(f"{address}: {leaves(group)[0]}", NOTHING)
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

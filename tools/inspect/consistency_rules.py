@@ -1,0 +1,81 @@
+"""Two rules that several commands apply: when logs contradict each other, and when a group is older than a change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple
+
+from shardkv.tools.inspect.messages.disk_facts import Shard
+
+
+def contradiction(
+    term: int, committed_by: float | None, other_term: int, other_committed: bool
+) -> Literal["both committed", "one term", "later leader"] | None:
+    """Return why no crash explains that another log differs from an entry of `term`.
+
+    Return None if one of the two is only an uncommitted tail. `committed_by` is a term by which the entry was committed, or
+    None if its peer has not stored that it is.
+
+    Only one entry is committed at an index (section 5.4.3 of the Raft paper). A term has one leader, which appends one entry
+    at an index (5.3). The leaders of all terms after a commit have the entry (5.4); a later term than the entry's own is not
+    enough (figure 8).
+    """
+    if committed_by is not None and other_committed:
+        return "both committed"
+    if term == other_term:
+        return "one term"
+    return "later leader" if committed_by is not None and other_term > committed_by else None
+
+
+class RequiredStep(NamedTuple):
+    """The last step that a group must have done for a shard: change `num` gave it the shard (`gains`), or took it. The proof
+    is that group `served_by` serves the shard; if that is 0, that the change is in force."""
+
+    num: int
+    gains: bool
+    served_by: int = 0
+
+    def is_missed(self, reached: tuple[int, bool], had_it: bool) -> bool:
+        """Return whether the group lacks this step.
+
+        `reached` is the last change with a step in the group, and whether that was more than copying. A step that takes a
+        shard counts only if the group `had_it`.
+        """
+        return reached < (self.num, True) and (self.gains or had_it)
+
+
+def required_steps(
+    changes: Iterable[tuple[int, int, int, int]], current: int | None, happened: Mapping[int, Mapping[int, Shard]]
+) -> dict[int, dict[int, RequiredStep]]:
+    """Return the last step that each group must have done, by group and shard.
+
+    A step of a change begins only when the one before it is committed. `changes` has (change, shard, old group, new
+    group) for each move, oldest first. `current` is the change in force (None without controllers), and `happened` has the
+    shards of each group.
+    """
+    steps: dict[int, dict[int, RequiredStep]] = {}
+    owners: dict[int, int] = {}
+    for num, shard, old, new in changes:
+        # `changes` also has those of uncommitted entries. Only a change in force proves that its steps were done.
+        if num <= (current or 0):
+            owners[shard] = new
+            steps.setdefault(new, {})[shard] = RequiredStep(num, True)
+            steps.setdefault(old, {})[shard] = RequiredStep(num, False)
+    # A group serves a shard only after the old owner has frozen it. That proves steps of changes that are not in force yet.
+    for gid, held in happened.items():
+        for shard, record in held.items():
+            # `brought_by` is the change that installed the shard. One up to `current` proves nothing here: after a change
+            # that was cancelled with `--accept-loss`, its target may still serve a shard in vain.
+            is_ahead_of_controllers = record.state == "serving" and record.brought_by > (current or 0)
+            if not is_ahead_of_controllers:
+                continue
+            for other in happened.keys() - {gid}:
+                if current is None:  # no controller names the old owner, so it is whoever serves the shard too
+                    is_source = shard in happened[other] and happened[other][shard].state == "serving"
+                else:
+                    is_source = owners.get(shard) == other
+                earlier = steps.get(other, {}).get(shard)
+                # Only the latest step is kept, because it implies the earlier ones.
+                if is_source and record.brought_by > (earlier.num if earlier else 0):
+                    steps.setdefault(other, {})[shard] = RequiredStep(record.brought_by, False, gid)
+    return steps

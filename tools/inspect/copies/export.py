@@ -1,0 +1,576 @@
+"""Save a peer's directory to a file, and create directories: from such a file, or as a copy.
+
+All three read one view of the peer, so the result is as of one moment. A running peer goes on meanwhile, but its
+files grow, because it cannot reuse pages. Records are checked by their checksums, and not interpreted. A new
+directory is filled under a temporary name, verified and synced, and only then renamed: after a crash there is
+nothing under its name.
+
+An export is one file, written and read as a stream. docs/reference/disk-format.md has its format.
+
+`restore_peer` creates a peer of a new cluster. The first import into a folder creates its `cluster.toml`, with a new
+cluster id and free ports of this machine, and the others add their groups. The old cluster and the new one can run
+side by side: servers refuse callers from another cluster (`shardkv.raftlog.net.frames`), and controllers ignore the
+addresses that their state has from another one. From level 4 on, the exports must fit together (`fit`), and the first `up`
+gives the shards a floor of versions (`shardkv.tools.cluster.old_keys`).
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from typing import IO, Any
+
+from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
+from shardkv.places import peer_name
+from shardkv.raftlog import features
+from shardkv.raftlog.codec import CodecError, array, dumps, find_end, loads, unpack_membership
+from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
+from shardkv.raftlog.types import EntryKind, Member, Membership
+from shardkv.store.data_file import GENERATION
+from shardkv.store.directory import (
+    has_owner,
+    inheriting_owner,
+    locked_directory,
+    make_directory,
+    sync_descriptor,
+    sync_directory,
+)
+from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
+from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
+from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
+from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new
+from shardkv.tools.cluster.files.manifest import Origin
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
+from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.tools.inspect.copies.import_consistency import fit_of
+from shardkv.tools.inspect.disk.peer_directory import (
+    NotThere,
+    OpenPeer,
+    View,
+    environments,
+    open_peer,
+    structure_findings,
+    tables_of,
+)
+from shardkv.tools.inspect.disk.verify import verify_peer
+from shardkv.tools.inspect.text.formatting import Row
+
+MAGIC = b"SKVEXP\r\n"
+VERSION = 2
+"""The newest format of exports. It differs from format 1 only in that a stamp may have a format above 2. Version 0.1.0
+would import such data with a lower stamp. An export that does not need it has format 1."""
+ITEMS_MAX = 4096
+"""The most items of CBOR in a frame, and in a record of `_CBOR_TABLES`. Decoded, an item may take 70 times its length."""
+_CBOR_TABLES = ("meta", "entries", "journal", "group")
+_STAMP_TYPES = (str, bytes, int, int, int, str, int, int)
+
+
+class ExportWriter(FrameWriter):
+    """A writer of an export to a stream. Call `begin` for each table, `row` for each record, and `end` at the end."""
+
+    def __init__(self, stream: IO[bytes], stamps: list[Stamp]) -> None:
+        super().__init__(stream, MAGIC)
+        self._tables = self._records = 0
+        self._here: int | None = None
+        version = VERSION if any(stamp.version > PLAIN_VERSION for stamp in stamps) else 1
+        self._frame(b"H", dumps([version, [_pack(stamp) for stamp in stamps]]))
+
+    def begin(self, kind: str, table: str) -> None:
+        """Begin the next table."""
+        self._finish()
+        self._here = 0
+        self._tables += 1
+        self._frame(b"T", dumps([kind, table]))
+
+    def row(self, key: bytes, payload: bytes) -> None:
+        """Write the next record of the table, in key order."""
+        assert self._here is not None, "a record before the first table"
+        self._here += 1
+        self._frame(b"R", len(key).to_bytes(2, "big") + key + payload)
+
+    def _finish(self) -> None:
+        if self._here is not None:
+            self._frame(b"E", dumps([self._here]))
+            self._records += self._here
+            self._here = None
+
+    def end(self) -> Row:
+        """Write the trailer. Returns {tables, records, bytes}."""
+        self._finish()
+        self._frame(b"Z", dumps([self._tables, self._records, self._sha.digest()]))
+        return {"tables": self._tables, "records": self._records, "bytes": self._offset}
+
+
+class ExportReader(FrameReader):
+    """A reader of an export from a stream.
+
+    `stamps` are known at once, and `tables` ([kind, name] each) after `records` has ended. Keep nothing of an export before
+    that: `records` raises `BadFile` at the first thing that is wrong.
+    """
+
+    def __init__(self, stream: IO[bytes], name: str) -> None:
+        super().__init__(stream, name, MAGIC, "an export")
+        self.tables: list[list[str]] = []
+        body = self._header()
+        try:
+            version, rows = array(loads(body, ITEMS_MAX), 2)
+            if version not in range(1, VERSION + 1):
+                raise too_new(name, "export format", version, VERSION)
+            self.stamps = [_unpack(row) for row in array(rows)]
+        except CodecError as error:
+            raise self._bad(f"has an unreadable header: {error}", len(MAGIC)) from error
+        if (newest := max((stamp.version for stamp in self.stamps), default=0)) > FORMAT_VERSION:
+            raise too_new(name, "data of format", newest, FORMAT_VERSION)
+        kinds = [stamp.kind for stamp in self.stamps]
+        if kinds not in (["state"], ["log", "state"]):
+            raise self._bad(f"has the environments {kinds!r:.60}, which no peer has", len(MAGIC))
+
+    def records(self) -> Iterator[tuple[str, str, bytes, bytes]]:
+        """Yield (kind of the environment, table, key, payload) of each record, in the order of the file."""
+        in_table: int | None = None  # the number of records so far; None between tables
+        records = 0
+        last_key = b""
+        while True:
+            at = self._offset
+            frame, body = self._frame()
+            try:
+                match frame:
+                    case b"T" if in_table is None:  # a table begins
+                        in_table = 0
+                        last_key = b""
+                        kind, table = map(_text, array(loads(body, ITEMS_MAX), 2))
+                        self.tables.append([kind, table])
+                    case b"R" if in_table is not None:  # a record: the length of its key, the key, the payload
+                        key_end = 2 + int.from_bytes(body[:2], "big")
+                        key = body[2:key_end]
+                        # The import appends records to LMDB, which needs ascending keys of a limited length.
+                        # A body that ends within its key would pass for a shorter key.
+                        if not last_key < key or len(key) > MAX_KEY_BYTES or len(body) < key_end:
+                            raise CodecError(f"a record whose key does not follow the one before: {key!r:.40}")
+                        # Refuse a record that would take too much memory to decode. An item has at least one byte.
+                        # A table of the state is named TABLE@SLOT. `find_end` raises if there are too many items.
+                        if len(body) - key_end > ITEMS_MAX and table.partition("@")[0] in _CBOR_TABLES:
+                            find_end(body, key_end, ITEMS_MAX)
+                        in_table += 1
+                        records += 1
+                        last_key = key
+                        yield kind, table, key, body[key_end:]
+                    case b"E" if in_table is not None:  # the table ends
+                        if (said := loads(body, ITEMS_MAX)) != [in_table]:
+                            raise CodecError(f"the table has {in_table} records, its end says {said!r:.40}")
+                        in_table = None
+                    case b"Z" if in_table is None:  # the trailer
+                        # `_before` is the hash of all that precedes this frame.
+                        if loads(body, ITEMS_MAX) != [len(self.tables), records, self._before.digest()]:
+                            raise CodecError("the counts or the SHA-256 in the trailer are wrong")
+                        break
+                    case _:
+                        raise CodecError(f"a frame {frame!r} in the wrong place")
+            except CodecError as error:
+                raise self._bad(str(error), at) from error
+        self._end()
+
+
+def _text(value: Any) -> str:
+    if type(value) is not str:
+        raise CodecError(f"not a name: {value!r:.40}")
+    return value
+
+
+def _pack(stamp: Stamp) -> list[Any]:
+    row = [stamp.kind, stamp.cluster, stamp.gid, stamp.peer, stamp.incarnation]
+    return [*row, stamp.engine, stamp.generation, stamp.version]
+
+
+def _unpack(value: Any) -> Stamp:
+    row = array(value, len(_STAMP_TYPES))
+    if not all(type(item) is kind for item, kind in zip(row, _STAMP_TYPES, strict=True)) or len(row[1]) != 16:
+        raise CodecError(f"not a stamp: {row!r:.80}")
+    return Stamp(*row)
+
+
+# --- new directories -------------------------------------------------------------------------------------------------
+
+BATCH_ROWS = 4096
+BATCH_BYTES = 8 << 20
+"""How much is written in one transaction."""
+
+UNFINISHED = ".shardkv-unfinished" + TEMPORARY_SUFFIX
+"""What has this after its name is removed without a question. So it must be no name that people give."""
+
+Record = tuple[str, bytes, bytes]
+"""Table, key, payload."""
+
+
+@contextmanager
+def new_directory(
+    path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None, like: Path | None = None
+) -> Iterator[Path]:
+    """Yield a directory to fill.
+
+    Without an error it is then verified, synced, and renamed to `path`; after an error nothing is left. Raises `CannotOpen`
+    if `path` exists, or what was written is not fine. `admit` gets the verified directory before it has its name, and may
+    refuse it. For `like`, see `inheriting_owner`.
+    """
+    must_be_new(path)
+    try:
+        make_directory(path.parent)
+    except OSError as error:
+        raise CannotOpen(f"{path} cannot be created: {error}") from error
+    temporary = path.with_name(path.name + UNFINISHED)
+    with locked_directory(path.parent):
+        try:
+            shutil.rmtree(temporary, ignore_errors=True)
+            with inheriting_owner(temporary, like=like):
+                temporary.mkdir(0o700)
+            yield temporary
+            if check and (findings := verify_peer(temporary).findings):
+                raise CannotOpen(f"{path} would be damaged: {'; '.join(findings[:3])}")
+            admit(temporary)
+            for lock in temporary.glob("*/lock.mdb"):
+                lock.unlink()
+            sync_directory(temporary)
+            must_be_new(path)
+            temporary.rename(path)
+            sync_directory(path.parent)
+        except OSError as error:
+            raise CannotOpen(f"{path} cannot be created: {error}") from error
+        finally:
+            with suppress(OSError):
+                shutil.rmtree(temporary)
+
+
+def must_be_new(path: Path) -> None:
+    """Raise `CannotOpen` if something has this name."""
+    if path.exists() or path.is_symlink():
+        raise CannotOpen(f"{path} exists already: nothing is overwritten")
+
+
+def make_environment(
+    directory: Path,
+    stamp: Stamp,
+    tables: tuple[str, ...],
+    records: Iterable[Record],
+    finish: Callable[[WriteTxn], None] | None = None,
+) -> int:
+    """Create `directory`/<kind> with these records, which come table by table and in the order of their keys. The
+    stamp keeps its format, unless that is no longer written; stamps among the records are ignored. `finish` gets the
+    last transaction. Returns how many records there are."""
+    path = directory / stamp.kind
+    ours = replace(stamp, engine="lmdb", generation=GENERATION, version=max(stamp.version, PLAIN_VERSION))
+    LmdbEngine.create(path, tables, ours, lambda txn: None)
+    engine = LmdbEngine.open(path, tables, ours)
+    count = 0
+    try:
+        source = iter(records)
+        more = True
+        while more:
+            with engine.write() as txn:
+                written, more = _some(txn, source)
+            count += written
+        if finish is not None:
+            with engine.write() as txn:
+                finish(txn)
+    finally:
+        engine.close()
+    return count
+
+
+def _some(txn: WriteTxn, source: Iterator[Record]) -> tuple[int, bool]:
+    size = rows = 0
+    for table, key, payload in source:
+        rows += 1
+        if (table, key) == ("meta", KEY):
+            continue
+        # "meta" already has the new stamp, and keys that sort before it cannot be appended.
+        txn.put(table, key, payload, append=table != "meta")
+        size += len(key) + len(payload)
+        if rows >= BATCH_ROWS or size >= BATCH_BYTES:
+            return rows, True
+    return rows, False
+
+
+# --- export, import, copy --------------------------------------------------------------------------------------------
+
+
+def _must_be_intact(directory: Path) -> None:
+    for path in environments(directory).values():
+        for finding in structure_findings(path):
+            raise CannotOpen(f"{directory}: {finding}")
+
+
+def _halves(view: View) -> dict[str, ReadTxn]:
+    return {"state": view.meta} if view.log is None else {"log": view.log, "state": view.meta}
+
+
+def export_peer(directory: Path, file: Path) -> Row:
+    """Write a peer's directory to the new `file`, and sync it. Returns {file, tables, records, bytes, applied}: the
+    state is as of the index `applied`, null for a kvsrv. Raises `StoreError`; then there is no file."""
+    must_be_new(file)
+    _must_be_intact(directory)
+    temporary = file.with_name(f"{file.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
+    try:
+        with inheriting_owner(temporary):
+            temporary.touch(0o600, exist_ok=False)
+        with temporary.open("wb") as stream:
+            with open_peer(directory) as peer, peer.view() as view:
+                halves = _halves(view)
+                applied = None if view.log is None else read_applied(view.meta)[0].index
+                writer = ExportWriter(stream, [peer.stamps[kind] for kind in halves])
+                for kind, txn in halves.items():
+                    for table in peer.engines[kind].tables:
+                        writer.begin(kind, table)
+                        for key, payload in txn.scan(table):
+                            writer.row(key, payload)
+                totals = writer.end()
+            stream.flush()
+            sync_descriptor(stream.fileno())
+        os.link(temporary, file)  # a rename would replace a file
+        sync_directory(file.parent)
+    except OSError as error:
+        raise CannotOpen(f"{file} cannot be written: {error}") from error
+    finally:
+        temporary.unlink(missing_ok=True)
+    return {"file": str(file), **totals, "applied": applied}
+
+
+def import_peer(
+    file: Path, directory: Path, cluster: bytes | None = None, admit: Callable[[Path], None] = lambda made: None
+) -> Row:
+    """Create `directory` from an export, as a peer of `cluster`, or of its own one. Returns {directory, records}. See
+    `new_directory` for `admit`. Raises `NotThere`, `BadFile`, `StoreError`; then there is no directory."""
+    old = _is_old_export(file)
+    with _opened(file) as stream:
+        reader = ExportReader(stream, str(file))
+        with_log = len(reader.stamps) == 2
+        kinds = groupby(reader.records(), key=itemgetter(0))
+        count = 0
+        expected: list[list[str]] = []
+        # `verify_peer` refuses the format of the first release, which also had other tables.
+        with new_directory(directory, check=not old, admit=admit) as made:
+            for stamp in reader.stamps:
+                tables = tables_of(stamp, with_log=with_log)
+                if old and stamp.kind == "state":
+                    tables = state_tables_of(stamp.gid, with_log=with_log)
+                expected += [[stamp.kind, table] for table in tables]
+                stamp = replace(stamp, cluster=cluster or stamp.cluster)
+                _, rows = next(kinds, ("", iter(())))
+                count += make_environment(made, stamp, tables, _known_tables(file, stamp.kind, tables, rows))
+            for kind, _ in kinds:
+                raise BadFile(f"{file} has more records of {kind}/ at its end")
+            if sorted(reader.tables) != sorted(expected):
+                raise BadFile(f"{file} does not have each table of a peer once")
+    return {"directory": str(directory), "records": count}
+
+
+def is_export(file: Path) -> bool:
+    """Return whether this is a file that begins like an export."""
+    return begins_with(file, MAGIC)
+
+
+def count_records(file: Path) -> int:
+    """Check the frames of an export. Only an import checks what is in its records. Raises as `ExportReader`."""
+    with _opened(file) as stream:
+        return sum(1 for _ in ExportReader(stream, str(file)).records())
+
+
+def _is_old_export(file: Path) -> bool:
+    """Return whether the first release wrote an export.
+
+    The first record of a shard says so. A peer without one has no keys, so the end of its export is near, where all tables
+    are known.
+    """
+    with _opened(file) as stream:
+        reader = ExportReader(stream, str(file))
+        stamp = reader.stamps[-1]
+        # The first release wrote no higher version. A low one proves nothing: later releases write it too.
+        if stamp.version > STAMP_MAX:
+            return False
+        for _, table, _, payload in reader.records():
+            if table.partition("@")[0] == "shards":
+                return payload[:1] == SHARD_RECORD
+        tables = {table for kind, table in reader.tables if kind == "state"}
+        return tables == set(state_tables_of(stamp.gid, with_log=len(reader.stamps) == 2))
+
+
+@contextmanager
+def _opened(file: Path) -> Iterator[IO[bytes]]:
+    try:
+        stream = file.open("rb")
+    except OSError as error:
+        raise NotThere(f"{file} cannot be read: {error.strerror}") from error
+    with stream:
+        yield stream
+
+
+def _known_tables(
+    file: Path, kind: str, tables: tuple[str, ...], rows: Iterable[tuple[str, str, bytes, bytes]]
+) -> Iterator[Record]:
+    for found, table, key, payload in rows:
+        if found != kind or table not in tables:
+            raise FormatMismatch(f"{file} has the table {table!r:.60} in {found}/, this program does not know it")
+        yield table, key, payload
+
+
+def copy_peer(directory: Path, new: Path) -> Row:
+    """Copy a peer's directory to `new`, without unused space. Returns {directory, records}. Raises `StoreError`; then
+    there is no `new`."""
+    _must_be_intact(directory)
+    count = 0
+    with new_directory(new) as made, open_peer(directory) as peer, peer.view() as view:
+        for kind, txn in _halves(view).items():
+            tables = peer.engines[kind].tables
+            records = ((table, key, payload) for table in tables for key, payload in txn.scan(table))
+            count += make_environment(made, peer.stamps[kind], tables, records)
+    return {"directory": str(new), "records": count}
+
+
+# --- a cluster from exports ------------------------------------------------------------------------------------------
+
+NO_FLOOR = (
+    f"is from a cluster below level {features.FLOORS} (`shardkv upgrade`): the new one will give out again the versions "
+    "and lock tokens that came after the export, and it is not checked that the exports fit together"
+)
+OF_FOLDER = (
+    "is from a folder of `shardkv.open`, and becomes a folder again. It will reuse the versions and lock tokens that came "
+    "after the export; `shardkv backup --folder` and `shardkv restore` avoid that"
+)
+
+
+def restore_peer(file: Path, directory: Path) -> Row:
+    """Create `directory` from an export, as a peer of the new cluster in its folder. Returns {directory, records,
+    cluster}. Raises `NotThere`, `StoreError`; then there is no directory. A peer of the first release stays as it was,
+    until `shardkv upgrade` makes a cluster of its folder. A folder of `shardkv.open` stays a folder."""
+    with _opened(file) as stream:
+        stamp = ExportReader(stream, str(file)).stamps[0]
+    # A folder of `shardkv.open` has a cluster id of zeros.
+    if (is_old := _is_old_export(file)) or not any(stamp.cluster):
+        warning = f"{file} {NO_FLOOR if is_old else OF_FOLDER}"
+        return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
+    folder = directory.parent
+    name = peer_name(stamp.gid, stamp.peer)
+    # `shardkv up` finds a peer's directory by that name.
+    if directory.name != name:
+        raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
+    manifest = _manifest_for(file, folder, stamp)
+    # The controllers' level is the cluster's. They are imported first, and leave this origin if it has floors.
+    has_floor = manifest.origin.kind == "import" or level_of(stamp.version) >= features.FLOORS
+    if has_floor:
+        _must_be_stopped(folder, manifest)
+
+    def admit(made: Path) -> None:
+        """Write the manifest before the peer gets its name.
+
+        After a crash, no peer may be there that `up` would start without its floor.
+        """
+        with open_peer(made) as peer, peer.view() as view:
+            new = _with_peer(manifest, folder, peer, view)
+        write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
+
+    imported = import_peer(file, directory, manifest.cluster, admit)
+    return {**imported, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
+
+
+def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
+    """Return the manifest in `folder`, or a new one. Raise `CannotOpen` if the export may not join that cluster."""
+    try:
+        manifest = read_manifest(folder)
+    except SettingsError as error:
+        raise CannotOpen(str(error)) from error
+    # The controllers, group 0, come first: the groups are checked against their configurations.
+    if manifest is None and stamp.gid:
+        raise CannotOpen(f"{folder} has no cluster.toml yet: import the controllers (server-0-0 and on) first")
+    # `published`: the imported controllers bring their configuration, so `shardkv up` must not make a first one.
+    manifest = manifest or Manifest(new_cluster_id(), published=True)
+    # The peer would join its old cluster, and not a new one.
+    if manifest.cluster == stamp.cluster:
+        raise CannotOpen(
+            f"{file} is from the cluster in {folder}: import it into another folder, or give --same-cluster"
+        )
+    # The origin's name is the id of the cluster that the earlier exports came from.
+    if manifest.origin.kind == "import" and manifest.origin.name != stamp.cluster.hex():
+        raise CannotOpen(f"{file} does not fit the exports in {folder}: it is from another cluster")
+    return manifest
+
+
+def _must_be_stopped(folder: Path, manifest: Manifest) -> None:
+    """Raise `CannotOpen` if a peer of the cluster runs.
+
+    Running controllers would lead clients to the new peer before it has its floor.
+    """
+    for name in manifest.names():
+        if has_owner(folder / name / "state"):
+            raise CannotOpen(
+                f"{folder / name} runs: stop its cluster with `shardkv down`, import, and run `shardkv up`"
+            )
+
+
+def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:
+    """Return the manifest of a cluster that waits for its floor.
+
+    Raises `CannotOpen` unless the new peer in `made` fits the others in its folder.
+    """
+    peers = {gid: [made.parent / name for name in manifest.names(gid)] for gid in manifest.groups}
+    # The manifest also names members that are not imported yet. The new peer still has its temporary name.
+    there = {gid: [path for path in paths if (path / "state").is_dir()] for gid, paths in peers.items()}
+    there[stamp.gid].append(made)
+    fit = fit_of(there)
+    if fit.why:
+        raise CannotOpen(
+            f"{file} does not fit the exports in {made.parent}: {fit.why}. They are from different moments: "
+            "export a stopped cluster, or use `shardkv backup`"
+        )
+    # The first `up` computes the floor from this change number. So it must not fall below that of an earlier import, as it
+    # would if `fit` knows none.
+    num = max(fit.num, manifest.origin.number if manifest.origin.kind == "import" else 0)
+    return replace(
+        manifest, source=str(Origin("import", stamp.cluster.hex(), num)), shards=fit.shards or manifest.shards
+    )
+
+
+def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> Manifest:
+    """Return the manifest with the group of this peer, as the peer knows it."""
+    from shardkv.tools.cluster.processes import free_ports  # which loads Trio
+
+    gid, number = peer.stamp.gid, peer.stamp.peer
+    members = _membership(view, peer.stamp)
+    # Without `created`, `shardkv up` would try to make new directories for the group.
+    group = manifest.groups.get(gid) or GroupSpec((), (), created=True)
+    # Exports of one group may differ about its members. Those that were imported stay, and those of this one come.
+    known = {**dict(members.voters), **dict(members.learners), **group.incarnation_by_peer}
+    # A member that this peer knows as removed stays only if its directory was imported.
+    known = {
+        member: incarnation
+        for member, incarnation in known.items()
+        if not members.has_removed(member) or (folder / peer_name(gid, member)).exists()
+    }
+    # Whatever the others say, the manifest must match this disk's stamp.
+    known[number] = peer.stamp.incarnation
+    # The ports of stopped peers would look free.
+    used_ports = {int(text.rpartition(":")[2]) for other in manifest.groups.values() for text in other.addresses}
+    ports = iter(free_ports(len(known), frozenset(used_ports)))
+    numbers = tuple(sorted(known))
+    addresses = tuple(group.address_by_peer.get(member) or f"127.0.0.1:{next(ports)}" for member in numbers)
+    group = replace(group, addresses=addresses, incarnations=tuple(map(known.__getitem__, numbers)), numbers=numbers)
+    manifest = manifest.with_group(gid, group)
+    # A shard group shows the number of shards, and a controller the kind of the controllers' store.
+    if gid:
+        return replace(manifest, shards=view.machine.shard_count(view.state))
+    return replace(manifest, store="kvraft" if view.log is not None else "kvsrv")
+
+
+def _membership(view: View, stamp: Stamp) -> Membership:
+    """Return the latest membership that the peer knows."""
+    if view.log is None:  # a kvsrv is its only member
+        return Membership((Member(stamp.peer, stamp.incarnation),))
+    base, membership = read_base(view.log)
+    for entry in read_entries(view.log, base.index + 1):
+        if entry.kind is EntryKind.MEMBERSHIP:
+            membership = unpack_membership(loads(entry.data))
+    return membership

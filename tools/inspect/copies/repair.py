@@ -1,0 +1,471 @@
+"""Copy what is readable in a damaged peer's directory to a new one.
+
+Some damage loses nothing, and is repaired at once:
+
+    whole         unused pages or the stored time are damaged, or the installation of a snapshot was interrupted
+    drop-state    the state is damaged and the log is not: the new state is empty. The peer fills it from its log, or with a
+                  snapshot if the beginning of the log is compacted
+
+Everything else needs `unsafe`, because any stored entry may be committed. The new peer is then *recovering*: it does
+not vote until it has the entries up to `recover_to` again. The first of these ways is taken that gives a sound
+directory:
+
+    cut           the state is intact: the log is cut off before its first damaged entry
+    replay        the log is intact from entry 1 on: the new state is empty, and the log fills it
+    empty         neither is: only term, vote and journal stay, the rest comes as a snapshot
+
+Term and vote are never made up. If they cannot be read, the peer cannot be repaired. `recover_to` is the last entry
+that was there. If its term cannot be read, it gets the term of the hard state. If the end of the log is unknown, it
+gets a later term than any that this peer has seen: the leader of such a term was elected without this peer's vote. A peer
+that went back in time keeps [0, 0], and goes on waiting for its leader to name the position.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeVar
+
+from shardkv.raftlog.codec import CodecError, dumps, loads_stored, unpack_entry
+from shardkv.raftlog.group_clock import StoredTime
+from shardkv.raftlog.storage import (
+    EMPTY,
+    JournalRecord,
+    fill_state,
+    read_applied,
+    read_base,
+    read_boot,
+    read_clock,
+    read_hard,
+    read_intent,
+    read_journal,
+    read_slot,
+    went_back,
+    write_base,
+    write_clock,
+    write_hard,
+    write_journal,
+)
+from shardkv.raftlog.types import REPAIRED, ZERO, HardState, LogId, Membership, Mode
+from shardkv.store.data_file import check_meta_pages, read_file_sizes
+from shardkv.store.directory import DATA_FILE, has_owner, inheriting_owner, sync_file
+from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.stamp import Stamp, TooNew, read_stamp
+from shardkv.tools.inspect.copies.export import Record, make_environment, must_be_new, new_directory
+from shardkv.tools.inspect.disk.peer_directory import environments, structure_findings, tables_of
+from shardkv.tools.inspect.disk.verify import record_name, verify_peer
+from shardkv.tools.inspect.messages.disk_facts import NO_STATE
+from shardkv.tools.inspect.stopped_peer_guard import Started, watching
+from shardkv.tools.inspect.text.formatting import Row, position
+
+SUMMARY_FILE = "repair.json"
+SAFE = ("whole", "drop-state")
+"""The ways that lose nothing."""
+BAD = (StoreError, CodecError)
+
+T = TypeVar("T")
+
+
+@dataclass
+class Half:
+    """One environment of the damaged peer. `bad`: what cannot be read, by table."""
+
+    kind: str
+    engine: LmdbEngine
+    stamp: Stamp
+    bad: dict[str, list[str]] = field(default_factory=dict)
+    broken: set[str] = field(default_factory=set)
+    """Tables that cannot be read to their end."""
+
+
+@dataclass
+class Survey:
+    """What can still be read of the damaged peer. `last` is the index of its last entry, and `last_id` the position
+    if that can be read. `good` is the last entry that follows `base` without a gap. `at_applied`: the log has the
+    entry at `applied`."""
+
+    hard: HardState
+    boot: int
+    base: tuple[LogId, Membership] | None
+    applied: tuple[LogId, Membership] | None
+    intent: tuple[LogId, Membership] | None
+    last: int = 0
+    last_id: LogId | None = None
+    good: LogId = ZERO
+    at_applied: bool = False
+    clock: StoredTime | None = None
+
+
+@dataclass
+class RepairPlan:
+    """What the new directory gets: the entries after `base` up to `last`, and the state if `state` is true.
+    `dropped` names what is left out."""
+
+    way: str
+    base: tuple[LogId, Membership]
+    last: int
+    state: bool
+    hard: HardState
+    dropped: list[str] = field(default_factory=list)
+
+
+def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
+    """Create `new`. Returns what was done, as in `new`/repair.json. Raises `CannotOpen` if nothing can be repaired, or
+    only with `unsafe`; then there is no `new`."""
+    paths = environments(directory)
+    if "log" not in paths:
+        raise CannotOpen(f"{directory} has no log, and so no group to get its data from: restore a copy")
+    if any(has_owner(path) for path in paths.values()):
+        raise CannotOpen(f"{directory} is in use: stop its peer first")
+    must_be_new(new)
+    with ExitStack() as stack:
+        # Only this block reads the peer's databases. The rest works on copies.
+        with watching(paths.values()) as stopped:
+            # The peer has started since the check above.
+            if not stopped:
+                raise Started(directory)
+            # An older commit may have an older term and vote, with which the peer could vote twice.
+            if unclear := _unclear_commit(paths["log"]):
+                raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
+            page_damage = {kind: structure_findings(path) for kind, path in paths.items()}
+            # Unlike term and vote, a state can be filled again. So here an unclear commit is only a loss.
+            unclear_state = _unclear_commit(paths["state"])
+            halves = _halves(stack, paths, new.absolute().parent)
+        survey = _survey(directory, halves)
+        losses = [text for half in halves.values() for texts in half.bad.values() for text in texts]
+        losses += unclear_state
+        last_error = ""
+        for plan in _plans(survey, halves, losses):
+            if plan.way not in SAFE and not unsafe:
+                # Without a damaged record, the way "whole" was tried first, and its error is the reason.
+                why = losses[0] if losses else last_error or "log and state do not fit together"
+                raise CannotOpen(f"{directory}: {why}: to repair the rest, give --unsafe")
+            summary = _summary(directory, plan, survey, losses, page_damage)
+            try:
+                _make(halves, survey, plan, new, summary, paths["log"])
+            except BAD as error:
+                last_error = str(error)  # the next plan keeps less, and may leave the damage out
+                continue
+            return summary
+        raise CannotOpen(f"{directory} cannot be repaired: {last_error}")
+
+
+# --- reading what is left --------------------------------------------------------------------------------------------
+
+
+def _unclear_commit(path: Path) -> list[str]:
+    """Return why the meta pages of an environment do not say which commit is the last one. The list is empty if they do."""
+    try:
+        read_file_sizes(path)
+        check_meta_pages(path)
+    except DamagedFile as error:
+        return [f"{path.name}/: {error}"]
+    return []
+
+
+def _stamp_of(copy: Path, path: Path) -> Stamp | None:
+    """Return the stamp of the environment at `path`, read from its copy, or None if it is damaged. Raises `TooNew`."""
+    try:
+        with closing(LmdbEngine.open_readonly(copy, ("meta",))) as probe, probe.read() as txn:
+            return read_stamp(txn, str(path))
+    except TooNew as newer:
+        # A newer format is no damage, and must not be repaired away. The user does not know the copy's path.
+        raise TooNew(str(newer).replace(str(copy), str(path))) from newer
+    except BAD:
+        return None
+
+
+def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, Half]:
+    """Open both environments as copies that are as long as their meta pages say."""
+    with inheriting_owner(*reversed(beside.parents), beside):
+        beside.mkdir(0o700, parents=True, exist_ok=True)
+    engines: dict[str, LmdbEngine] = {}
+    stamps: dict[str, Stamp] = {}
+    halves: dict[str, Half] = {}
+    copies = {}
+    for kind, path in paths.items():
+        copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=".repair-", dir=beside)))
+        shutil.copyfile(path / DATA_FILE, copies[kind] / DATA_FILE)
+        shape = read_file_sizes(path)
+        # LMDB maps the file, so reading beyond the end of a truncated one would kill the process with SIGBUS.
+        os.truncate(copies[kind] / DATA_FILE, max(shape.size_bytes, shape.needed_bytes))
+        if (stamp := _stamp_of(copies[kind], path)) is not None:
+            stamps[kind] = stamp
+    if not stamps:
+        raise CannotOpen("neither log/ nor state/ says whose it is: both stamps are unreadable")
+    known = next(iter(stamps.values()))
+    for kind, path in copies.items():
+        stamp = stamps.get(kind, replace(known, kind=kind))
+        # Each half raises its format version by itself, so those of one peer may differ.
+        if replace(stamp, kind="", version=0) != replace(known, kind="", version=0):
+            raise CannotOpen("log/ and state/ belong to two peers: copy the right half first")
+        stamps[kind] = stamp
+        bad: dict[str, list[str]] = {}
+        tables = tables_of(stamp, with_log=True)
+        try:
+            engines[kind] = LmdbEngine.open_readonly(path, tables)
+        except BAD as error:
+            if kind == "log":
+                raise CannotOpen(
+                    f"log/ is unreadable, and with it the vote: use `shardkv peer replace` ({error})"
+                ) from error
+            # A state can be filled again. An empty one stands in, so that the survey can go on.
+            bad["meta"] = [f"state/ cannot be opened: {error}"]
+            LmdbEngine.create(path / "empty", tables, stamp, fill_state)
+            engines[kind] = LmdbEngine.open_readonly(path / "empty", tables)
+        stack.callback(engines[kind].close)
+        halves[kind] = Half(kind, engines[kind], stamp, bad)
+    return halves
+
+
+def _or_none(read: Callable[[], T]) -> T | None:
+    try:
+        return read()
+    except BAD:
+        return None
+
+
+def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
+    """Read all that is left, and note the damage in `halves`. Raise `CannotOpen` if term and vote are unknown."""
+    log, state = halves["log"], halves["state"]
+    with log.engine.read() as txn, state.engine.read() as meta:
+        try:
+            hard = read_hard(txn)
+        except BAD as error:
+            raise CannotOpen(f"{directory}: term and vote are unknown ({error}): use `shardkv peer replace`") from error
+        base = _or_none(lambda: read_base(txn))
+        applied = _or_none(lambda: read_applied(meta)[:2])
+        slot = _or_none(lambda: read_slot(meta))
+        survey = Survey(hard, _or_none(lambda: read_boot(txn)) or 0, base, applied, _or_none(lambda: read_intent(txn)))
+        survey.clock = _or_none(lambda: read_clock(txn, survey.boot))
+        # The intent is the position of a snapshot that is being installed. If the state is already there, only the log's
+        # base is left to move, as the peer's next start would do.
+        if survey.intent is not None and applied is not None and survey.intent[0] == applied[0]:
+            survey.base = survey.intent
+    for half in halves.values():
+        for table in half.engine.tables:
+            # A state has two sets of tables, NAME@0 and NAME@1, and `slot` says which is in use. The other has at most a
+            # part of a snapshot, so damage in it loses nothing.
+            # If `slot` cannot be read, either may be in use.
+            is_unused = half.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
+            if not is_unused:
+                _walk(half, table, survey)
+    # The walk misses a record that is absent or cannot be decoded. A peer can do without boot, intent and clock.
+    required = {"base": survey.base, "applied": survey.applied, "slot": slot}
+    for name, value in required.items():
+        if value is None:
+            half = log if name == "base" else state
+            half.bad.setdefault("meta", []).append(f"{half.kind}/meta, record {name}: missing or unreadable")
+    return survey
+
+
+def _walk(half: Half, table: str, survey: Survey) -> None:
+    """Read every record of a table. Notes what is damaged, and for the log how far its entries are good."""
+    is_log = table == "entries"
+    survey.good = survey.base[0] if is_log and survey.base else survey.good
+    bad: list[str] = []
+    try:
+        for key, payload in half.engine.salvage(table):
+            if is_log:
+                problem = _entry(survey, key, payload)
+            elif (half.kind, table, key) == ("log", "meta", b"clock"):
+                continue  # it promises nothing, and the leader tells the time again
+            else:
+                problem = "its checksum is wrong" if payload is None else ""
+            if problem:
+                bad.append(f"{record_name(half.kind, table, key)}: {problem}")
+    except StoreError as error:
+        half.broken.add(table)
+        bad.append(f"{half.kind}/{error}")
+    if bad:
+        half.bad.setdefault(table, []).extend(bad)
+
+
+def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
+    """Add the next record of the log to the survey. Return what is wrong with it, or ""."""
+    index = int.from_bytes(key, "big")
+    survey.last = index
+    # The key shows how far the log went, even if the entry's term cannot be read.
+    survey.last_id = None
+    if payload is None:
+        return "its checksum is wrong"
+    try:
+        at = unpack_entry(loads_stored(payload)).id
+    except CodecError as error:
+        return str(error)
+    if at.index != index:
+        return f"it has entry {at.index}"
+    survey.last_id = at
+    if survey.base is not None and index <= survey.base[0].index:
+        return ""  # compacted but kept for peers that are behind, or left by the installation of a snapshot
+    follows_good = at.index == survey.good.index + 1 and at.term >= survey.good.term
+    if follows_good:
+        survey.good = at
+        # The good entries reach the state, so a cut can keep both.
+        if survey.applied is not None and at == survey.applied[0]:
+            survey.at_applied = True
+        return ""
+    if survey.base is None and survey.good == ZERO and at.index > 1:
+        # Without the base, a log that does not begin at entry 1 may be compacted, so its entries are not to blame. Once
+        # `good` has moved, the log did begin there, and this is a real gap. No entry has the index 0.
+        return ""
+    return f"it follows {position(survey.good)}"
+
+
+# --- deciding --------------------------------------------------------------------------------------------------------
+
+
+def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterator[RepairPlan]:
+    """Yield the plans to try, beginning with the one that keeps the most."""
+    hard = survey.hard
+    base = survey.base
+    # `_survey` counts a missing `base` as damage of the log, and a missing `applied` as damage of the state. So for
+    # "whole", "drop-state" and "cut", the tests for None only narrow the types.
+    if not losses and base is not None:
+        yield RepairPlan("whole", base, survey.good.index, True, hard)
+    if halves["state"].bad and not halves["log"].bad and base is not None:
+        dropped = ["state/: the log or the group fills it again"]
+        yield RepairPlan("drop-state", base, survey.good.index, False, hard, dropped)
+
+    # The other ways may drop committed entries, so the peer must not vote until it has them again.
+    to = _recover_to(survey, is_broken="entries" in halves["log"].broken)
+    recovering = replace(hard, mode=Mode.RECOVERING, recover_to=to)
+    if not halves["state"].bad and survey.applied is not None:
+        yield _cut_plan(survey, survey.applied, recovering)
+    # Only a log that was never compacted, and has entries, can rebuild the state alone.
+    # Damage in its other tables, such as the journal, does not hinder that.
+    if base is not None and base[0] == ZERO and not halves["log"].bad.get("entries") and survey.last:
+        commit = min(hard.commit, survey.last)
+        dropped = ["state/: the log fills it again"]
+        yield RepairPlan("replay", base, survey.last, False, replace(recovering, commit=commit), dropped)
+    dropped = ["log/entries and state/: they come from the leader"]
+    yield RepairPlan("empty", (ZERO, EMPTY), 0, False, replace(recovering, commit=0), dropped)
+
+
+def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
+    """Return the position that the peer must reach before it votes. `is_broken`: its log cannot be read to the end."""
+    hard = survey.hard
+    if went_back(hard):  # only its leader can name the position
+        return ZERO
+    stored = [record[0] for record in (survey.base, survey.applied) if record]
+    index = max(survey.last, hard.commit, hard.recover_to.index, *(at.index for at in stored))
+    # If another record names an index after the last entry, the log may have lost its end.
+    # A log without entries has none to compare with: it may be compacted to its end.
+    end_is_unknown = is_broken or index > survey.last > 0
+    if end_is_unknown:  # the leader of a later term was elected without this peer's vote
+        to = LogId(hard.term + 1, index)
+    elif survey.last_id is not None:
+        to = survey.last_id
+    else:  # no entry has a later term than the hard state
+        to = LogId(hard.term, index)
+    # Never ask for less than an earlier, unfinished recovery did, or than the base and the state prove.
+    to = max(to, hard.recover_to, *stored)
+    return LogId(to.term, max(to.index, index))
+
+
+def _cut_plan(survey: Survey, applied: tuple[LogId, Membership], recovering: HardState) -> RepairPlan:
+    """Return the plan that keeps the state, and the log up to its first damaged entry."""
+    base = survey.base
+    # A state that is right at the base needs no entry to reach it.
+    if base is not None and (survey.at_applied or base[0] == applied[0]):
+        last = survey.good.index
+    else:  # the good entries do not reach the state, so an empty log begins there
+        base = applied
+        last = applied[0].index
+    # Compacted entries are committed, and the commit index must not point beyond the cut.
+    commit = max(base[0].index, min(survey.hard.commit, last))
+    dropped = [f"log/entries: those after {last}, up to {survey.last}"] if survey.last > last else []
+    return RepairPlan("cut", base, last, True, replace(recovering, commit=commit), dropped)
+
+
+def _summary(directory: Path, plan: RepairPlan, survey: Survey, losses: list[str], found: dict[str, list[str]]) -> Row:
+    marked = plan.hard.mode is Mode.RECOVERING
+    return {
+        "source": directory.name,
+        "time_ms": time.time_ns() // 1_000_000,
+        "way": plan.way,
+        "term": plan.hard.term,
+        "vote": plan.hard.vote,
+        "commit": plan.hard.commit,
+        "base": list(plan.base[0]),
+        "last": plan.last,
+        "last_before": survey.last,
+        "state": "kept" if plan.state else "dropped",
+        "intent": None if survey.intent is None else list(survey.intent[0]),
+        "mode": plan.hard.mode.name.lower(),
+        "recover_to": list(plan.hard.recover_to) if marked else None,
+        "dropped": plan.dropped,
+        "damage": losses,
+        "pages": [text for texts in found.values() for text in texts],
+    }
+
+
+# --- making ----------------------------------------------------------------------------------------------------------
+
+
+def _make(halves: dict[str, Half], survey: Survey, plan: RepairPlan, new: Path, summary: Row, like: Path) -> None:
+    with new_directory(new, check=False, like=like) as made:
+        log, state = halves["log"], halves["state"]
+        base, _ = plan.base
+        kept = _kept_log(log, base.index + 1, plan.last)
+        make_environment(made, log.stamp, log.engine.tables, kept, lambda txn: _finish_log(txn, plan, survey, summary))
+        rows: Iterator[Record] = _kept_state(state) if plan.state else iter(())
+        make_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else fill_state)
+        findings = verify_peer(made).findings
+        # NO_STATE is an empty state beside a compacted log. "drop-state" intends that: the group sends a snapshot.
+        if findings and not (plan.way == "drop-state" and findings == [NO_STATE]):
+            raise CannotOpen(f"the result would be damaged: {findings[0]}")
+        with inheriting_owner(made / SUMMARY_FILE):
+            (made / SUMMARY_FILE).write_text(json.dumps(summary, indent=2) + "\n")
+        sync_file(made / SUMMARY_FILE)
+
+
+def _kept_log(half: Half, first: int, last: int) -> Iterator[Record]:
+    yield from _good(half, "journal")
+    for table, key, payload in _good(half, "entries"):
+        if first <= int.from_bytes(key, "big") <= last:
+            yield table, key, payload
+
+
+def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -> None:
+    hard = plan.hard
+    if plan.way not in SAFE:
+        # A start takes a log that ends before `log_end` for a loss, so that must follow the cut. `highest` bounds what the
+        # peer may have acknowledged, so it never falls.
+        last = txn.last("entries")
+        ends = plan.base[0] if last is None else unpack_entry(loads_stored(last[1])).id
+        hard = replace(hard, log_end=ends, highest=max(hard.highest, hard.recover_to, ends))
+    write_hard(txn, hard)
+    write_base(txn, *plan.base)
+    # If the number of starts cannot be read, the journal still has it in its lines.
+    boot = survey.boot or max((record.boot for record in read_journal(txn)), default=0)
+    txn.put("meta", b"boot", dumps(boot))
+    write_clock(txn, survey.clock, boot)
+    write_journal(txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIRED}{plan.way}", plan.hard.term, None)])
+
+
+def _kept_state(half: Half) -> Iterator[Record]:
+    """Yield the records of the table meta and the slot in use.
+
+    The other slot has at most a part of a snapshot, which is sent again.
+    """
+    with half.engine.read() as txn:
+        slot = read_slot(txn)
+    for table in half.engine.tables:
+        if not table.endswith(f"@{1 - slot}"):
+            yield from _good(half, table)
+
+
+def _good(half: Half, table: str) -> Iterator[Record]:
+    with suppress(StoreError):
+        for key, payload in half.engine.salvage(table):
+            if payload is not None:
+                yield table, key, payload

@@ -1,0 +1,110 @@
+"""What an entry says of leaders, members, moves and configurations. `survey` and `traces` have no decoder of their own."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+from shardkv.ctrler.config_store import CURRENT, NEXT, config_key, unpack_change, unpack_config, unpack_past
+from shardkv.ctrler.repairs import REPAIRS, unpack_repairs
+from shardkv.machine.kv_machine import Control
+from shardkv.raftlog.codec import CodecError, pack_membership
+from shardkv.raftlog.machine import Operation, decode_operations
+from shardkv.raftlog.types import Entry, EntryKind
+from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
+from shardkv.tools.inspect.messages.configs import config_record_of
+from shardkv.tools.inspect.messages.json_lines import ConfigRecord, Elected, Logged, Members, Move, NewEpoch, Repaired
+from shardkv.wire.protocol import (
+    DeleteShard,
+    Freeze,
+    Install,
+    InstallChunk,
+    ListShards,
+    LiveChunk,
+    Put,
+    decode_command,
+    prefixes,
+    split_epoch,
+)
+
+PAST = config_key(0)[: -len("0" * 15)].encode()
+"""The prefix of the keys under which the controllers keep old configurations."""
+PROBE = "probe"
+"""The step of a chunk without rows, which only asks how much has arrived. Also of the later pages of a live copy."""
+COPYING = (PROBE, "chunk", "note")
+"""The steps that hand nothing over."""
+
+_TOLD = prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
+_MAY_TELL = re.compile(b"|".join(map(re.escape, _TOLD))).search
+_STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
+
+
+def events_of(entry: Entry, *, controller: bool = False) -> list[Logged]:
+    """Return the events in an entry.
+
+    What cannot be decoded had no effect, and gives none. A shard group's entry with only clients' commands is not decoded
+    at all.
+    """
+    found: list[Logged] = []
+    if entry.kind is EntryKind.COMMAND and not controller and not _MAY_TELL(entry.data):
+        return found
+    with suppress(CodecError):
+        if entry.kind is EntryKind.NOOP:
+            found.append(Elected(*leader_in(entry)))
+        elif entry.kind is EntryKind.MEMBERSHIP:
+            voters, learners = pack_membership(members_in(entry))[:2]
+            found.append(Members(voters, learners, entry.level))
+        else:
+            for operation in decode_operations(entry.data):
+                with suppress(CodecError):
+                    found += _of_controllers(operation) if controller else _of_group(operation.command)
+    return [replace(one, index=entry.index, term=entry.term, time_ms=entry.time_ms) for one in found]
+
+
+def _of_group(data: bytes) -> Iterator[Logged]:
+    epoch, bare = split_epoch(data)
+    match command := decode_command(data) if bare.startswith(_TOLD) else None:
+        case ListShards() if epoch:
+            yield NewEpoch(epoch)
+        case Freeze(shard, num, gid):
+            yield Move("freeze", shard, num, gid)
+        case Install(shard, num, summary):
+            yield Move("install", shard, num, rows=summary.rows)
+        case InstallChunk(shard, num, _, b""):
+            yield Move(PROBE, shard, num)
+        case LiveChunk(shard, num, after) if after:  # it must not pass for the first rows, if those are compacted
+            yield Move(PROBE, shard, num)
+        case _ if isinstance(command, Control):
+            yield Move(_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num)
+
+
+def _of_controllers(operation: Operation) -> Iterator[Logged]:
+    put = decode_command(operation.command)
+    if isinstance(put, Put) and (found := record_of(put.key, put.value)):
+        if isinstance(found, ConfigRecord):
+            client = f"{operation.client:016x}" if operation.client else None
+            found = replace(found, client=client, seq=operation.seq, version=put.version)
+        yield found
+
+
+def record_of(key: bytes, value: bytes) -> Logged | None:
+    """Decode a record of the controllers, from a put or a state, to its event if it has one. Raises `CodecError`."""
+    if key == REPAIRS.encode():
+        return Repaired([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
+    if key == CURRENT.encode():
+        return config_record_of(unpack_config(value), "current")
+    if key == NEXT.encode():
+        change = unpack_change(value)
+        steps = {
+            "installs": sorted(change.installs),
+            "cancelled": change.cancelled.name.lower() if change.cancelled else "",
+        }
+        return config_record_of(change.config, "next", request=change.request.hex(), begun_ms=change.time_ms, **steps)
+    if key.startswith(PAST):
+        past = unpack_past(value)
+        return config_record_of(
+            past.config, "past", request=past.request.hex(), time_ms=past.begun_ms, end_ms=past.in_force_ms
+        )
+    return None

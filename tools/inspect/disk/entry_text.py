@@ -1,0 +1,566 @@
+"""Log entries in words. `Narrator.lines` is the one function for it: the log, the history and the pages all use it.
+
+The first word of a line is a kind that `inspect log --kind` takes. A command or a step that has no words here is
+shown with its name and its fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from shardkv.config import NOBODY, ShardConfig
+from shardkv.places import peer_name
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.machine import decode_operations
+from shardkv.raftlog.types import GIVEN_UP, Entry, EntryKind, Membership
+from shardkv.store.engine import CorruptRecord, StoreError
+from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
+from shardkv.tools.inspect.text.formatting import Row, counted, is_text, named, quoted, safe, span
+from shardkv.wire.protocol import (
+    IF_EARLIER,
+    IF_EXPIRING,
+    IF_LASTING,
+    IF_LATER,
+    KEEP_TTL,
+    STEPS,
+    AddStep,
+    AppendStep,
+    Check,
+    Command,
+    Delete,
+    DeleteShard,
+    DeleteStep,
+    Expire,
+    ExpireIfStep,
+    ExpireStep,
+    ExpiryStep,
+    Freeze,
+    GetStep,
+    Identify,
+    Install,
+    InstallChunk,
+    Keep,
+    ListShards,
+    LiveChunk,
+    Note,
+    Put,
+    RaiseFloor,
+    Revoke,
+    SetStep,
+    Step,
+    Transact,
+    decode_command,
+)
+from shardkv.wire.shard_copy import decode_entries, is_live_position
+
+Show = Callable[[bytes], str]
+HOLDER_BYTES = 16
+"""The length of the random value with which a client takes a lock."""
+_EXPIRE_IF = {
+    IF_LASTING: "it has no ttl",
+    IF_EXPIRING: "it has a ttl",
+    IF_LATER: "that is later",
+    IF_EARLIER: "that is earlier",
+}
+ROW = b"\0"
+"""The first byte of a row's name in a chunk of a shard."""
+LISTED_KEYS = 3
+"""The history of a key names the others in a transaction of at most so many keys."""
+
+
+class Narrator:
+    """A translator of one log's entries into words.
+
+    `controller`: the log is the controllers'. Give it their entries in order: it then says only what is new in each record.
+    `show` turns keys and values into text. `members` is `change_of_members` for this log. `hide` replaces only the values.
+    """
+
+    def __init__(
+        self,
+        *,
+        controller: bool = False,
+        show: Show | None = None,
+        hide: Show | None = None,
+        members: Callable[[Entry], str] | None = None,
+    ) -> None:
+        self._members = members
+        self._key: Show = show or (lambda key: quoted(key, len(key)))
+        self._value: Show = hide or show or quoted
+        self._hide = hide
+        self._records = _Records() if controller else None
+
+    def lines(self, entry: Entry) -> list[str]:
+        """Return one line for each operation of an entry, or one for the entry. They have only printable characters."""
+        try:
+            if entry.kind is EntryKind.NOOP:
+                leader, boot = leader_in(entry)
+                return [safe(f"noop from leader {leader}, in its start number {boot}")]
+            if entry.kind is EntryKind.MEMBERSHIP:
+                members = members_in(entry)
+                learners = f", {named('learner', (one.id for one in members.learners))}" if members.learners else ""
+                change = f"{text}; now " if self._members and (text := self._members(entry)) else ""
+                return [f"membership: {change}{named('voter', members.voting)}{learners}, level {entry.level}"]
+            lines = [self.encoded(operation.command) for operation in decode_operations(entry.data)]
+            return lines or ["empty entry: a snapshot was requested"]
+        except CodecError:
+            return [f"{entry.kind.name.lower()} that cannot be decoded, {counted(len(entry.data), 'byte')}"]
+
+    def encoded(self, data: bytes) -> str:
+        """Describe an encoded command."""
+        try:
+            return self.command(decode_command(data))
+        except CodecError:
+            return f"command that cannot be decoded: {self._value(data)}"
+
+    def command(self, command: Command) -> str:
+        """Describe a command."""
+        if isinstance(command, Put):
+            if self._records is not None and (text := self._records.told(command)):
+                return safe(text)
+            return f"put {self._key(command.key)} = {self._value(command.value)}{_condition(command.version)}"
+        if isinstance(command, Delete):
+            return f"delete {self._key(command.key)}{_condition(command.version)}"
+        if isinstance(command, Transact):
+            return self._lock(command) or f"transact: {self._transaction(command)}"
+        if isinstance(command, Expire):
+            return "expire the keys whose time is over"
+        return _move(command) or self._fields(command)
+
+    def for_key(self, command: Command | None, key: bytes) -> str | None:
+        """Say what a transaction or a live page does to one key.
+
+        Return None if the words of the whole command say that well.
+        """
+        return _live_row(command, key) if isinstance(command, LiveChunk) else self.for_keys(command, key.__eq__)
+
+    def for_keys(self, command: Command | None, wanted: Callable[[bytes], bool]) -> str | None:
+        """Describe a transaction that also has other keys, with the wanted ones first: the line may be cut.
+
+        Return None for any other command.
+        """
+        if not isinstance(command, Transact):
+            return None
+        others = sum(not wanted(key) for key in command.keys)
+        if not others:
+            return None
+        is_plain = not (
+            command.checks or command.otherwise or any(isinstance(step, Transact) for step in command.steps)
+        )
+        if not is_plain and not _is_conditional_batch(command):
+            # Its steps depend on checks, so they stay whole and in their order.
+            names = ", ".join(self._key(key) for key in sorted(command.keys) if wanted(key))
+            return f"transact: (on {names}) {self._transaction(command)}"
+        own = self._steps(step for step in command.steps if wanted(step.key))
+        if len(command.keys) <= LISTED_KEYS:
+            return f"transact: {own}, {self._steps(step for step in command.steps if not wanted(step.key))}"
+        what = "puts of" if all(isinstance(step, SetStep) for step in command.steps) else "steps on"
+        return f"transact: {own}, and {what} {counted(others, 'other key')}"
+
+    def _fields(self, command: Any) -> str:
+        fields = (
+            f"{name}={self._value(value) if type(value) is bytes else safe(str(value))}"
+            for name, value in command._asdict().items()
+            if value is not None
+        )
+        return " ".join([type(command).__name__.removesuffix("Step").lower(), *fields])
+
+    def _lock(self, command: Transact) -> str:
+        """Describe one of the three transactions of `shardkv.Lock`, or return "".
+
+        The log does not mark them: they are known by their shape. Another transaction may have that shape too, so the words
+        leave out nothing that it writes or checks.
+        """
+        if len(command.keys) > 1:
+            return ""
+        name = self._key(command.key)
+        match command:
+            case ((Check(_, 0, None),), (SetStep(_, holder, int(ttl)),), (GetStep(),)):
+                if _is_holder(holder) and ttl > 0:
+                    return f"lock {name} = {self._value(holder)} for {span(ttl)} if it is free"
+            case ((Check(_, int(version), None),), (ExpireStep(_, int(ttl)),), ()) if version:
+                return f"renew {name} for {span(ttl)} if it has version {version}"
+            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if _is_holder(holder):
+                return f"unlock {name} if it is {self._value(holder)}"
+        return ""
+
+    def _transaction(self, command: Transact) -> str:
+        text = self._steps(command.steps)
+        if command.checks:
+            text = f"if {' and '.join(map(self._check, command.checks))}, {text}"
+        return f"{text}; else {self._steps(command.otherwise)}" if command.otherwise else text
+
+    def _check(self, check: Check) -> str:
+        wanted = [] if check.version is None else [f"has version {check.version}" if check.version else "is missing"]
+        wanted += [] if check.value is None else [f"is {self._value(check.value)}"]
+        return f"{self._key(check.key)} {' and '.join(wanted) or 'exists'}"
+
+    def _steps(self, steps: Iterable[Step]) -> str:
+        return ", ".join(map(self._step, steps)) or "nothing"
+
+    def _step(self, step: Step) -> str:
+        if isinstance(step, Transact):
+            return f"({self._transaction(step)})"
+        key = self._key(step.key)
+        match step:
+            case SetStep(_, value, ttl):
+                if ttl == KEEP_TTL:
+                    return f"put {key} = {self._value(value)} keeping its ttl"
+                lasts = "" if ttl is None else f" for {span(ttl)}"
+                return f"put {key} = {self._value(value)}{lasts}"
+            case AddStep(_, amount):
+                # The amount gives away a value, so it is hidden like one.
+                return f"add {self._hide(b'%d' % amount) if self._hide else amount} to {key}"
+            case AppendStep(_, value):
+                return f"append {self._value(value)} to {key}"
+            case ExpireStep(_, ttl):
+                return f"keep {key} forever" if ttl is None else f"let {key} expire in {span(ttl)}"
+            case ExpireIfStep(_, ttl, _, only, new):
+                # The step may also store a `new` value. `only` has a bit for each condition.
+                text = f"let {key} expire in" if new is None else f"put {key} = {self._value(new)} for"
+                conditions = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
+                return f"{text} {span(ttl)} if {conditions}" if conditions else f"{text} {span(ttl)}"
+            case ExpiryStep():
+                return f"get the expiry of {key}"
+            case DeleteStep():
+                return f"delete {key}"
+            case GetStep():
+                return f"get {key}"
+        return self._fields(step)
+
+
+def change_of_members(before: Callable[[int], Membership | None], gid: int, entry: Entry) -> str:
+    """Say what a membership changes: "server-1-3 added as a learner". Return "" if the one before it is not known."""
+    with suppress(StoreError, CodecError):
+        if old := before(entry.index):
+            new = members_in(entry)
+            peers = ((peer_name(gid, peer), _fate_of(peer, old, new)) for peer in sorted({*old.peers, *new.peers}))
+            level = [f"level raised from {old.level}"] if old.level < new.level else []
+            return ", ".join([*(f"{name} {fate}" for name, fate in peers if fate), *level])
+    return ""
+
+
+def _fate_of(peer: int, old: Membership, new: Membership) -> str:
+    """Say what a change of the membership does to one peer, or return ""."""
+    if peer not in new.peers:
+        return "removed"
+    role = "a voter" if new.is_voter(peer) else "a learner"
+    added = new.addition_of(peer)
+    added_before = old.addition_of(peer)
+    # From level 8 on, `peer add` leaves a record with the address, at first without a disk. A new record with a disk is no
+    # addition: it is about the disk of a learner that had no record.
+    if added and not added.disk and not added_before:
+        return f"added as {role} at {added.address}"
+    # Without a record, the address is not known.
+    if peer not in old.peers:
+        return f"added as {role}"
+    if old.is_voter(peer) != new.is_voter(peer):
+        return f"becomes {role}"
+    if added and added != added_before:
+        # `disk` is the id of the disk that the group accepts for this learner. It goes back to 0 when the leader shuts out
+        # a disk that was given up.
+        return {0: "has its old disk shut out", GIVEN_UP: "gives up its disk"}.get(added.disk, "has a disk admitted")
+    # Replacing a member's disk raises its incarnation.
+    return "" if old.incarnation_of(peer) == new.incarnation_of(peer) else "gets a new disk"
+
+
+def _is_conditional_batch(command: Transact) -> bool:
+    """Return whether it only bundles too many one-key transactions to list, as `load --keep-existing` does."""
+    return (
+        not (command.checks or command.otherwise)
+        and len(command.keys) > LISTED_KEYS
+        and all(isinstance(step, Transact) and len(step.keys) == 1 for step in command.steps)
+    )
+
+
+def _is_holder(value: bytes) -> bool:
+    return len(value) == HOLDER_BYTES and not is_text(value)
+
+
+def _condition(version: int | None) -> str:
+    if version is None:
+        return ""
+    return f" if it has version {version}" if version else " if it is missing"
+
+
+def _move(command: Command) -> str:
+    """Describe a command that the controllers send to a group. Return "" for any other."""
+    match command:
+        case Freeze(shard, num, gid):
+            return f"freeze shard {shard} for {_group(gid)} (change {num})"
+        case InstallChunk(shard, num, _, entries):
+            return f"copy shard {shard}: {_chunk(entries)} (change {num})"
+        case Note(shard, num):
+            return f"note which keys of shard {shard} change, while it is copied and served (change {num})"
+        case LiveChunk(shard, num):
+            return f"copy shard {shard} live: {_live_chunk(command)} (change {num})"
+        case Install(shard, num, summary):
+            return f"install shard {shard} with {counted(summary.rows, 'key')} (change {num})"
+        case DeleteShard(shard, num):
+            return f"drop shard {shard} unless it is served here (change {num})"
+        case Keep(shard, num):
+            return f"keep shard {shard} here (change {num} is cancelled)"
+        case Revoke(shard, num):
+            return f"revoke shard {shard}, even if it is served here (change {num})"
+        case ListShards():
+            return "listshards for a rebuild or a recovery"
+        case Identify(identity, shards):
+            # `shards` has two bytes for each shard.
+            held = f", if it holds its {counted(len(shards) // 2, 'shard')}" if shards else ""
+            return f"take the identity {identity:016x} unless the group has one{held}"
+        case RaiseFloor(floor, only):
+            where = "" if only is None else f" in shard {only}"
+            return f"give out only versions above {floor}{where}"
+    return ""
+
+
+def _chunk(entries: bytes) -> str:
+    try:
+        names = [name for name, _ in decode_entries(entries)]
+    except CodecError:
+        return "a part that cannot be decoded"
+    keys = sum(name.startswith(ROW) for name in names)
+    # The controller sends an empty chunk as a probe, to learn where the copy stands.
+    if not names:
+        return "how much has arrived?"
+    return f"{counted(keys, 'key')} and {counted(len(names) - keys, 'record')} of sessions"
+
+
+def _live_row(chunk: LiveChunk, key: bytes) -> str | None:
+    from shardkv.machine.versioned import version_of
+
+    try:
+        payload = dict(decode_entries(chunk.patches) + decode_entries(chunk.entries)).get(ROW + key)
+        what = f"version {version_of(b'', key, payload)} of this key" if payload else "this key's removal"
+    except (CodecError, CorruptRecord):
+        return None
+    return (
+        None if payload is None else f"copy shard {chunk.shard} live: {what}, not served here yet (change {chunk.num})"
+    )
+
+
+def _live_chunk(chunk: LiveChunk) -> str:
+    # `reached` is the position to which the chunk brings the copy. An empty one is the order to drop the copy.
+    if not chunk.reached:
+        return "drop what has arrived, and start again"
+    try:
+        payloads = [payload for _, payload in decode_entries(chunk.patches)]
+    except CodecError:
+        return "a part that cannot be decoded"
+    # A patch without a payload removes its key.
+    deleted = payloads.count(b"")
+    parts = [_chunk(chunk.entries)] if chunk.entries else []
+    if payloads:
+        parts.append(f"{counted(len(payloads) - deleted, 'key')} changed and {deleted} deleted meanwhile")
+    text = ", ".join(parts) or "nothing new"
+    # Any other position says that the copy agrees with the frozen shard, and needs no more patches.
+    return text if is_live_position(chunk.reached) else f"{text}, up to the freeze"
+
+
+def _group(gid: int) -> str:
+    return "no group" if gid == NOBODY else f"group {gid}"
+
+
+# --- the controllers' records ----------------------------------------------------------------------------------------
+
+
+class _Records:
+    """Words for the records of `shardkv.ctrler.config_store`. It remembers what they held before."""
+
+    def __init__(self) -> None:
+        from shardkv.ctrler import config_store, first_change, repairs  # which loads Trio
+
+        self._store, self._repairs, self._first = config_store, repairs, first_change
+        self._change: config_store.Change | None = None
+        self._current: ShardConfig | None = None
+        self._versions: dict[bytes, int] = {}
+
+    def told(self, put: Put) -> str:
+        """Describe the put of a record. Return "" for any other put."""
+        # A controller writes only a version that it has read. So of several puts for one version, the first one counts.
+        late = put.version is not None and put.version <= self._versions.get(put.key, -1)
+        before = self._change, self._current
+        with suppress(CodecError, ValueError, TypeError):
+            text = self._record(put.key.decode(), put.value)
+            if text and late:
+                self._change, self._current = before
+                return (
+                    f"{' '.join(text.split()[:2]).rstrip(':')}: too late, another write of {put.key.decode()} was first"
+                )
+            if text and put.version is not None:
+                self._versions[put.key] = put.version
+            return text
+        return ""
+
+    def _record(self, key: str, value: bytes) -> str:
+        store = self._store
+        kind, _, rest = key.partition("/")
+        if key == store.NEXT:
+            return self._next(value)
+        if key == store.CURRENT:
+            config = self._current = store.unpack_config(value)
+            return f"change {config.num} ends, configuration {config.num} is in force: {_owners(config)}"
+        if key == store.CLEANED:
+            num, tasks = store.unpack_cleanup(value)
+            left = f", except for {named('shard', {task.shard for task in tasks})}" if tasks else ""
+            return f"change {num} cleaned up{left}"
+        if key == store.TOKENS:
+            grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
+            return f"tokens are now: {', '.join(grants) or 'none'}"
+        if key == self._repairs.REPAIRS:
+            return self._repair_words(value)
+        if key == self._first.RESTORING:
+            return f"a restore begins: {safe(self._first.unpack_restoring(value)[0])}"
+        # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
+        if kind == "config":
+            return f"change {store.unpack_past(value).config.num} recorded in the history"
+        if kind == "request":
+            num, why = store.unpack_outcome(value)
+            # `why` is empty unless the change was cancelled.
+            return f"change {num}: request {rest[:8]} " + (f"failed: {why}" if why else "succeeded")
+        if kind == "addresses":
+            addresses, identity = store.unpack_group(value, None)  # None: whichever cluster has written it
+            # The identity is 0 if none is recorded.
+            known = f"; its identity is {identity:016x}" if identity else ""
+            return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}{known}"
+        return ""
+
+    def _repair_words(self, value: bytes) -> str:
+        epoch, retired, _, made, asked = self._repairs.unpack_repairs(value)
+        text = f"repairs: epoch {epoch}, given up: {named('group', retired)}"
+        if made:
+            text += f"; the last one is change {made[-1].num}, {made[-1].text}"
+        if asked:
+            text += f"; request {asked[-1].id.hex()[:8]}: {asked[-1]}"
+        return text
+
+    def _next(self, value: bytes) -> str:
+        change = self._store.unpack_change(value)
+        before, self._change = self._change, change
+        num = change.config.num
+        # The record is written again as its change goes on. That of another change says nothing about what is new.
+        if before is not None and before.config.num != num:
+            before = None
+        if change.cancelled:
+            # An operator's plain cancellation needs no further words.
+            why = {
+                "SILENCE": ": a group did not accept its shard, or has lost it",
+                "ACCEPT_LOSS": ", accepting the loss of writes",
+            }
+            return f"change {num} cancelled{why.get(change.cancelled.name, '')}"
+        if change.installs:
+            # The controller adds a shard to this set before it sends the INSTALL, so only the new ones are named.
+            new = change.installs - (before.installs if before else frozenset())
+            return f"change {num}: {named('shard', new)} may now be installed"
+        # Moves can be named only if the preceding configuration is known. Its entry may be compacted, or not read.
+        old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
+        if old is not None and old.num == num - 1:
+            return f"change {num} posted: {_moves(old, change.config)}"
+        return f"change {num} posted: {_owners(change.config)}"
+
+
+def _owners(config: ShardConfig) -> str:
+    gids = sorted({*config.groups, *config.shards})
+    return "; ".join(f"{_group(gid)} has {named('shard', config.shards_of(gid))}" for gid in gids)
+
+
+def _moves(old: ShardConfig, new: ShardConfig) -> str:
+    parts = [f"group {gid} joins" for gid in sorted(new.groups.keys() - old.groups.keys())]
+    parts += [f"group {gid} leaves" for gid in sorted(old.groups.keys() - new.groups.keys())]
+    ways: dict[tuple[int, int], list[int]] = {}
+    for shard, (source, target) in enumerate(zip(old.shards, new.shards, strict=True)):
+        if source != target:
+            ways.setdefault((source, target), []).append(shard)
+    for (source, target), shards in sorted(ways.items()):
+        parts.append(f"{named('shard', shards)}{f' from group {source}' if source else ''} to {_group(target)}")
+    return "; ".join(parts) or "no shard moves"
+
+
+# --- outcomes --------------------------------------------------------------------------------------------------------
+
+_REFUSALS = {
+    "NO_KEY": "no such key",
+    "VERSION": "the key has version {}",
+    "WRONG_GROUP": "the shard is not served here",
+    "SESSION_EXPIRED": "its session has expired",
+    "STALE": "the shard is already at change {}",
+    "GONE": "the shard was dropped",
+    "RESUME": "the copy goes on elsewhere",
+    "INSTALLED": "the shard is already installed",
+}
+
+
+def outcome_words(command: Command | None, outcome: Row) -> str:
+    """Say what became of a command. `outcome` has effect, code and fields, as in `inspect history --json`."""
+    code, fields = outcome["code"], outcome["fields"]
+    if outcome["effect"] == "duplicate":
+        return "a repeat, no effect"
+    if code != "OK":
+        why = _REFUSALS[code].format(*fields) if code in _REFUSALS else " ".join([code, *map(str, fields)])
+        return safe(f"refused: {why}")
+    if isinstance(command, Transact):
+        return _transaction_words(command, fields[0], outcome["effect"])
+    if isinstance(command, Put):
+        return f"done, version {fields[0]}"
+    return "no change" if outcome["effect"] == "none" else "done"
+
+
+def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
+    """Return the outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
+    # Only in a conditional batch can one key be written and another one not. Which ones, the reply in `fields` says, if the
+    # outcome is known and has one.
+    if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
+        return outcome
+    if outcome["code"] != "OK" or outcome["effect"] == "duplicate":  # that holds for all its keys
+        return outcome
+    reply = outcome["fields"][0]
+    if not isinstance(reply, list):  # of a long reply, a session shows only the length
+        return outcome
+    # `steps_done` also yields the steps inside each one-key transaction. Only those transactions are parts of the batch.
+    own = [
+        (step, result) for step, result in steps_done(command, reply) if isinstance(step, Transact) and wanted(step.key)
+    ]
+    # A single part is worded as a transaction of its own: "check failed", and not "inner check 1 failed".
+    if len(own) == 1:
+        part, result = own[0]
+    else:  # worded as a batch of only the wanted keys
+        part = Transact((), tuple(step for step, _ in own))
+        result = [True, *(result for _, result in own)]
+    # Replacing keeps what follows these words, such as "as its session remembers".
+    text = outcome["text"].replace(outcome_words(command, outcome), _transaction_words(part, result, outcome["effect"]))
+    return outcome | {"text": text}
+
+
+def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str:
+    """Say what a transaction did. Its reply is [whether its checks held, the result of each step ...]."""
+    # If a session has not kept a reply, such as a long one, a text stands in for it.
+    if not isinstance(reply, list):
+        return "answered, the reply is no longer known"
+    # The effect is "none" if a replay saw no change in the shard, which outranks what the steps have replied. It is None for
+    # a reply that a session remembers, and then the reply alone decides.
+    wrote = effect != "none" and has_written(command, reply)
+    checks_held = reply[0]
+    if checks_held:
+        text = "done" if wrote else "no change"
+    else:
+        # After a failed check the steps of `otherwise` run, and they may write too.
+        text = "check failed, else done" if wrote else "check failed"
+    # An inner transaction can fail its checks while the outer one goes on. Only those with checks are numbered.
+    inner = [result[0] for step, result in steps_done(command, reply) if isinstance(step, Transact) and step.checks]
+    failed = [number for number, held in enumerate(inner, 1) if not held]
+    return f"{text}, but {named('inner check', failed)} failed" if failed else text
+
+
+def steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:
+    """Yield the steps that a transaction has done, each with its result. Those of inner transactions are among them."""
+    held, *results = reply
+    for step, result in zip(command.steps if held else command.otherwise, results, strict=False):
+        yield step, result
+        if isinstance(step, Transact):
+            yield from steps_done(step, result)
+
+
+def has_written(command: Transact, reply: list[Any]) -> bool:
+    """Return whether a step of the transaction has written, by its reply."""
+    return any(STEPS[type(step)].writes(result) for step, result in steps_done(command, reply))

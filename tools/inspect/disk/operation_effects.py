@@ -1,0 +1,96 @@
+"""What an operation did in a replay. The log, the histories, the page and `inspect lost` all get it from `apply`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from shardkv.config import shard_of
+from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.machine.versioned import ROWS, StoredRow, decode_row
+from shardkv.raftlog.machine import Operation
+from shardkv.tools.inspect.disk.entry_json import keys_in
+from shardkv.tools.inspect.disk.entry_text import has_written, outcome_words
+from shardkv.tools.inspect.disk.stored_state import Player, reply_row
+from shardkv.tools.inspect.text.formatting import Row
+from shardkv.wire.protocol import Command, Expire, GroupCommand, Identify, KeyCommand, RaiseFloor, Transact
+from shardkv.wire.replies import ok_fields
+
+
+class Applied(NamedTuple):
+    """An operation after its replay. `by_session` is as of `Player.effect_of_session`.
+
+    A client's command has its `shard` and that one's `scope`. `payloads` has each key that it names, with the encoded row
+    before and after it, or None. A row may have expired.
+    """
+
+    command: Command | None
+    by_session: str | None
+    reply: bytes
+    has_changed: bool
+    payloads: list[tuple[bytes, bytes | None, bytes | None]]
+    shard: int = 0
+    scope: bytes = b""
+
+    def rows(self) -> Iterator[tuple[bytes, StoredRow | None, StoredRow | None]]:
+        """Yield the `payloads`, decoded. Raises `CorruptRecord`."""
+        for key, old, new in self.payloads:
+            before = None if old is None else decode_row(self.scope, key, old)
+            yield key, before, None if new is None else decode_row(self.scope, key, new)
+
+    def outcome(self) -> Row:
+        """Return {effect, code, fields, tick, told_by, text}."""
+        command, changed = self.command, self.has_changed
+        reply = reply_row(self.reply, 1 if command is None else ok_fields(command))
+        if changed and isinstance(command, KeyCommand):  # the change may only be that it has found a key expired
+            changed = reply["code"] == "OK" and (
+                not isinstance(command, Transact) or has_written(command, reply["fields"][0])
+            )
+        outcome = {"effect": self.by_session or ("applied" if changed else "none"), **reply, "told_by": "replay"}
+        outcome["text"] = outcome_words(command, outcome)
+        return outcome
+
+
+def apply(player: Player, operation: Operation, command: Command | None, *, rows_only: bool = False) -> Applied:
+    """Apply an operation of the player's present entry. `command` is None if it cannot be decoded.
+
+    `rows_only` saves asking its session, so the caller must not use the `outcome`.
+    """
+    by_session = None if rows_only else player.effect_of_session(operation)
+    if not (keys := keys_in(command)):
+        records = _records(player, command)
+        reply = player.do(operation)
+        return Applied(
+            command, by_session, reply, isinstance(command, Expire) or _records(player, command) != records, []
+        )
+    view, machine = player.view, player.machine
+    # All keys of a command are in one shard. No write changes its scope, so its record need not be settled.
+    shard = shard_of(keys[0], machine.shard_count(view))
+    scope = scope_of(shard, machine.record(view, shard))
+    names = [scope + key for key in keys]
+    before = player.load_rows(names)
+    reply = player.do(operation)
+    after = [view.get(ROWS, name) for name in names]
+    return Applied(
+        command, by_session, reply, before != after, list(zip(keys, before, after, strict=True)), shard, scope
+    )
+
+
+def shard_for(command: Command, shards: int) -> int | None:
+    """Return the shard of a command, or None if it is for all shards."""
+    if isinstance(command, KeyCommand):
+        return shard_of(command.key, shards)
+    return None if isinstance(command, GroupCommand) else command.shard
+
+
+def _records(player: Player, command: Command | None) -> ShardRecord | list[ShardRecord] | int | None:
+    """Return the part of the state that shows whether a command of the controllers has had an effect."""
+    if isinstance(command, Identify):
+        return player.machine.identity(player.view)
+    count = player.machine.shard_count(player.view)
+    if isinstance(command, RaiseFloor):
+        return [player.record(shard) for shard in range(count)]
+    shard = None if command is None else shard_for(command, count)
+    if shard is None or shard >= count:
+        return None
+    return player.record(shard)._replace(time_ms=0)

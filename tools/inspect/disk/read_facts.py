@@ -1,0 +1,361 @@
+"""What one peer's disk says about its group and its cluster, for those who put several peers together.
+
+The answer is small whatever the length of the log: the shape of the log, the journal, and where the shards and the
+configuration stand. `facts.Facts` has its keys.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from shardkv.config import NOBODY
+from shardkv.ctrler.config_store import (
+    CURRENT,
+    NEXT,
+    Cancel,
+    config_key,
+    request_key,
+    unpack_change,
+    unpack_config,
+    unpack_past,
+)
+from shardkv.ctrler.first_change import RESTORING, is_renewed, pending_work
+from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
+from shardkv.machine.group_machine import stored_epoch
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State, brought_by
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.storage import (
+    EMPTY,
+    CorruptLog,
+    index_key,
+    read_applied,
+    read_base,
+    read_boot,
+    read_entries,
+    read_hard,
+    read_intent,
+    read_journal,
+)
+from shardkv.raftlog.types import ZERO, Entry, EntryKind, LogId, Membership, Mode
+from shardkv.store.data_file import FAILED_FILE, failed_commit
+from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.tools.common.recovery_text import BegunRecovery
+from shardkv.tools.inspect.disk.entry_events import COPYING, events_of
+from shardkv.tools.inspect.disk.peer_directory import OpenPeer, View, open_log
+from shardkv.tools.inspect.disk.readable_entries import members_in
+from shardkv.tools.inspect.disk.stored_state import overlaid, record_in
+from shardkv.tools.inspect.messages.commit_proof import LogShape
+from shardkv.tools.inspect.messages.disk_facts import CHANGES_MAX
+from shardkv.tools.inspect.messages.json_lines import Elected, Move
+from shardkv.tools.inspect.text.formatting import Row
+
+
+class Unapplied:
+    """What the entries after the stored state say. `members` are the memberships, by index. `moves` has for each shard
+    the number of the last change with a step here, and whether that was more than a part of a copy."""
+
+    def __init__(self) -> None:
+        self.members: dict[int, Membership] = {}
+        self.moves: dict[int, tuple[int, bool]] = {}
+
+    def see(self, entry: Entry) -> None:
+        """Look at the next entry."""
+        if entry.kind is EntryKind.MEMBERSHIP:
+            self.members[entry.index] = members_in(entry)
+        for move in events_of(entry):
+            if isinstance(move, Move):
+                reached = move.num, move.step not in COPYING
+                self.moves[move.shard] = max(reached, self.moves.get(move.shard, reached))
+
+
+# --- the answers -----------------------------------------------------------------------------------------------------
+
+
+def shape(directory: Path) -> Row:
+    """Return {cluster, gid, shape}: the fields of `LogShape`, null for a kvsrv. Raises `StoreError` and `CodecError`."""
+    with open_log(directory) as peer:
+        found = asdict(log_shape(peer)) if "log" in peer.engines else None
+        return {"cluster": peer.stamp.cluster.hex(), "gid": peer.stamp.gid, "shape": found}
+
+
+def log_shape(peer: OpenPeer) -> LogShape:
+    """Read the shape of a peer's log. It needs no state/, and reads few entries. Raises `StoreError` and `CodecError`."""
+    applied = ZERO, EMPTY
+    with suppress(StoreError, CodecError), peer.view() as view:
+        applied = read_applied(view.meta)[:2]
+    with peer.log.read() as log:  # after the state, so that its term is not older than what was applied
+        return _shape(peer, log, applied, None)[0]
+
+
+def survey(directory: Path, with_state: bool = True) -> Row:
+    """Read the facts of a peer; only those of its log if state/ cannot be used. Raises `StoreError` and `CodecError`."""
+    with open_log(directory) as peer:
+        if "log" not in peer.engines:
+            with peer.view() as view:
+                return facts(peer, view)
+        if with_state:
+            with suppress(StoreError, CodecError), peer.view() as view:
+                return facts(peer, view)
+        with peer.log.read() as log:
+            return {**_identity(peer), **_log_facts(peer, log, (ZERO, EMPTY), None)}
+
+
+def facts(peer: OpenPeer, view: View, unapplied: Unapplied | None = None) -> Row:
+    """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this view."""
+    found, applied = _identity(peer), ZERO
+    if view.log is not None:
+        applied, members, state_hash = read_applied(view.meta)
+        found |= _log_facts(peer, view.log, (applied, members), unapplied)
+        found |= {"applied": applied, "state_hash": state_hash.hex()}
+        if applied.index < found["base"]:
+            return found  # the log does not continue the state
+    if peer.stamp.gid:
+        found |= {"shards": list(shards_in(view.machine, view.state)), "epoch": stored_epoch(view.state)}
+    elif peer.is_controller:
+        with suppress(CodecError, CorruptLog):  # a kvsrv may have other keys, and a log may contradict its state
+            found |= _configurations(view, applied, is_renewed(peer.stamp.incarnation))
+    return found
+
+
+def own_machine_facts(peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: Unapplied | None) -> Row:
+    """Return the facts of a peer with a user's state machine: those of its log, and where its state stands."""
+    applied, members, _ = read_applied(meta)
+    return (
+        _identity(peer)
+        | _log_facts(peer, log, (applied, members), unapplied)
+        | {"applied": applied, "own_machine": True}
+    )
+
+
+def _identity(peer: OpenPeer) -> Row:
+    stamp = peer.stamp
+    owner = [stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation]
+    return {"owner": owner, "running": peer.running, "failed": [] if peer.running else list(_failed(peer))}
+
+
+def _failed(peer: OpenPeer) -> Iterator[str]:
+    """Yield the databases whose last commit has failed. The file that says so stays when the peer goes on."""
+    for kind, engine in peer.engines.items():
+        if (number := failed_commit(engine.path)) is None or number < (last := engine.info().last_txnid):
+            continue
+        if "log" not in peer.engines:
+            if number > last:
+                yield kind
+            continue
+        with suppress(OSError), peer.log.read() as log:  # a later run may have written nothing to this database
+            started_ms = max((line.time_ms for line in read_journal(log) if line.name == "start"), default=0)
+            if 1000 * (engine.path / FAILED_FILE).stat().st_mtime >= started_ms:
+                yield kind
+
+
+# --- the log ---------------------------------------------------------------------------------------------------------
+
+
+def _disk_ids(log: ReadTxn) -> list[tuple[int, int]]:
+    from shardkv.raftlog.membership import read_disk_ids  # which loads Trio
+
+    with suppress(CorruptLog):
+        return list(read_disk_ids(log, Mode.FORMING).ids.items())
+    return []
+
+
+def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: Unapplied | None) -> Row:
+    found, agreed, latest, unapplied = _shape(peer, log, applied, unapplied)
+    hard = read_hard(log)
+    return {
+        "shape": asdict(found),
+        "base": read_base(log)[0].index,
+        "boot": read_boot(log),
+        "mode": hard.mode.name.lower(),
+        "disk_ids": _disk_ids(log) if hard.mode is Mode.FORMING else [],
+        "recover_to": hard.recover_to,
+        "highest": hard.highest,
+        "members": agreed.voters,
+        "learners": agreed.learners,
+        "next_id": agreed.next_id,
+        "last_learners": latest.learners,
+        "members_at": max(unapplied.members, default=0),
+        "level": agreed.level if agreed.voters else 0,
+        "last_ms": _last_time(log, found),
+        "leaders": list(_leaders(log, found)),
+        "moves": [[shard, *reached] for shard, reached in unapplied.moves.items()],
+        "journal": [[line.time_ms, line.boot, line.name, line.term, line.peer] for line in read_journal(log)],
+    }
+
+
+def _shape(
+    peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: Unapplied | None
+) -> tuple[LogShape, Membership, Membership, Unapplied]:
+    """Return the shape, the memberships at its commit index and at its end, and what follows the stored state."""
+    hard = read_hard(log)
+    intent = read_intent(log)
+    applied = stored[0]
+    base, members = read_base(log)
+    first, ends = _terms(log, base)
+    # `holds` looks only at `first` and `ends`, so the other fields are placeholders.
+    in_log = LogShape(peer.stamp.peer, 0, hard.term, 0, first, ends, ()).holds(applied)
+    # Installing a snapshot stores an intent in log/, then replaces the state, and empties the log last. In between, the old
+    # log may not lead to the state. The shape is then the one that the next start will leave.
+    is_installing = intent is not None and intent[0] == applied
+    if is_installing and not in_log:
+        base, members = stored
+        first = applied
+        ends = (applied,)
+        unapplied = Unapplied()
+    elif applied > base and in_log:
+        # The state has the membership up to there, so fewer entries must be read. A state that the log does not lead to,
+        # as when log/ is an old copy, says nothing about this log.
+        base, members = stored
+    if unapplied is None:
+        unapplied = Unapplied()
+        for entry in read_entries(log, base.index + 1):
+            unapplied.see(entry)
+    # What is applied or compacted is committed, even if the stored commit index lags.
+    # A commit index beyond the log's end is damage, which `verify` reports. A shape has no position there.
+    commit = min(max(hard.commit, base.index), ends[-1].index)
+    agreed = [members, *(membership for index, membership in unapplied.members.items() if index <= commit)][-1]
+    latest = [members, *unapplied.members.values()][-1]
+    # Only the stamp says which disk this is. A replaced one may have the entry that names its successor.
+    incarnation = peer.stamp.incarnation
+    # A recovering or forming peer counts for no majority.
+    counts = hard.mode is Mode.VOTER
+    result = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
+    return result, agreed, latest, unapplied
+
+
+def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
+    """Return the lowest known position, and the last one of each term. Terms never fall, so they are found by bisection."""
+
+    def term_at(index: int) -> int:
+        if index == base.index:
+            return base.term
+        for entry in read_entries(log, index, index):
+            return entry.term
+        raise CorruptLog(f"log/entries, record {index} is missing")
+
+    def ends(first: int, last: int) -> Iterator[LogId]:
+        while first <= last:
+            term = term_at(first)
+            first += bisect_right(range(first, last + 1), term, key=term_at)
+            yield LogId(term, first - 1)
+
+    newest = log.last("entries", index_key(base.index + 1))
+    last = base.index if newest is None else int.from_bytes(newest[0], "big")
+    with suppress(StoreError):  # a peer does not need the entries that it keeps below its base
+        oldest = next(log.scan("entries"), None)
+        first = base.index if oldest is None else min(base.index, int.from_bytes(oldest[0], "big"))
+        return LogId(term_at(first), first), tuple(ends(first, last))
+    return base, tuple(ends(base.index, last))
+
+
+def _last_time(log: ReadTxn, found: LogShape) -> int:
+    """Return the time of the last entry that has one, or 0. Only elections and changes of members have none."""
+    with suppress(CodecError, StoreError):
+        for index in range(found.last.index, found.first.index - 1, -1):
+            for entry in read_entries(log, index, index):
+                if entry.time_ms:
+                    return entry.time_ms
+    return 0
+
+
+def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
+    """Yield (term, peer) for each term whose first entry is here."""
+    for term, first, _ in found.runs():
+        with suppress(CodecError, StoreError):
+            for entry in read_entries(log, first, first):
+                yield from (
+                    (term, one.leader) for one in events_of(entry) if isinstance(one, Elected) and one.term == term
+                )
+
+
+# --- shards and configurations ---------------------------------------------------------------------------------------
+
+
+def shards_in(machine: VersionedMachine, state: ReadTxn) -> Iterator[tuple[int, str, int, int]]:
+    """Yield each shard that a group has or had, with the fields of `facts.Shard`."""
+    for shard, record in enumerate(machine.records(state, slice(None))):
+        if record.state is not State.ABSENT:
+            yield shard, record.state.name.lower(), record.num, brought_by(record)
+
+
+def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
+    """Return {stages, changes} of a controller.
+
+    There is a stage for the stored state, and for each later entry that changes it, committed or not. See also `_changes`.
+    """
+    with overlaid(view) as player:
+        value = partial(record_in, view.machine, player.view)
+
+        def read() -> tuple[bytes | None, ...]:
+            outcomes = (request_key(one.id) for one in unpack_repairs(value(REPAIRS)).asked)
+            return tuple(map(value, (CURRENT, NEXT, REPAIRS, RESTORING, *outcomes)))
+
+        records = read()
+        stages = [{"at": applied, **_stage(records, renewed)}]
+        for entry in player.catch_up(view.log):
+            if records != (records := read()):
+                stages.append({"at": entry.id, **_stage(records, renewed)})
+        last = stages[-1]["current"]
+        past = ((num, value(config_key(num))) for num in range(max(last - CHANGES_MAX, 1), last + 1))
+        owners = ((num, unpack_past(record).config.shards) for num, record in past if record is not None)
+        return {"stages": stages, "changes": list(_changes(owners, unpack_repairs(records[2])))}
+
+
+def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
+    """Decode the records that `_configurations` reads to the fields of `facts.Stage`, except `at`."""
+    current, following, packed_repairs, restoring, *outcomes = records
+    repairs = unpack_repairs(packed_repairs)
+    # New controllers have neither record: `next` comes with the first change, and `current` when that ends.
+    config = None if current is None else unpack_config(current)
+    change = None if following is None else unpack_change(following)
+    num = 0 if config is None else config.num
+    owners = () if config is None else config.shards
+    groups = {} if config is None else config.groups
+    wanted_owners = () if change is None else change.config.shards
+    # A repair is recorded before its change is posted, so the last one may not be in force.
+    repairs_in_force = repairs.until(num)
+    return {
+        "current": num,
+        "posted": num if change is None else change.config.num,
+        "cancelled": change is not None and bool(change.cancelled),
+        # These shards are not yet where the last change wants them. Before the first configuration, nobody owns any.
+        "open": [shard for shard, gid in enumerate(wanted_owners) if gid != (owners[shard] if owners else NOBODY)],
+        "groups": [[gid, len(names)] for gid, names in groups.items()],
+        "owners": owners,
+        "accepts_loss": change is not None and change.cancelled is Cancel.ACCEPT_LOSS,
+        "epoch": repairs.epoch,
+        "retired": sorted(repairs.retired),
+        "repairs": [[repair.kind, repair.num, repair.text] for repair in repairs_in_force.made],
+        # A recovery is unfinished while it has no outcome, and one of its lost groups is still in the configuration.
+        "recoveries": [
+            BegunRecovery.of(request)
+            for request, outcome in zip(repairs.asked, outcomes, strict=True)
+            if outcome is None and groups.keys() & request.lost
+        ],
+        "left_out": sorted(repairs_in_force.left_out),
+        # Only controllers without a configuration can be waiting for a rebuild or a restore.
+        "due": "" if num else pending_work(renewed, repairs.epoch, restoring),
+        # The record `next` stays after its change has come into force.
+        "targets": sorted(change.config.groups) if change is not None and change.config.num > num else [],
+    }
+
+
+def _changes(owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs) -> Iterator[tuple[int, int, int, int]]:
+    """Yield (number of the change, shard, old group, new group) for each move.
+
+    A shard that is where it was in the oldest of these configurations counts as given by change 1: whichever did it, its
+    number is not lower. So does one that a rebuild or a recovery has given: it may have been there before.
+    """
+    before: tuple[int, ...] = ()
+    for num, shards in owners:
+        for shard, gid in enumerate(shards):
+            old = before[shard] if before else NOBODY
+            if gid != old:
+                yield num if before and repairs.of(num) is None else 1, shard, old, gid
+        before = shards

@@ -1,0 +1,187 @@
+"""Read on past damaged records: all that can be read, and in between what cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from hashlib import blake2b
+from typing import NamedTuple
+
+from shardkv.raftlog.codec import array, loads, unpack_membership
+from shardkv.raftlog.storage import read_base, read_entries, read_hard
+from shardkv.raftlog.types import Entry, EntryKind, LogId, Membership
+from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError
+from shardkv.tools.inspect.messages.json_lines import TRIES_MAX
+
+BATCH = 256
+"""Entries per read transaction. A person may read the output slowly, and that must not pin pages of a running
+peer."""
+BATCH_BYTES = 4 << 20
+
+
+class Gap(NamedTuple):
+    """The entries first..last cannot be shown. `damage` is false if a running peer has compacted them meanwhile."""
+
+    first: int
+    last: int
+    why: str
+    damage: bool = True
+
+    @property
+    def text(self) -> str:
+        """The gap in words."""
+        which = f"entry {self.first}" if self.first == self.last else f"entries {self.first}..{self.last}"
+        return f"{which} cannot be read: {self.why}"
+
+
+def indexes(txn: ReadTxn) -> tuple[int, int]:
+    """Return the first and the last index that a log has, readable or not; (1, 0) if it is empty.
+
+    Entries at or below the base may be among them.
+    """
+    first = _index_of(lambda: next(txn.scan("entries"), None), lambda: read_base(txn)[0].index + 1)
+    last = _index_of(lambda: txn.last("entries"), lambda: read_hard(txn).highest.index)
+    return (1, 0) if first is None or last is None else (first, last)
+
+
+def _index_of(record: Callable[[], tuple[bytes, bytes] | None], otherwise: Callable[[], int]) -> int | None:
+    try:
+        found = record()
+    except StoreError as error:
+        # The damage may be in the key. No log reaches the index 2^40.
+        if isinstance(error, CorruptRecord) and len(error.key) == 8 and error.key.startswith(bytes(3)):
+            return int.from_bytes(error.key, "big")
+        return otherwise()
+    return None if found is None else int.from_bytes(found[0], "big")
+
+
+def ends(txn: ReadTxn) -> tuple[LogId, LogId] | None:
+    """Return the positions of the first and the last entry that can be read; None if there is none."""
+    first, last = indexes(txn)
+    low = _first_readable(txn, range(first, last + 1))
+    high = _first_readable(txn, range(last, first - 1, -1))
+    return None if low is None or high is None else (low, high)
+
+
+def _first_readable(txn: ReadTxn, among: range) -> LogId | None:
+    # A damaged key can make the range huge. After `TRIES_MAX` failures, the rest counts as unreadable.
+    for index in among[:TRIES_MAX]:
+        with suppress(StoreError):
+            for entry in read_entries(txn, index, index):
+                return entry.id
+    return None
+
+
+def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
+    """Yield each index of first..last once and in order, as an entry or in a gap.
+
+    They are read in batches, each as of another moment. So they end earlier if a running peer removes its last entries
+    meanwhile.
+    """
+    while first <= last:
+        with engine.read() as txn:
+            batch = batch_from(txn, first, last)
+        if not batch:
+            return
+        yield from batch
+        first = (batch[-1].last if isinstance(batch[-1], Gap) else batch[-1].id.index) + 1
+
+
+def members_in(entry: Entry) -> Membership:
+    """Decode a membership entry. Raises `CodecError`."""
+    return unpack_membership(loads(entry.data))
+
+
+def leader_in(entry: Entry) -> list[int]:
+    """Return the peer that has appended a noop, and the number of its start. Raises `CodecError`."""
+    return array(loads(entry.data), 2)
+
+
+def members_before(engine: Engine, index: int) -> Membership | None:
+    """Return the membership before an entry, or None if there is none, or it cannot be read.
+
+    Raises `StoreError`, `CodecError`.
+    """
+    with engine.read() as txn:
+        (base, members), first = read_base(txn), indexes(txn)[0]
+    for found in backwards(engine, base.index + 1 if index > base.index else first, index - 1):
+        if isinstance(found, Gap):
+            return None
+        if found.kind is EntryKind.MEMBERSHIP:
+            return members_in(found)
+    return members if index > base.index > 0 else None
+
+
+def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
+    """Read one batch of `readable_entries`, from the index `expected` on."""
+    batch: list[Entry | Gap] = []
+    size = 0
+    try:
+        for entry in read_entries(txn, expected):
+            index = entry.id.index
+            # Only damage puts records out of order. The handler below turns it into a gap.
+            if index < expected:
+                raise StoreError(f"entry {index} stands in its place")
+            if index > expected:
+                # A running peer may have compacted them since the last batch. Then its log now begins here.
+                compacted = read_base(txn)[0].index >= index - 1 and indexes(txn)[0] == index
+                why = "compacted just now" if compacted else "missing from the log"
+                batch.append(Gap(expected, min(index - 1, last), why, not compacted))
+            # After a gap, the next entry may lie beyond the range.
+            if index <= last:
+                batch.append(entry)
+            expected = index + 1
+            size += entry.size_bytes
+            if index >= last or len(batch) >= BATCH or size >= BATCH_BYTES:
+                break
+    except StoreError as error:
+        # A scan ends at damage, but single entries after it can still be looked up.
+        following = _first_readable(txn, range(expected, last + 1))
+        if following is not None and following.index == expected:  # the damage is in a record beside it
+            return [*batch, *read_entries(txn, expected, expected)]
+        # The full text of a `CorruptRecord` names the record, which the gap does already.
+        why = error.why if isinstance(error, CorruptRecord) else str(error)
+        batch.append(Gap(expected, last if following is None else following.index - 1, why))
+    return batch
+
+
+def backwards(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
+    """Yield the `readable_entries` from `last` down to `first`."""
+    for end in range(last, first - 1, -BATCH):
+        yield from reversed(list(readable_entries(engine, max(first, end - BATCH + 1), end)))
+
+
+def digest(entry: Entry) -> bytes:
+    """Return eight bytes that are equal for two copies of one entry."""
+    head = b"%d %d %d %d %d " % (entry.id.term, entry.id.index, entry.kind, entry.level, entry.time_ms)
+    return blake2b(head + entry.data, digest_size=8).digest()
+
+
+class Skipping:
+    """A view whose forward scans go on after a damaged record. `skipped` has the errors."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self.skipped: list[CorruptRecord] = []
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        """See `ReadTxn.get`."""
+        return self._txn.get(table, key)
+
+    def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
+        """See `ReadTxn.last`."""
+        return self._txn.last(table, start, stop)
+
+    def scan(
+        self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `ReadTxn.scan`."""
+        while True:
+            try:
+                yield from self._txn.scan(table, start, stop, reverse=reverse)
+                return
+            except CorruptRecord as error:
+                if reverse or error.key < start:  # its key is damaged, so there is no place after it
+                    raise
+                self.skipped.append(error)
+                start = error.key + b"\0"

@@ -1,0 +1,38 @@
+"""How many shards a peer's cluster has. A group's log does not say it, and its state only after the first shard."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from shardkv.config import MAX_SHARDS
+from shardkv.machine.group_machine import stored_shards
+from shardkv.places import MANIFEST_FILE
+from shardkv.raftlog.codec import CodecError
+from shardkv.store.engine import StoreError
+from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer
+from shardkv.user_files import read_toml
+
+
+class ShardsUnknown(NotThere):
+    """The answer depends on the number of shards, and nothing at hand says it."""
+
+    def __init__(self) -> None:
+        super().__init__("neither its state nor a settings file beside it has the number of shards: give --shards")
+
+
+def shard_count(peer: OpenPeer, given: int | None = None) -> int | None:
+    """Return the number of shards: the `given` one, the state's, that in the settings beside the directory, or else None."""
+    if given is not None:
+        return given
+    if peer.stamp.gid and not peer.without_state:
+        with suppress(StoreError, CodecError), peer.view() as view:
+            if (stored := stored_shards(view.state)) is not None:
+                return stored
+    directory = peer.directory.absolute()
+    for name in (f"{directory.name}.toml", MANIFEST_FILE):
+        with suppress(OSError, ValueError):
+            settings = read_toml(directory.parent / name)
+            count = settings.get("shards")
+            if settings.get("cluster") == peer.stamp.cluster.hex() and type(count) is int and 1 <= count <= MAX_SHARDS:
+                return count
+    return None

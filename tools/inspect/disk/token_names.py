@@ -1,0 +1,62 @@
+"""From the token in a log entry (`Operation.token`) to words, and what is shown instead of a verifier."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+
+from shardkv.peer.tokens import FILE, checked_grants
+from shardkv.raftlog import authors
+from shardkv.raftlog.codec import CodecError, loads_stored
+from shardkv.raftlog.net.access import token_id
+from shardkv.tools.inspect.text.fixed_phrases import OPERATOR, token_words
+
+_WORDS = {
+    None: "unknown",
+    authors.ANYBODY: "a caller without a token",
+    authors.LEADER: "the leader itself",
+    authors.PEER: "a peer",
+    authors.OPERATOR: OPERATOR,
+}
+
+
+def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] | None = None) -> str:
+    """Name the author of an operation of the log in this peer's directory.
+
+    The result is "token shop", "the operator", "a peer", "the leader itself", "a caller without a token", or "unknown" for
+    an entry below level 3.
+
+    The names are from the peer's last list of tokens, and from `earlier`, which has older ones by their id in hex. A
+    token that is in neither, because it was withdrawn, is shown by its id.
+    """
+    if token is None or token in _WORDS:
+        return _WORDS[token]
+    try:
+        changed_ns = (directory / FILE).stat().st_mtime_ns
+    except OSError:
+        changed_ns = 0
+    name = _names(directory / FILE, changed_ns).get(token) or (earlier or {}).get(token.hex())
+    return token_words(token.hex(), name)
+
+
+def without_verifiers(value: bytes) -> bytes:
+    """Return a record of the controllers as it may be shown.
+
+    In a list of tokens, each verifier becomes a text of the same length with the token's id: who has a verifier can pose as
+    a server.
+    """
+    from shardkv.ctrler.config_store import unpack_grants  # which loads Trio
+
+    with suppress(CodecError):
+        for grant in unpack_grants(value):
+            value = value.replace(grant.verifier, f"hidden, its id: {token_id(grant.verifier).hex()}".encode())
+    return value
+
+
+@lru_cache(maxsize=64)
+def _names(file: Path, changed_ns: int) -> dict[bytes, str]:
+    with suppress(OSError, CodecError):
+        return {token_id(grant.verifier): grant.name for grant in checked_grants(loads_stored(file.read_bytes()))}
+    return {}

@@ -1,0 +1,426 @@
+"""Check everything that can be checked about one peer's directory.
+
+Nothing found means: all pages and records of the files are intact. log/ and state/ belong to one peer. The log has no
+gaps, its terms never decrease, and its end is not lost. base <= applied <= last and commit <= last, with terms that
+fit. The stored hash is that of the stored state, and the counts of each shard are those of its rows and sessions.
+
+`verdict` then compares the peers, with the digests of their entries and the facts (`survey`) that come from here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from shardkv.machine import versioned
+from shardkv.machine.group_machine import GroupMachine, stored_shards
+from shardkv.machine.shards import scope_of
+from shardkv.peer.past_format import FOLDER, Kind, checkpoint, pieces_before
+from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
+from shardkv.raftlog.sessions import counters, tally
+from shardkv.raftlog.storage import (
+    EMPTY,
+    CorruptLog,
+    read_applied,
+    read_base,
+    read_boot,
+    read_entries,
+    read_hard,
+    read_intent,
+    read_journal,
+)
+from shardkv.raftlog.types import RESTORED_AT, ZERO, Entry, HardState, LogId
+from shardkv.store.directory import has_owner
+from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
+from shardkv.store.records import OVERHEAD_BYTES, PROGRESS_RECORDS, prefix_stop
+from shardkv.store.segments import DiskFiles
+from shardkv.tools.inspect.disk.entry_events import events_of
+from shardkv.tools.inspect.disk.peer_directory import (
+    LogMissing,
+    NotThere,
+    OpenPeer,
+    View,
+    environments,
+    live_findings,
+    mismatch,
+    open_peer,
+    structure_findings,
+)
+from shardkv.tools.inspect.disk.read_facts import Unapplied, facts, own_machine_facts
+from shardkv.tools.inspect.disk.readable_entries import digest, indexes
+from shardkv.tools.inspect.disk.stored_state import HELD
+from shardkv.tools.inspect.disk.undo_window import past_damage
+from shardkv.tools.inspect.messages.disk_facts import NO_STATE, Problem
+from shardkv.tools.inspect.messages.json_lines import Move, say
+from shardkv.tools.inspect.reader_failures import is_shortage
+from shardkv.tools.inspect.text.formatting import Row, position, shown
+from shardkv.wire.limits import MAX_KEY_BYTES
+from shardkv.wire.protocol import Revoke, prefixes
+
+DIGESTS_BYTES = 1 << 16
+"""Digests are passed on in parts of this size."""
+TRIES = 3
+"""How often a running peer is checked. Damage on its disk is there each time. What only looks wrong because the peer
+was writing is not."""
+(REVOKE,) = prefixes(lambda kind: kind.cls is Revoke)
+
+
+@dataclass
+class VerifyReport:
+    """What is wrong with a directory. `opened` is false if there is nothing to read, or only the format of another
+    version. `log_missing`: the reason is that log/ is gone.
+
+    `owner` is [cluster, group, peer, incarnation], and None if the directory could not be read that far. `digests`
+    are those of the entries from index `first` on. If `first` is None, they continue those that were told before.
+    """
+
+    findings: list[str] = field(default_factory=list)
+    opened: bool = True
+    owner: tuple[str, int, int, int] | None = None
+    first: int | None = None
+    digests: bytes = b""
+    facts: Row | None = None
+    log_missing: bool = False
+    kinds: dict[str, Problem] = field(default_factory=dict)
+    """Those of the findings. One that is not here is of the kind `log`."""
+    revokes: bool = False
+
+    def add(self, kind: Problem, texts: Iterable[str]) -> None:
+        """Add findings of one kind."""
+        for text in texts:
+            self.findings.append(text)
+            self.kinds[text] = kind
+
+
+Compared = bool | Literal["all", "alone"]
+"""What is wanted besides the findings. "alone": the facts. "all": also the digests of all entries, in parts. True is what
+a command from before 0.5.0 may ask for: the digests of the committed entries, at the end."""
+
+
+class _Progress:
+    """A count of the records of a peer that are checked. `tell` gets {done, total} now and then."""
+
+    def __init__(self, peer: OpenPeer, tell: Callable[[Row], object]) -> None:
+        self.tell = tell
+        self._done = 0
+        self._total = record_count(peer)
+        if "log" in peer.engines:
+            self._total += peer.log.records("entries")  # they are checked twice
+
+    def add(self, count: int) -> None:
+        """Count this many more records as checked."""
+        self._done += count
+        self.tell({"done": self._done, "total": self._total})
+
+
+def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
+    """Yield the fields of `VerifyReport` for each directory, after any number of {done, total} and {first, digests}."""
+    for directory in directories:
+        report = verify_peer(directory, say, compared=compared)
+        yield {**vars(report), "digests": report.digests.hex()}
+
+
+def verify_peer(
+    directory: Path, tell: Callable[[Row], object] = lambda progress: None, *, compared: Compared = False
+) -> VerifyReport:
+    """Find what is wrong with a peer's directory.
+
+    The digests take a fifth of the time: they are only made if the peer will be `compared` with others.
+    """
+    try:
+        report = VerifyReport()
+        for name, path in environments(directory).items():
+            report.add(_damage_of(name), structure_findings(path))
+        if report.findings:
+            return report
+        for _ in range(TRIES):
+            report, running = _check(directory, tell, compared)
+            if not report.findings or not running:
+                break
+        return report
+    except (StoreError, CodecError) as error:
+        opened = not (isinstance(error, NotThere | FormatMismatch) or is_shortage(error))
+        return VerifyReport([str(error)], opened, log_missing=isinstance(error, LogMissing))
+
+
+def _damage_of(database: str) -> Problem:
+    return "state" if database == "state" else "log"
+
+
+def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -> tuple[VerifyReport, bool]:
+    """Check a directory once. Return the report, and whether the peer runs."""
+    report = VerifyReport()
+    for name, path in environments(directory).items():
+        report.add(_damage_of(name), live_findings(path) if has_owner(path) else ())
+    with open_peer(directory, mixed=True) as peer:
+        stamp = peer.stamp
+        report.owner = (stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation)
+        report.add("two-peers", filter(None, [mismatch(peer.stamps)]))
+        progress = _Progress(peer, tell)
+        for name in peer.engines:
+            report.add(_damage_of(name), damaged_records(peer, progress.add, name))
+        if not report.findings:
+            check = _check_own_machine if peer.has_own_machine else _check_contents
+            try:
+                check(peer, report, progress, compared)
+            except (CorruptRecord, CorruptLog, CodecError) as error:
+                report.findings.append(str(error))
+        if report.facts is not None:
+            report.facts["past_damage"] = past_damage(directory)
+        return report, peer.running
+
+
+def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
+    with peer.view() as view:
+        unapplied = None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
+        if not report.findings:
+            report.add("state", [*_hash(view), *_shards(view)])
+        if _wants_facts(report, compared):
+            report.facts = facts(peer, view, unapplied) | _past(peer.directory, view, report.revokes)
+
+
+def _check_own_machine(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
+    """Check the log, and that it continues the state. What the state should hold, only the user's code knows."""
+    with ExitStack() as stack:
+        log, meta = peer.pair(stack)
+        assert log is not None, "a state with slots has a log"
+        unapplied = _check_log(log, meta, report, progress, compared)
+        if _wants_facts(report, compared):
+            report.facts = own_machine_facts(peer, log, meta, unapplied)
+
+
+def _wants_facts(report: VerifyReport, compared: Compared) -> bool:
+    return isinstance(compared, str) and all(report.kinds.get(one) == "crash" for one in report.findings)
+
+
+# --- records ---------------------------------------------------------------------------------------------------------
+
+_CONTENTS = {
+    "entries": "an entry of the log",
+    "journal": "a line of the journal",
+    "meta": "one of the peer's own numbers",
+    "rows": "a key with its value",
+    "shards": "a shard's record",
+    "sessions": "a client's session",
+    "session_order": "the order of the sessions",
+}
+
+
+def record_count(peer: OpenPeer) -> int:
+    """Count the peer's records."""
+    return sum(engine.records(table) for engine in peer.engines.values() for table in engine.tables)
+
+
+def damaged_records(
+    peer: OpenPeer, told: Callable[[int], object] = lambda count: None, only: str = ""
+) -> Iterator[str]:
+    """Name the records that fail their check, and what they were.
+
+    All records are read: a damaged one does not hide others. `only` names one database.
+    """
+    for kind, engine in peer.engines.items():
+        for table in engine.tables if only in ("", kind) else ():
+            for key, error, record in engine.damaged(table, told):
+                yield f"{record_name(kind, table, key)}: {error}; {_what_it_was(kind, table, record)}"
+
+
+def record_name(kind: str, table: str, key: bytes) -> str:
+    """Name a record for people."""
+    number = int.from_bytes(key, "big") if table in ("entries", "journal") else shown(key, MAX_KEY_BYTES)
+    return f"{kind}/{table}, record {number}"
+
+
+def _what_it_was(kind: str, table: str, record: bytes) -> str:
+    payload = record[OVERHEAD_BYTES:]
+    text = f"it was {_CONTENTS.get(table.partition('@')[0], f'a record of {kind}/{table}')}, {len(payload)} bytes"
+    if table != "entries":
+        return text
+    try:
+        entry = unpack_entry(loads_stored(payload))
+    except CodecError:
+        return f"{text}, which cannot be decoded"
+    return f"{text}: what is left reads as {position(entry.id)}, {entry.kind.name.lower()}"
+
+
+# --- the log, and the log against the state --------------------------------------------------------------------------
+
+
+def _check_log(
+    log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: Compared
+) -> Unapplied | None:
+    """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not read."""
+    read_boot(log)  # raises if the record is damaged
+    _check_journal(log, report)
+    applied, _, _ = read_applied(meta)
+    intent = read_intent(log)
+    # An intent names a snapshot whose installation has begun. If the state is already the snapshot's, the log is still the
+    # old one, so they cannot be compared.
+    if intent is not None and intent[0] == applied:
+        report.add("crash", [f"a snapshot at {position(applied)} is not installed completely: the next start does it"])
+        return None
+    hard = read_hard(log)
+    base, _ = read_base(log)
+    report.first = base.index + 1
+    digests = bytearray()
+    unapplied = Unapplied()
+    last = base
+    # What the log has at the applied index, and at the end that the hard state remembers.
+    # A compacted end is no fault. A state from before the base is one, so the base does not stand in for that.
+    at_applied = base if base.index == applied.index else None
+    at_end = base if hard.log_end.index <= base.index else None
+    # See `Compared`. An applied entry is committed even if the stored commit index lags.
+    last_digested = {"all": MAX_INT, True: max(hard.commit, applied.index)}.get(compared, 0)
+    for entry in read_entries(log):
+        term, index = at = entry.id
+        if index != last.index + 1 or term < last.term:
+            report.findings.append(f"log/entries, record {index} ({position(at)}) follows {position(last)}")
+            break
+        last = at
+        if not index % PROGRESS_RECORDS:
+            progress.add(PROGRESS_RECORDS)
+        if index == applied.index:
+            at_applied = at
+        if index == hard.log_end.index:
+            at_end = at
+        if index <= last_digested:
+            digests += digest(entry)
+            if len(digests) >= DIGESTS_BYTES and compared == "all":
+                progress.tell({"first": report.first, "digests": digests.hex()})
+                report.first, digests = None, bytearray()
+        # The facts need the memberships and moves that the stored state does not have yet.
+        if index > applied.index:
+            unapplied.see(entry)
+        # A revoke takes a shard even from a group that serves it, so writes may be lost. Searching the bytes first saves
+        # decoding most entries.
+        if REVOKE in entry.data and _revokes(entry):
+            report.revokes = True
+    else:  # after a break, `last` is not the end of the log
+        for kind, text in _positions(base, applied, at_applied, last, at_end, hard):
+            report.add(kind, [text])
+    report.digests = bytes(digests)
+    return unapplied
+
+
+def _check_journal(log: ReadTxn, report: VerifyReport) -> None:
+    """Add a finding for each line of the journal that another incarnation has written."""
+    assert report.owner is not None
+    *_, incarnation = report.owner
+    for line in read_journal(log):
+        # A line that was stored without an owner proves nothing.
+        if line.owner not in (None, incarnation):
+            report.findings.append(
+                f"log/journal has a line ({line.name}, term {line.term}) of another peer, incarnation {line.owner}"
+            )
+
+
+def _revokes(entry: Entry) -> bool:
+    return any(isinstance(one, Move) and one.step == "revoke" for one in events_of(entry))
+
+
+def _past(directory: Path, view: View, revokes: bool) -> Row:
+    """Return `kept`, the range of compacted entries that are still on disk, and `revokes`, now also for the recent past.
+
+    Damage ends the search, and `past_damage` reports it.
+    """
+    # A kvsrv has neither a log nor a recent past.
+    if view.log is None:
+        return {}
+    base = read_base(view.log)[0].index
+    low, high = indexes(view.log)
+    # `high` is 0 for an empty log. Any other may keep entries below its base.
+    first = low if high else base + 1
+    reaches_restore = False
+    with suppress(OSError, StoreError, CodecError):
+        for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
+            first = min(first, piece.before.at.index + 1)
+            reaches_restore = piece.before.at == RESTORED_AT
+            frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)
+            # A piece is decoded only if it has the bytes of a revoke, which may also be part of a value.
+            if not revokes and any(REVOKE in payload for payload in frames):
+                revokes = any(REVOKE in entry.data and _revokes(entry) for entry in piece.entries())
+    return {"kept": (first, base), "revokes": revokes, "past_reaches_restore": reaches_restore}
+
+
+def _positions(
+    base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, at_end: LogId | None, hard: HardState
+) -> Iterator[tuple[Problem, str]]:
+    """Yield the contradictions between the log, the hard state and the state.
+
+    `at_applied` and `at_end` are the positions that the log has at the indexes of `applied` and `hard.log_end`.
+    """
+    # The hard state remembers in `log_end` how far the log must at least reach.
+    if at_end is None:
+        lost = hard.log_end.index - last.index
+        yield (
+            "log",
+            f"the log ends at {position(last)}, it had reached {position(hard.log_end)}: {lost} entries are lost",
+        )
+    elif at_end not in (hard.log_end, base):  # the base stands in for an end that is compacted
+        yield "log", f"the log had reached {position(hard.log_end)}, now it has {position(at_end)} there"
+    yield from _state_against_log(base, applied, at_applied, last, has_its_end=at_end is not None)
+    if hard.commit > last.index:
+        yield "log", f"commit {hard.commit} is after the last entry {position(last)}"
+    if hard.term < last.term:
+        yield "log", f"the term {hard.term} is lower than that of the last entry {position(last)}"
+
+
+def _state_against_log(
+    base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, *, has_its_end: bool
+) -> Iterator[tuple[Problem, str]]:
+    """Yield a problem if the log does not continue the state."""
+    # The state is empty, and the entries that would rebuild it are compacted.
+    if applied == ZERO != base:
+        # A peer empties a damaged state/ on purpose, and waits for its leader's snapshot. If it was stopped meanwhile, it
+        # needs no help, which is what the kind "crash" means.
+        yield "crash", NO_STATE
+    elif applied.index < base.index:
+        text = f"applied {position(applied)} is before the log's base {position(base)}"
+        yield "old-state", f"state/ is older than log/: {text}"
+    elif at_applied != applied:
+        if at_applied is None:
+            text = f"applied {position(applied)} is after the last entry {position(last)}"
+            is_old_copy = has_its_end  # a log that ends where its own hard state says has lost nothing to damage
+        else:
+            text = f"applied is {position(applied)}, but the log has {position(at_applied)} there"
+            is_old_copy = at_applied.term < applied.term  # a later leader has overwritten that entry
+        yield ("old-log", f"log/ is older than state/: {text}") if is_old_copy else ("log", text)
+
+
+# --- the state -------------------------------------------------------------------------------------------------------
+
+
+def _hash(view: View) -> Iterator[str]:
+    if view.log is None:
+        return
+    applied, membership, stored = read_applied(view.meta)
+    if membership == EMPTY and not stored:
+        return  # no state was written yet
+    if isinstance(view.machine, GroupMachine) and stored_shards(view.state) is None:
+        return  # the group has never had a shard: the hash covers only their number, which the state does not say
+    found = view.machine.state_hash(view.state)
+    if found != stored:
+        yield f"the state at {position(applied)} has the hash {found.hex()}, the stored hash is {stored.hex()}"
+
+
+def _shards(view: View) -> Iterator[str]:
+    """Check each shard's rows and sessions against the counts, sizes and hashes in its records."""
+    for shard in range(view.machine.shard_count(view.state)):
+        record = view.machine.record(view.state, shard)
+        if record.state not in HELD:
+            continue
+        scope = scope_of(shard, record)
+        rows = size = total = 0
+        for key, payload in versioned.rows_from(view.state, scope, scope, prefix_stop(scope)):
+            rows += 1
+            size += len(key) + len(payload) - versioned.VERSION_BYTES
+            total = (total + versioned.row_hash(key, payload)) % versioned.HASH_MODULUS
+        if (rows, size, total) != (record.rows, record.size, record.hash):
+            expected = f"its record says {record.rows} of {record.size}, or a hash differs"
+            yield f"shard {shard}: {rows} rows of {size} bytes, {expected}"
+        kept = counters(view.state, scope)
+        sessions, sessions_hash = tally(view.state, scope)
+        if (sessions, sessions_hash) != (kept.sessions, kept.hash):
+            yield f"shard {shard}: {sessions} sessions of clients, its record says {kept.sessions}, or a hash differs"

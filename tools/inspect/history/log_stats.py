@@ -1,0 +1,121 @@
+"""Sum up who and what fills a log (`inspect log --stats`)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from heapq import heappush, heappushpop
+from operator import attrgetter
+from typing import Generic, TypeVar
+
+from shardkv.tools.inspect.history.write_rate import WriteRate
+from shardkv.tools.inspect.text.formatting import Row, key_meant
+
+TOP = 10
+"""The length of each list but that of the kinds."""
+NAMES_MAX = 100_000
+"""A tally counts so many different names exactly."""
+
+_SEGMENT = re.compile(rb"[^0-9A-Za-z\x80-\xff]*+[0-9A-Za-z\x80-\xff]++.", re.DOTALL)
+"""The first word of a key, and the separator after it."""
+
+Name = TypeVar("Name", str, bytes)
+
+
+@dataclass(slots=True)
+class _Sum:
+    """What was counted for a name. Before that, it may have had a weight of up to `forgotten`."""
+
+    forgotten: int
+    operations: int = 0
+    bytes: int = 0
+
+
+class Tally(Generic[Name]):
+    """Operations and bytes by name. `weight` says which of the two ranks the names.
+
+    When it is full, it forgets its lighter half, as in lossy counting. So no sum is too high, and no weight is too low
+    by more than `error`.
+    """
+
+    def __init__(self, weight: str) -> None:
+        self._weight: Callable[[_Sum], int] = attrgetter(weight)
+        self._sums: dict[Name, _Sum] = {}
+        self.error = 0
+
+    def add(self, name: Name, size: int) -> None:
+        """Count one operation of `size` bytes."""
+        found = self._sums.get(name)
+        if found is None:
+            if len(self._sums) >= NAMES_MAX:
+                self._forget()
+            found = self._sums[name] = _Sum(self.error)
+        found.operations += 1
+        found.bytes += size
+
+    def _forget(self) -> None:
+        def at_most(found: _Sum) -> int:
+            return self._weight(found) + found.forgotten
+
+        self.error = sorted(map(at_most, self._sums.values()))[len(self._sums) // 2]
+        self._sums = {name: found for name, found in self._sums.items() if at_most(found) > self.error}
+
+    def table(self, show: Callable[[Name], str], length: int | None = TOP) -> Row:
+        """Return {rows, more, error}: the heaviest names, whether there are others, and the `error`."""
+        ranked = sorted(self._sums.items(), key=lambda item: (-self._weight(item[1]), item[0]))[:length]
+        rows = [{"name": show(name), "operations": found.operations, "bytes": found.bytes} for name, found in ranked]
+        return {"rows": rows, "more": len(rows) < len(self._sums) or self.error > 0, "error": self.error}
+
+
+class LogStats:
+    """The sums of some entries. Keys are grouped by their first word after `prefix`."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self._prefix = prefix
+        self._totals = {"entries": 0, "bytes": 0, "operations": 0, "uncommitted": 0, "forked": 0}
+        self._kinds, self._authors = Tally[str]("bytes"), Tally[str]("bytes")
+        self._prefixes, self._keys = Tally[bytes]("bytes"), Tally[bytes]("operations")
+        self._rate = WriteRate()
+        self._largest: list[tuple[int, int, Row]] = []  # a heap; of equal entries, the earlier ones stay
+
+    def add(self, entry: Row) -> None:
+        """Count an object of `ClusterLog.entries` in the form sizes."""
+        totals, operations = self._totals, entry["sizes"]
+        totals["entries"] += 1
+        totals["bytes"] += entry["bytes"]
+        totals["operations"] += len(operations)
+        totals["uncommitted"] += entry["fate"] != "yes"
+        totals["forked"] += entry["forked"]
+        for operation in operations:
+            self._kinds.add(operation["kind"], operation["bytes"])
+            self._authors.add(operation["by"], operation["bytes"])
+            for in_hex, size in operation["writes"]:
+                key = bytes.fromhex(in_hex)
+                self._keys.add(key, size)
+                self._prefixes.add(self._prefix_of(key), size)
+        self._rate.add(entry["time_ms"], sum(len(operation["writes"]) for operation in operations))
+        listed = {name: entry[name] for name in ("gid", "index", "term", "time_ms", "bytes")}
+        ranked = entry["bytes"], -totals["entries"], listed | {"operations": len(operations)}
+        if len(self._largest) < TOP:
+            heappush(self._largest, ranked)
+        else:
+            heappushpop(self._largest, ranked)
+
+    def _prefix_of(self, key: bytes) -> bytes:
+        # A binary prefix may have been given as it is shown.
+        prefix = self._prefix if key.startswith(self._prefix) else key_meant(self._prefix)
+        segment = _SEGMENT.match(key, len(prefix))
+        return key[: segment.end() if segment else len(prefix)]
+
+    def summary(self, show_key: Callable[[bytes], str]) -> Row:
+        """Return the object of `inspect log --stats --json`, without its limits."""
+        return self._totals | {
+            "peak": self._rate.peak(),
+            "longest_gap": self._rate.longest_gap(),
+            "kinds": self._kinds.table(str, None),
+            "authors": self._authors.table(str),
+            "prefixes": self._prefixes.table(show_key),
+            "keys": self._keys.table(show_key),
+            "largest": [entry for _, _, entry in sorted(self._largest, reverse=True)],
+        }

@@ -1,0 +1,162 @@
+"""The list of all recent writes in a cluster or a peer, with what it lacks, and the part of it that concerns one key."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from heapq import nlargest, nsmallest
+from itertools import pairwise
+from math import inf
+from operator import attrgetter
+from os.path import commonprefix, lexists
+from pathlib import Path
+
+from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.inspect.checks.doubts import DisksAtHand, Doubt, doubts_of_peer
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.peer_traces import one_cluster
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address
+from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
+from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, RunList, Watcher, WriteRun, list_runs
+from shardkv.tools.inspect.messages.configs import Configuration
+from shardkv.tools.inspect.messages.progress import Progress, unwatched
+from shardkv.tools.inspect.text.formatting import has_no_log
+
+SHOWN = 2
+"""Beside its mass writes, a key's history shows this many of its latest runs, of their nearest neighbours, and of their
+largest neighbours."""
+
+
+def write_list(
+    path: Path,
+    prefix: bytes,
+    shards: int | None,
+    progress: Progress = unwatched,
+    watcher: Watcher | None = None,
+    disks: DisksAtHand | None = None,
+) -> RunList:
+    """Return the recent runs of writes to keys that begin with `prefix`, and what is missing.
+
+    `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of
+    shards, or None to find it on the disk. `disks` are those of `path`, if the caller has them. Raises `Failure` if no
+    group that stores keys can be read there.
+    """
+    disks = disks or DisksAtHand(scope_of([path]))
+    heads, errors = disks.heads, list(disks.errors.values())
+    one_cluster(list(heads.values()), UNREACHABLE)
+    # Group 0 is the controllers, or the kvsrv that stands in for them.
+    if not any(head.gid for head in heads.values()):
+        for place, head in heads.items():
+            if head.store == "kvsrv":  # or a folder of `shardkv.open`
+                fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
+        if errors and not lexists(path) and not is_address(path):  # it may be a key, given without a directory
+            fail(f"{errors[0].message}: the first argument is a directory, such as shardkv-data", errors[0].exit_code)
+        # A peer that could not be read may be of a shard group, so its error comes first.
+        raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
+
+    listing = runs_of_peers(disks, shards, prefix=prefix, progress=progress, watcher=watcher)
+    # `aside` are old disks, and `beside` are folders with more peers inside the cluster's directory.
+    listing.limits += [f"what {other} has: it was not read" for other in (*disks.scope.aside, *disks.scope.beside)]
+    # A group has None if there is no time after which all its writes are known.
+    some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
+    some_group_was_read |= any(disks.faults(gid) for gid in disks.gids if gid)  # which has withdrawn that time
+    if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
+        fail("; ".join(listing.limits) or f"{path}: no log can be read", UNREACHABLE)
+    return listing
+
+
+def runs_of_peers(
+    disks: DisksAtHand,
+    shards: int | None,
+    *,
+    prefix: bytes = b"",
+    key: bytes | None = None,
+    progress: Progress = unwatched,
+    watcher: Watcher | None = None,
+) -> RunList:
+    """Return the recent runs of writes on the disks of one cluster. The other arguments are those of `list_runs`."""
+    groups = shard_groups(disks)
+    listing = list_runs(
+        groups,
+        shards or disks.shards,
+        prefix=prefix,
+        key=key,
+        names=disks.token_names,
+        progress=progress,
+        watcher=watcher,
+    )
+    doubts = disks.of_writes()
+    if not disks.scope.folders:
+        doubts += doubts_of_peer(disks.peer(disks.scope.places[0]))
+    for doubt in doubts:
+        _weaken(listing, doubt, disks.configurations)
+    return listing
+
+
+def shard_groups(disks: DisksAtHand) -> Groups:
+    """Return the history of each shard group at hand, and None for the other owners in the last configuration."""
+    owners = disks.configurations[-1].shards if disks.configurations else ()
+    # As an owner, 0 means that no group has the shard. As a peer's group, it is the controllers.
+    return {gid: disks.group(gid) if gid in disks.gids else None for gid in (*owners, *disks.gids) if gid}
+
+
+def _weaken(listing: RunList, doubt: Doubt, known: Sequence[Configuration]) -> None:
+    """Add a doubt to the limits, and withdraw the claims of completeness that it refutes."""
+    if doubt.text not in listing.limits:
+        listing.limits.append(doubt.text)
+    listing.damaged |= doubt.is_damage
+    # A run is `whole` only if it cannot have begun earlier. Writes that were not read may be as late as this.
+    unknown_until_ms = -inf
+    if doubt.kind in ("fork", "old") and doubt.gid:  # of a fork, each index was read on only one side
+        listing.complete_after[doubt.gid] = None
+        unknown_until_ms = inf
+    elif doubt.kind == "other-groups":
+        unknown_until_ms = inf
+    elif doubt.kind == "no-group" and doubt.gid:
+        # A group left when the successor of its last configuration came into force. An unknown time may be any.
+        left_ms = {gid: after.in_force_ms for config, after in pairwise(known) for gid in config.shards}
+        unknown_until_ms = left_ms.get(doubt.gid) or inf
+    for run in listing.runs:
+        run.whole &= unknown_until_ms <= run.first_ms - PAUSE_MS
+
+
+def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
+    """Choose which runs to show in the history of `key`, for which they must have been listed.
+
+    The choice is among the runs that wrote the key, and their neighbours. A neighbour has overwritten or removed
+    values, and either lies in the same range of keys or is by the same client.
+
+    Return the chosen runs in order, how many such runs are left out, and a key prefix that covers the runs which
+    overwrote or removed the key.
+    """
+    # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
+    wrote = [run for run in runs if run.to_key]
+    latest = wrote[-SHOWN:]
+    own = {*mass_runs_of_key(wrote), *latest}
+    # Neighbours are sought around the runs that destroyed a value, or else around any of its own, or else the key.
+    suspects = [run for run in own if "destroyed" in run.to_key] or own
+    ranges = {key_range(run.prefix) for run in suspects} or {key_range(key)}
+    clients = {run.client for run in suspects}
+
+    def is_neighbour(run: WriteRun) -> bool:
+        lowest, highest = bytes.fromhex(run.lowest), bytes.fromhex(run.highest)
+        # The run's span of keys overlaps those with the prefix. `lowest` is cut, since it may itself begin with it.
+        return run.client in clients or any(lowest[: len(prefix)] <= prefix <= highest for prefix in ranges)
+
+    def distance_ms(run: WriteRun) -> int:
+        gaps = (max(other.first_ms - run.last_ms, run.first_ms - other.last_ms) for other in latest)
+        return min(gaps, default=-run.last_ms)  # if no run wrote the key, the newest are the nearest
+
+    others = [run for run in runs if run not in own and (run.to_key or (run.destroyed and is_neighbour(run)))]
+    chosen = {*own, *nsmallest(SHOWN, others, key=distance_ms), *nlargest(SHOWN, others, key=attrgetter("destroyed"))}
+    # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
+    prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are no paths
+    return [run for run in runs if run in chosen], len(own) + len(others) - len(chosen), prefix
+
+
+def key_range(prefix: bytes) -> bytes:
+    """Cut a key prefix back to its last separator, which is any ASCII character but a letter or a digit.
+
+    So two parts of one interrupted bulk command, with the prefixes `user/0` and `user/1`, have one range: `user/`.
+    """
+    return re.sub(rb"[0-9A-Za-z\x80-\xff]+\Z", b"", prefix)

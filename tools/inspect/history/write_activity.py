@@ -1,0 +1,78 @@
+"""The write requests of each shard group over time, for all entries that its disks hold."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+
+TICK_MS = 100
+
+
+class Bulk(NamedTuple):
+    """A client's requests of the `kind` "delete" or "load" in one tick. Its `token` and the keys' bounds are in hex."""
+
+    kind: str
+    client: int
+    token: str
+    keys: int
+    lowest: str
+    highest: str
+
+
+class Tick(NamedTuple):
+    """How many keys the requests named in the `TICK_MS` from `time_ms` on. `last` is the index of their last entry."""
+
+    time_ms: int
+    last: int
+    written: int
+    deleted: int
+    bulk: Sequence[Bulk] = ()
+
+
+@dataclass
+class Activity:
+    """The ticks with requests, by group. `compacted` are the groups whose first entries are gone, and `limits` say what
+    else was not counted."""
+
+    ticks: dict[int, list[Tick]] = field(default_factory=dict)
+    compacted: set[int] = field(default_factory=set)
+    limits: list[str] = field(default_factory=list)
+
+
+def activity_of(groups: Mapping[int, GroupHistory]) -> Activity:
+    """Count the requests in groups whose traces were read. Each index counts once."""
+    found = Activity()
+    for gid, group in groups.items():
+        if gid and group.shapes:
+            _read_group(group, found)
+    return found
+
+
+def _read_group(group: GroupHistory, found: Activity) -> None:
+    ticks = found.ticks[group.gid] = []
+    newest = max(shape.last for shape in group.shapes.values())
+    traces = (group.traces[name] for name in group.shapes)
+    done, problem = 0, ""
+    for trace in sorted(traces, key=lambda one: (bool(one.gaps), one.first, -one.head.last.index)):
+        shape = group.shapes[trace.name]
+        # The uncommitted end of an older log may have been overruled.
+        last = newest.index if shape.last == newest else group.commitment().through(shape)
+        if last <= done:
+            continue
+        try:
+            rows = ask("activity", trace.place, first=done + 1, last=last, tick_ms=TICK_MS)
+            ticks += [Tick(**row)._replace(bulk=[Bulk(*one) for one in row["bulk"]]) for row in rows]
+        except Unreadable as error:
+            problem = error.message
+            continue
+        if trace.first > max(done, trace.origin) + 1:
+            found.compacted.add(group.gid)
+        if trace.gaps:
+            found.limits.append(f"the writes in the damaged entries of {trace.name} are not counted")
+        done = last
+    if done < newest.index:
+        found.limits.append(f"the writes of group {group.gid} after entry {done} are not counted: {problem}")

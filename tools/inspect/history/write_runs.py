@@ -1,0 +1,330 @@
+"""All writes in the recent past of some groups, as runs.
+
+Each write is in exactly one run, so the pauses decide only how the writes are shown. The operations wait in temporary
+files, and memory holds only the runs.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from heapq import merge
+from operator import attrgetter
+from os.path import commonprefix
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Any, NamedTuple, Protocol
+
+from shardkv.tools.common.failure import UNREACHABLE
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
+from shardkv.tools.inspect.cluster.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.messages.progress import Progress, part_of, unwatched, without_reports
+from shardkv.tools.inspect.text.formatting import Row
+
+PAUSE_MS = 10_000
+"""A longer pause ends a run. It is a client's default deadline."""
+LOAD_PAUSE_MS = 3000
+"""A longer pause ends a load, unless there was an election. It is shorter because applications write batches all the time."""
+BESIDE_MS = 1000
+"""A batch of one key is sent as a single put. So a put belongs to a load of its client if it is this close to the load."""
+
+Groups = Mapping[int, GroupHistory | None]
+"""The shard groups by their number. None stands for a group of which no peer is at hand."""
+
+
+class Write(NamedTuple):
+    """An operation in the log of group `gid` that has created, overwritten or removed keys.
+
+    `lowest` and `highest` bound those keys, in hex. `named` also counts the keys that it has left unchanged. `by` names
+    the access token of its `client`.
+
+    `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is no write, but marks the
+    beginning of a term. `to_key` is what it did to the key that was asked about: "created", "destroyed" (overwritten or
+    removed) or "" (nothing). Only a `Watcher` gets `changes`, which `read.write_counts.write_counts` describes.
+    """
+
+    time_ms: int
+    kind: str
+    is_batch: bool
+    client: int
+    by: str
+    named: int
+    created: int
+    overwritten: int
+    removed: int
+    lowest: str
+    highest: str
+    to_key: str
+    gid: int
+    changes: Sequence[Any] = ()
+
+
+@dataclass(slots=True, eq=False)
+class WriteRun:
+    """A run, with the totals and ranges of its `Write`s. A key counts each time that it is written.
+
+    `whole`: the history of all groups is known far enough back to show that the run did not begin earlier.
+    """
+
+    kind: str
+    is_batch: bool
+    client: int
+    by: str
+    first_ms: int
+    last_ms: int
+    lowest: str
+    highest: str
+    named: int = 0
+    created: int = 0
+    overwritten: int = 0
+    removed: int = 0
+    groups: set[int] = field(default_factory=set)
+    to_key: set[str] = field(default_factory=set)
+    whole: bool = False
+
+    def add(self, write: Write) -> None:
+        """Add a write to the totals and ranges."""
+        self.first_ms, self.last_ms = min(self.first_ms, write.time_ms), max(self.last_ms, write.time_ms)
+        self.lowest, self.highest = min(self.lowest, write.lowest), max(self.highest, write.highest)
+        self.named += write.named
+        self.created += write.created
+        self.overwritten += write.overwritten
+        self.removed += write.removed
+        self.groups.add(write.gid)
+        if write.to_key:
+            self.to_key.add(write.to_key)
+
+    def overlaps(self, since_ms: int | None, until_ms: int | None) -> bool:
+        """Return whether the run was under way at some moment between two times. None is no bound."""
+        return (since_ms is None or since_ms <= self.last_ms) and (until_ms is None or self.first_ms <= until_ms)
+
+    @property
+    def destroyed(self) -> int:
+        """The number of values that it has overwritten or removed."""
+        return self.overwritten + self.removed
+
+    @property
+    def prefix(self) -> bytes:
+        """The longest common prefix of the keys that it has changed."""
+        return commonprefix([bytes.fromhex(self.lowest), bytes.fromhex(self.highest)]) or b""  # noqa: RUF071  # no paths
+
+
+@dataclass
+class RunList:
+    """The recent runs of a cluster, in the order of their first writes, and how complete they are.
+
+    `complete_after` has for each group the time, in ms since 1970, after which none of its writes is missing: 0 if none
+    is missing at all, and None if there is no such time. `limits` say what else is not known, and `damaged` that
+    corrupt data is among the reasons.
+    """
+
+    runs: list[WriteRun] = field(default_factory=list)
+    complete_after: dict[int, int | None] = field(default_factory=dict)
+    limits: list[str] = field(default_factory=list)
+    damaged: bool = False
+
+
+class Watcher(Protocol):
+    """A caller of `list_runs` that needs each write with its keys, and the values that some `clients` have replaced."""
+
+    clients: list[int]
+
+    def group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+        """Learn that no write of a group is missing between this time and its last entry that could be read."""
+
+    def written(self, run: WriteRun, write: Write) -> None:
+        """Learn of a write. The writes come in no useful order, and the run may still grow."""
+
+
+def list_runs(
+    groups: Groups,
+    shards: int | None,
+    *,
+    prefix: bytes = b"",
+    key: bytes | None = None,
+    names: Mapping[str, str] | None = None,
+    around: tuple[int, int] | None = None,
+    progress: Progress = unwatched,
+    watcher: Watcher | None = None,
+) -> RunList:
+    """Read the recent writes of `groups` to keys that begin with `prefix`, and return them as runs.
+
+    `shards` is the cluster's number of shards, or None to find it on the disk. With `key`, each run also says what it
+    did to that key. `names` has the names of tokens by id. `around` is a first and a last time in ms: it asks for a
+    quick look at the batches and deletes between them, which may leave out other writes.
+    """
+    listing = RunList()
+    watched = None if key is None else key.hex()
+    options: Row = {"shards": shards, "prefix": prefix.hex(), "key": watched, "names": names or {}, "around": around}
+    if watcher:  # only then, because running peers of older releases refuse the option
+        options["values_of"] = watcher.clients
+    with ExitStack() as stack:
+        # Each group has one file for its batches, and one for its single writes.
+        files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
+        for number, (gid, group) in enumerate(sorted(groups.items())):
+            of_group = part_of(progress, number, len(groups))
+            listing.complete_after[gid] = None
+            if group and group.shapes:
+                after_ms = _read_group(group, options, files[gid], listing, of_group)
+                if watcher:
+                    watcher.group_read(group, after_ms)
+        batches = merge(*(_writes(file, gid) for gid, (file, _) in files.items()))
+        singles = merge(*(_writes(file, gid) for gid, (_, file) in files.items()))
+        runs = _grouped(batches, watcher)  # first, because a single put may belong to a load that begins after it
+        runs += _grouped(_outside_of_loads(singles, runs, watcher), watcher)
+    listing.runs = sorted(runs, key=attrgetter("first_ms", "last_ms"))
+    for run in runs:
+        # Only a whole pause before it, in every group, shows that a run did not begin earlier.
+        pause_began_ms = run.first_ms - PAUSE_MS
+        run.whole = all(ms is not None and (ms == 0 or ms <= pause_began_ms) for ms in listing.complete_after.values())
+    return listing
+
+
+def _read_group(
+    group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], listing: RunList, progress: Progress
+) -> int | None:
+    """Spool the recent writes of a group into `files`, and return the time after which they have no gap, or None.
+
+    That time goes into `listing.complete_after` only if they were read to their end.
+    `options` are arguments for `read.write_counts.write_counts`. What cannot be read is noted in `listing`. The peer
+    that reaches back furthest is read first, and the others add only later entries, so each entry counts once.
+    """
+    newest = max(group.shapes.values(), key=attrgetter("last"))
+    committed = group.commitment().last.index
+    done = 0
+    done_offsets = [0] * len(files)
+    complete_after = None if newest.last.index else 0  # empty logs lack nothing
+    # A quick look saves the time to ask each peer how far back it reaches.
+    for place, last in _sources(group, whole_past=not options["around"]):
+        if last <= done:  # earlier peers had all of its entries
+            continue
+        reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option
+        answer = ask("write_counts", place, after=done, last=last, **options, **reporting)
+        try:
+            for number, page in enumerate(without_reports(answer, progress)):
+                # If an earlier peer has failed in the middle of its answer, this one now sends those rows again.
+                if number == 0:
+                    _truncate(files, done_offsets)
+                if "rows" in page:
+                    _spool(page["rows"], files)
+                    continue
+                # The last page has the range that was counted. The writes are complete only since the latest gap.
+                follows_a_gap = page["start"] > done
+                # The first peer to answer sets the time in any case: to 0 if it has counted from the first entry.
+                if follows_a_gap or not done:
+                    complete_after = page["start_ms"]
+                done, done_offsets = page["end"], [file.tell() for file in files]
+        except Unreadable as error:
+            listing.limits.append(error.message)
+            # UNREACHABLE is a disk out of reach, which may be intact.
+            listing.damaged |= error.exit_code != UNREACHABLE
+
+    # The newest log is read to its end, which may have acknowledged writes that no disk proves committed.
+    if done > committed:
+        listing.limits.append(f"whether group {group.gid} committed its entries after {committed}: they are counted")
+    if done >= newest.last.index:  # otherwise the newest writes are missing
+        listing.complete_after[group.gid] = complete_after
+    return complete_after
+
+
+def _spool(rows: Sequence[Sequence[object]], files: Sequence[IO[str]]) -> None:
+    """Append the batches among these rows of `Write` to the first file, and the other writes to the second."""
+    for file, is_batch in zip(files, (True, False), strict=True):
+        file.write(json.dumps([row for row in rows if row[2] is is_batch]) + "\n")
+
+
+def _truncate(files: Sequence[IO[str]], offsets: Sequence[int]) -> None:
+    for file, offset in zip(files, offsets, strict=True):
+        file.seek(offset)
+        file.truncate()
+
+
+def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[Path, int]]:
+    """Yield the peers in the order in which to read them, each with the last index that counts in its log."""
+    shapes = group.shapes
+    held = {name: Holdings(shape.last.index, shape.last.term) for name, shape in shapes.items()}
+    # How far back a peer reaches only decides the order, so a single one is not asked.
+    for name, shape in shapes.items() if whole_past and len(shapes) > 1 else ():
+        kept = group.pasts[name]
+        # A peer that has compacted everything, and has no recent past, answers with the empty range 1..0.
+        first = kept["first"] if kept.get("last") else shape.first.index + 1
+        held[name] = held[name]._replace(first=first)
+    for name in reading_order(held):
+        shape = shapes[name]
+        is_newest = all(other.last <= shape.last for other in shapes.values())
+        # The uncommitted end of an older log may have been overruled.
+        yield group.places[name], shape.last.index if is_newest else group.commitment().through(shape)
+
+
+def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[int, int]]) -> bool:
+    """Return whether one of these single puts, given as (client, time in ms), is close to a batch of its client.
+
+    If none is, `list_runs` adds none to a load. Finding that out needs no replay.
+    """
+    if not puts:
+        return False
+    periods = {(client, time_ms // PAUSE_MS + offset) for client, time_ms in puts for offset in (-1, 0, 1)}
+    times = [time_ms for _, time_ms in puts]
+    batches = (batch for group in groups for batch in _batches(group, min(times) - PAUSE_MS, max(times) + PAUSE_MS))
+    try:
+        return any((batch["client"], batch["time_ms"] // PAUSE_MS) in periods for batch in batches)
+    except Unreadable:
+        return True
+
+
+def _batches(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator[Row]:
+    done = 0
+    for place, last in _sources(group):
+        if last > done:
+            yield from ask("batches", place, after=done, since_ms=since_ms, until_ms=until_ms)
+            done = last
+
+
+def _writes(file: IO[str], gid: int) -> Iterator[Write]:
+    file.seek(0)
+    at = Write._fields.index("gid")
+    return (Write._make((*row[:at], gid, row[at:])) for line in file for row in json.loads(line))
+
+
+def _grouped(writes: Iterable[Write], watcher: Watcher | None) -> list[WriteRun]:
+    """Group writes, which come in the order of their times, into runs."""
+    runs: list[WriteRun] = []
+    latest: dict[tuple[object, ...], WriteRun] = {}
+    elected_ms = 0
+    for one in writes:
+        if one.kind == "election":
+            elected_ms = one.time_ms
+            continue
+        run = latest.get(series := (one.kind, one.client, one.by))
+        # An election since the load's last batch may have held up its client, so the longer pause applies then.
+        is_hasty = run and one.kind == "load" and elected_ms <= run.last_ms
+        if run is None or one.time_ms - run.last_ms > (LOAD_PAUSE_MS if is_hasty else PAUSE_MS):
+            run = WriteRun(
+                one.kind, one.is_batch, one.client, one.by, one.time_ms, one.time_ms, one.lowest, one.highest
+            )
+            runs.append(run)
+            latest[series] = run
+        run.add(one)
+        if watcher:
+            watcher.written(run, one)
+    return runs
+
+
+def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun], watcher: Watcher | None) -> Iterator[Write]:
+    """Add each single put within `BESIDE_MS` of a load of its client to that load, and yield all other writes."""
+    loads: dict[tuple[int, str], list[tuple[int, int, WriteRun]]] = {}
+    for run in runs:
+        if run.kind == "load":
+            loads.setdefault((run.client, run.by), []).append((run.first_ms - BESIDE_MS, run.last_ms + BESIDE_MS, run))
+    for one in singles:
+        spans = loads.get((one.client, one.by), []) if one.kind == "put" else []
+        if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
+            spans[at - 1][2].add(one)
+            if watcher:
+                watcher.written(spans[at - 1][2], one)
+        else:
+            yield one

@@ -1,0 +1,8 @@
+"""An *incident* is what a reader should hear of first, whether or not the disks are fine.
+
+collect           collects the incidents that the verdict's reading shows
+journal_index     indexes the journals of a group by term and by run
+outages           finds the times in which a group could commit nothing
+correlated_stops  finds orderly shutdowns, and peers that crashed together
+unusual_writes    finds unusual deletes and loads in the entries
+"""

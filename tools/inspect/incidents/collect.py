@@ -1,0 +1,144 @@
+"""Collect the incidents that a verdict's own reading shows. `mass_incidents` adds those that need the entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import inf
+
+from shardkv.places import peer_name, split_name
+from shardkv.raftlog.journal_lines import Cause
+from shardkv.tools.inspect.checks.findings import Finding, Kind, listed
+from shardkv.tools.inspect.checks.incident import Incident, ranked
+from shardkv.tools.inspect.checks.member_check import Members
+from shardkv.tools.inspect.checks.replica_group import Group
+from shardkv.tools.inspect.checks.shard_check import InForce
+from shardkv.tools.inspect.incidents.correlated_stops import ended_together, shutdowns
+from shardkv.tools.inspect.incidents.journal_index import Journals, known_ms, subject
+from shardkv.tools.inspect.incidents.outages import outages
+from shardkv.tools.inspect.text.formatting import counted, span
+
+_FAULTS: dict[Kind, str] = {
+    "damaged": "The disk of {} is damaged",
+    "missing": "Data of {} is missing",
+    "died": "{} ended with an error",
+    "rolled-back": "The data of {} went back in time",
+    "forked": "The peers of {} committed different entries",
+    "diverged": "The states of {} differ",
+    "unfinished": "An operation waits for you",
+}
+
+
+def incidents(members: Members, known: InForce | None, findings: Sequence[Finding]) -> tuple[Incident, ...]:
+    """Return the incidents in the journals and among the findings, the worst first."""
+    groups = [_journals(group, members) for group in members.groups.values()]
+    found = [_fault(finding, members) for finding in findings if finding.severity == "fault"]
+    found += _not_served(findings)
+    # A group that has left may be stopped for good.
+    needed = [group for group in groups if not group.gid or known is None or group.gid in known.stage.groups]
+    runs = [run for group in needed for run in group.runs]
+    end_ms, is_up = max((run.last_ms for run in runs), default=0), any(run.is_running for run in runs)
+    stops = shutdowns(needed)
+    for group in groups:
+        if group.voters:
+            found += outages(group, stops, end_ms if group in needed else 0, is_up and group in needed)
+            found += _without_space(group)
+            found += _lost_contact(group, findings)
+    found += ended_together(groups, {name for one in findings if one.kind == "died" for name in one.suspects})
+    return ranked(found)
+
+
+def _journals(group: Group, members: Members) -> Journals:
+    # The other old disks may be of another history, whose terms mean something else.
+    old = [one.disk for one in members.old if one.why in ("replaced", "removed")]
+    return Journals(group, Group(group.gid, [disk for disk in old if disk.owner and disk.owner.gid == group.gid]).logs)
+
+
+def _sentence(text: str) -> str:
+    return f"{text[:1].upper()}{text[1:]}"
+
+
+def _fault(finding: Finding, members: Members) -> Incident:
+    name = finding.place.rpartition("/")[2]
+    gids = {
+        gid for gid, group in members.groups.items() if group.place == name or {*group.labels} & {*finding.suspects}
+    }
+    gids |= {parts[0] for parts in map(split_name, finding.suspects) if parts}
+    return Incident(
+        "fault",
+        _FAULTS.get(finding.kind, "A fault in {}").format(name if gids or finding.suspects else "the cluster"),
+        f"{finding.text}.",
+        tuple(sorted(gids)),
+        finding.suspects,
+        evidence=finding.evidence,
+        cause=finding.cause,
+        advice=finding.advice,
+        finding=finding.kind,
+    )
+
+
+def _not_served(findings: Sequence[Finding]) -> Iterator[Incident]:
+    changes = [finding for finding in findings if finding.kind == "unfinished-change"]
+    for finding in findings:
+        if finding.kind == "not-served":
+            yield Incident(
+                "not-served",
+                _sentence(finding.text),
+                " ".join(f"{_sentence(change.text)}." for change in changes),
+                ongoing=True,
+                evidence=tuple(text for one in (finding, *changes) for text in one.evidence),
+                advice=" ".join(one.advice for one in (finding, *changes) if one.advice),
+            )
+
+
+def _without_space(group: Journals) -> Iterator[Incident]:
+    """Yield the times in which too many voters were short of disk space for the group to accept a put."""
+    changes: list[tuple[float, bool, str]] = []
+    for run in group.runs:
+        lines = [line for line in run.lines if line.name in ("no space", "space again")]
+        if lines and any(run.log is log for log in group.voters):
+            changes += ((line.time_ms, line.name == "no space", run.log.label) for line in lines)
+            # A new process begins without the alarm.
+            changes.append((inf if run.restart_ms == inf else run.last_ms + 1, False, run.log.label))
+    latest = {name: is_short for time_ms, is_short, name in sorted(changes) if time_ms < inf}
+    still = sorted(name for name, is_short in latest.items() if is_short)
+    advice = f"Make room. Still short of space: {listed(still)}." if still else ""
+    short: set[str] = set()
+    since_ms = None
+    for time_ms, is_short, name in sorted(changes):
+        names = tuple(sorted(short))
+        short = short | {name} if is_short else short - {name}
+        if len(short) >= group.blocking:
+            since_ms = since_ms or int(time_ms)
+        elif since_ms:
+            until_ms = known_ms(time_ms)
+            lasted = f" for {span(until_ms - since_ms)}" if until_ms else ""
+            title = f"{subject(group.gid)} had no disk space for puts{lasted}"
+            text = f"{listed(names)} ran short of space. A group then refuses puts, but still accepts deletes."
+            times = since_ms, until_ms, since_ms, until_ms
+            yield Incident("no-space", title, text, (group.gid,), names, *times, until_ms is None, advice=advice)
+            since_ms = None
+
+
+def _lost_contact(group: Journals, findings: Sequence[Finding]) -> Iterator[Incident]:
+    """Yield the leaders that were deposed after a timeout, and still have entries that will be dropped."""
+    doomed = {finding.place for finding in findings if finding.kind == "uncommitted"}
+    for log in (log for log in group.voters if str(log.disk.place) in doomed):
+        last = log.shape.last
+        later = (term for number, term in sorted(group.terms.items()) if number > last.term and term.lines)
+        new, old = next(later, None), group.terms[last.term]
+        if old.leader == log.shape.peer and new and new.leader is not None and Cause.TIMEOUT in new.causes.values():
+            entries = counted(last.index - group.group.commitment.through(log.shape), "entry", "entries")
+            successor, elected_ms = peer_name(group.gid, new.leader), new.lines[0].time_ms
+            yield Incident(
+                "lost-contact",
+                f"The leader of group {group.gid} lost contact with its followers",
+                f"{log.label} still ran and took {entries}, but reached no majority. {successor} was elected.",
+                (group.gid,),
+                (log.label,),
+                min(log.facts.last_ms or elected_ms, elected_ms),
+                elected_ms,
+                known_ms(old.heartbeat_ms),
+                evidence=(f"{successor} heard no heartbeat for an election timeout",),
+                cause="it was cut off or paused, or its machine went down",
+                advice="Nothing: no client was told that these entries succeeded, and the peer drops them when it is back.",
+            )

@@ -1,0 +1,158 @@
+"""Find peers that ended together: in an orderly shutdown of the cluster, which is no incident, or without a stop."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from math import inf
+from typing import NamedTuple, TypeVar
+
+from shardkv.tools.inspect.checks.incident import Incident
+from shardkv.tools.inspect.incidents.journal_index import Journals, PeerRun, known_ms, subject
+from shardkv.tools.inspect.incidents.outages import LONG_MS
+from shardkv.tools.inspect.text.formatting import span
+from shardkv.tools.inspect.timeline.crash_times import DETECTION_MS
+
+IN_TURN_MS = 10_000
+"""Peers that are stopped or started at most this far apart belong to one shutdown or start of the cluster."""
+TOGETHER_MS = 1000
+"""Peers that are missed at most this far apart have ended together."""
+
+T = TypeVar("T")
+
+
+def chains(items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> list[list[T]]:
+    """Sort items by time, and split them at each pause that is longer than `pause_ms`."""
+    found: list[list[T]] = []
+    for item in sorted(items, key=time_of):
+        if not found or time_of(item) > time_of(found[-1][-1]) + pause_ms:
+            found.append([])
+        found[-1].append(item)
+    return found
+
+
+def _latest_runs(group: Journals) -> Callable[[float], list[PeerRun]]:
+    """Return a function that finds each disk's latest run at a time."""
+    disks = [[run for run in group.runs if run.log is log] for log in group.logs]
+
+    def at(time_ms: float) -> list[PeerRun]:
+        begun = (runs for runs in disks if runs[0].lines[0].time_ms <= time_ms)
+        return [runs[bisect_right(runs, time_ms, key=lambda run: run.restart_ms)] for runs in begun]
+
+    return at
+
+
+def shutdowns(groups: Sequence[Journals]) -> list[tuple[float, float]]:
+    """Return when each orderly stop of all `groups` began, and when they had had the time to elect leaders again."""
+    found = set()
+    finders = [_latest_runs(group) for group in groups]
+    for stop_ms in {run.lines[-1].time_ms for group in groups for run in group.runs if run.has_stopped}:
+        latest = [runs for at in finders if (runs := at(stop_ms))]
+        if any(run.is_running or run.lines[-1].time_ms > stop_ms for runs in latest for run in runs):
+            continue
+        # An idle peer that was killed later has no later line either, so most groups must show a stop.
+        stopped = [[run for run in runs if run.has_stopped] for runs in latest]
+        if 2 * sum(map(bool, stopped)) > len(stopped):
+            stops = chains((run.lines[-1].time_ms for runs in stopped for run in runs), float, IN_TURN_MS)
+            starts = chains((run.restart_ms for runs in stopped for run in runs), float, IN_TURN_MS)
+            found.add((float(stops[-1][0]), starts[0][-1] + DETECTION_MS))
+    return sorted(found)
+
+
+class _Crash(NamedTuple):
+    gid: int
+    name: str
+    alive_ms: int
+    missed_ms: float
+    restart_ms: float
+
+
+def _crash(group: Journals, run: PeerRun) -> _Crash:
+    return _Crash(group.gid, run.log.label, group.alive_ms(run), group.missed_ms(run), run.restart_ms)
+
+
+def ended_together(groups: Sequence[Journals], explained: Collection[str]) -> Iterator[Incident]:
+    """Yield the crashes that may have one cause. The peers in `explained` have said why their last run ended."""
+    members = {label for group in groups for label in group.group.labels}
+    crashes = {_crash(group, run) for group in groups for run in group.runs if run.has_crashed}
+    final = [one for one in crashes if one.restart_ms == inf and one.name in members and one.name not in explained]
+    last_ms = max((one.alive_ms for one in final), default=0)
+    joint: list[list[_Crash]] = []
+    blackouts = (some for group in groups for some in _blackouts(group))
+    for chain in chains(blackouts, _ended_by, IN_TURN_MS):
+        whole = [one for some in chain for one in some]
+        joint += [whole] if _overlap(whole) else chain
+    yield from (_only_peer(one) for one, *others in joint if not others and one.restart_ms - one.alive_ms >= LONG_MS)
+    joint.append([one for one in final if one.missed_ms >= last_ms - TOGETHER_MS])
+    joint = [some for some in joint if len(some) > 1]
+    # Within one group, crashes that the others have seen are an outage, or were survived.
+    missed = (one for one in crashes.difference(*joint) if one.missed_ms < inf)
+    for some in chains(missed, lambda one: one.missed_ms, TOGETHER_MS):
+        if len({one.gid for one in some}) > 1 and _overlap(some):
+            joint.append(some)
+    yield from (_incident(some, members) for some in joint)
+
+
+def _ended_by(crashes: Iterable[_Crash]) -> float:
+    return min(one.restart_ms for one in crashes)
+
+
+def _overlap(crashes: Sequence[_Crash]) -> bool:
+    return max(one.alive_ms for one in crashes) <= _ended_by(crashes)
+
+
+def _blackouts(group: Journals) -> Iterator[list[_Crash]]:
+    """Yield the crashes before each restart that may have found no other peer of the group running."""
+    latest_at = _latest_runs(group)
+    for start_ms in sorted({run.restart_ms for run in group.runs if run.has_crashed} - {inf}):
+        runs = latest_at(start_ms - 1)
+        if not any(run.is_running or group.alive_ms(run) >= start_ms for run in runs):
+            crashes = [_crash(group, run) for run in runs if run.has_crashed and run.restart_ms < inf]
+            last_ms = max((one.alive_ms for one in crashes), default=0)
+            # Idle followers that were killed in turn leave the same journals, but do not come back together.
+            crashes = [
+                one
+                for one in crashes
+                if one.missed_ms >= last_ms - TOGETHER_MS and one.restart_ms <= start_ms + IN_TURN_MS
+            ]
+            if len(crashes) >= max(group.blocking, 1 if group.group.size == len(runs) == 1 else 2):
+                yield crashes
+
+
+def _only_peer(crash: _Crash) -> Incident:
+    """Report the crash of a group of one, which is an outage without a witness."""
+    return Incident(
+        "outage",
+        f"{subject(crash.gid)} had no running peer for up to {span(int(crash.restart_ms) - crash.alive_ms)}",
+        f"Its only peer, {crash.name}, crashed or got killed.",
+        (crash.gid,),
+        (crash.name,),
+        earliest_ms=crash.alive_ms,
+        latest_ms=int(crash.restart_ms) + DETECTION_MS,
+        doubt="It may have run for most of that time, with nothing to write.",
+    )
+
+
+def _incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
+    names = sorted({one.name for one in crashes})
+    alive_ms, restart_ms = max(one.alive_ms for one in crashes), known_ms(_ended_by(crashes))
+    missed_ms = known_ms(max(one.missed_ms for one in crashes))
+    doubt = "A crash writes nothing, so they may have ended at different times. The time holds for the last one."
+    if restart_ms:
+        text = f"The first one was back after at most {span(restart_ms - alive_ms)}."
+    else:
+        text = "None has been started since."
+        doubt += " Copies of running peers look the same."
+    return Incident(
+        "ended-together",
+        f"{'All ' * members.issubset(names)}{len(names)} peers crashed or were killed{'' if restart_ms else ' in the end'}",
+        f"{'Probably' if missed_ms else 'Perhaps'} at the same moment. {text}",
+        tuple(sorted({one.gid for one in crashes})),
+        tuple(names),
+        earliest_ms=alive_ms,
+        latest_ms=known_ms(max(one.restart_ms for one in crashes)),
+        ongoing=restart_ms is None,
+        doubt=doubt,
+        evidence=("their journals record no stop",),
+        cause="a power cut, the loss of a machine, or kill -9",
+    )

@@ -1,0 +1,151 @@
+"""The journals of one group, indexed by term and by run, for the search for incidents."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
+
+from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE, Cause
+from shardkv.tools.inspect.checks.replica_group import Group, Log
+from shardkv.tools.inspect.messages.disk_facts import Line
+from shardkv.tools.inspect.timeline.event_reasons import numbers_in
+
+_HEARTBEAT, _ANSWER = (form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_ANSWER))
+_CAUSES = frozenset(cause.value for cause in Cause)
+
+
+class PeerRun(NamedTuple):
+    """A peer from one start on. `restart_ms` is the next start on its disk, or infinite."""
+
+    log: Log
+    lines: Sequence[Line]
+    restart_ms: float
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it still lasts."""
+        return self.restart_ms == inf and self.log.facts.running
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether it ended in good order."""
+        return self.lines[-1].name == "stop"
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether it ended without a stop. Its last lines may then be lost."""
+        return not self.is_running and not self.has_stopped
+
+    @property
+    def last_ms(self) -> int:
+        """Its last sign of life on its own disk. A restart puts the time of the last entry into the journal."""
+        return max(self.lines[-1].time_ms, self.log.facts.last_ms if self.restart_ms == inf else 0)
+
+
+@dataclass
+class Term:
+    """What the journals say of one term. Times are in ms."""
+
+    leader: int | None = None
+    run: PeerRun | None = None
+    """The run of its leader, if a journal has the election."""
+    lines: list[Line] = field(default_factory=list)
+    """The lines of that run, from the election up to the one that ends the leadership."""
+    followed: dict[int, int] = field(default_factory=dict)
+    """When each peer first followed its leader."""
+    votes: list[tuple[int | None, int]] = field(default_factory=list)
+    """For whom each vote was, and when. A candidate votes for itself."""
+    causes: dict[int | None, str] = field(default_factory=dict)
+    """Why each candidate began the election."""
+    heartbeat_ms: int = 0
+    """The last time at which a follower knew its leader to run."""
+    answers: dict[int | None, int] = field(default_factory=dict)
+    """The last heartbeat that each follower answered before it became unreachable."""
+
+
+class Journals:
+    """The journals of a group's members, and of its `old` disks: those that were replaced or removed."""
+
+    def __init__(self, group: Group, old: Iterable[Log] = ()) -> None:
+        self.group, self.gid = group, group.gid
+        self.logs = [log for log in (*group.logs, *old) if log.facts.journal]
+        self.voters = [log for log in group.logs if log.facts.journal and log.shape.peer in group.voters]
+        self.blocking = group.spare + 1
+        """Without so many voters, the group has no majority."""
+        self.runs = [run for log in self.logs for run in _runs(log)]
+        self.in_term_order = {
+            log.label: [line for line in log.facts.journal if line.term and not line.name.startswith(_HEARTBEAT)]
+            for log in self.logs
+        }
+        """Each journal without a new disk's lines of term 0, and without last heartbeats, which may be of an older term."""
+        self.terms: dict[int, Term] = defaultdict(Term)
+        self.unreachable: dict[int | None, list[int]] = defaultdict(list)
+        """When each peer could not be dialled."""
+        for run in self.runs:
+            self._index(run)
+
+    def _index(self, run: PeerRun) -> None:
+        me = run.log.shape.peer
+        led: Term | None = None
+        for line in run.lines:
+            time_ms, _, name, number, peer = line
+            term = self.terms[number]
+            if led is not None:
+                led.lines.append(line)
+                if name == "follow" or number > led.lines[0].term:
+                    led = None
+            if name == "leader":
+                led = term
+                term.leader, term.run, term.lines = me, run, [line]
+            elif name == "follow" and peer is not None:
+                term.leader = peer
+                term.followed.setdefault(me, time_ms)
+                # The message may have waited in a socket, but no socket is older than its process.
+                term.heartbeat_ms = max(term.heartbeat_ms, run.lines[0].time_ms)
+            elif name in ("candidate", "vote"):
+                term.votes.append((me if name == "candidate" else peer, time_ms))
+            elif name in _CAUSES:
+                term.causes[me] = name
+            elif name == UNREACHABLE:
+                self.unreachable[peer].append(time_ms)
+            elif name.startswith(_HEARTBEAT) and (numbers := numbers_in(name, LAST_HEARTBEAT)):
+                term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
+            elif name.startswith(_ANSWER) and (numbers := numbers_in(name, LAST_ANSWER)):
+                term.answers[peer] = numbers[1]
+
+    def reaching_back(self, logs: Iterable[Log], term: int) -> list[Log]:
+        """Return the logs whose journals begin in this term, or earlier."""
+        return [log for log in logs if (lines := self.in_term_order[log.label]) and lines[0].term <= term]
+
+    def alive_ms(self, run: PeerRun) -> int:
+        """Return the last sign of life of a run on any disk."""
+        term = self.terms[run.lines[-1].term]
+        seen_ms = term.heartbeat_ms if term.run is run else term.answers.get(run.log.shape.peer, 0)
+        return max(run.last_ms, seen_ms if seen_ms < run.restart_ms else 0)
+
+    def missed_ms(self, run: PeerRun) -> float:
+        """Return when another peer first failed to dial a run that has ended, or infinity."""
+        alive_ms = self.alive_ms(run)
+        return min((ms for ms in self.unreachable[run.log.shape.peer] if alive_ms <= ms < run.restart_ms), default=inf)
+
+
+def _runs(log: Log) -> Iterator[PeerRun]:
+    journal, first = log.facts.journal, 0
+    for at, line in enumerate(journal):
+        if at and line.name == "start":
+            yield PeerRun(log, journal[first:at], line.time_ms)
+            first = at
+    yield PeerRun(log, journal[first:], inf)
+
+
+def known_ms(time_ms: float) -> int | None:
+    """Return a time, or None in place of 0 or infinity."""
+    return int(time_ms) if 0 < time_ms < inf else None
+
+
+def subject(gid: int) -> str:
+    """Name a group at the beginning of a sentence."""
+    return f"Group {gid}" if gid else "The controllers"

@@ -1,0 +1,217 @@
+"""Find the deletes and overwriting loads that stand out from their client's usual work.
+
+The counts of requests give *bursts*: a client's deletes, or its batches of puts, up to a pause. A burst that is large and
+not steady is a *suspect*, and so is a spike within a burst. Only suspects are replayed, to see what they have destroyed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice, pairwise
+from operator import itemgetter
+from os.path import commonprefix
+from pathlib import Path
+from statistics import median
+
+from shardkv.shell import command
+from shardkv.tools.inspect.checks.incident import Incident
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.cluster.peer_cache import Peers
+from shardkv.tools.inspect.history.recent_writes import key_range
+from shardkv.tools.inspect.history.write_activity import TICK_MS, Activity, Bulk
+from shardkv.tools.inspect.history.write_run_names import undo_command
+from shardkv.tools.inspect.history.write_runs import BESIDE_MS, LOAD_PAUSE_MS, PAUSE_MS, Write, WriteRun, list_runs
+from shardkv.tools.inspect.incidents.correlated_stops import chains
+from shardkv.tools.inspect.text.formatting import counted, named, quoted, span
+
+KEYS_MIN = 100
+"""Fewer destroyed values are no incident."""
+HABIT = 4
+"""What is done so many times is usual."""
+STEADY_MS, SLOW_MS = 5000, 30_000
+"""A shorter burst is never steady. One that lasts `SLOW_MS` without `KEYS_MIN` keys a second always is."""
+PACE_MS = 500
+"""A bulk command does not wait so long between its requests."""
+SPIKE = 10
+"""A second stands out from steady work if it has so many times the usual keys."""
+REPLAYS_MAX = 4
+"""Each replay must first restore an old state, so close suspects share one."""
+
+
+class _Burst:
+    """Requests of one kind and client, each with the time of its tick, and what the replay has shown of them."""
+
+    def __init__(self, requests: Sequence[tuple[int, Bulk]], whole: _Burst | None = None) -> None:
+        self.requests = requests
+        self.whole = whole
+        """The burst in which this is a spike."""
+        self.kind, self.client, self.token = requests[0][1][:3]
+        self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TICK_MS - 1
+        self.keys = sum(one.keys for _, one in requests)
+        bounds = [bytes.fromhex(key) for _, one in requests for key in (one.lowest, one.highest)]
+        self.range = key_range(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are no paths
+        self.run: WriteRun | None = None
+        self.first_keys: Counter[str] = Counter()
+        self.created: Counter[int] = Counter()
+        """By time: the keys that anybody has created in its range."""
+
+    def spikes(self) -> list[_Burst]:
+        """Return the parts with far more keys a second than the rest."""
+        seconds: Counter[int] = Counter()
+        for time_ms, one in self.requests:
+            seconds[time_ms // 1000] += one.keys
+        if len(seconds) < HABIT:
+            return []
+        usual = median(seconds.values())
+        # The lower bound also catches the ends of a spike that began or ended within a second.
+        high = (request for request in self.requests if seconds[request[0] // 1000] > 2 * usual)
+        return [
+            _Burst(some, self)
+            for some in chains(high, itemgetter(0), 1000)
+            if max(seconds[time_ms // 1000] for time_ms, _ in some) >= SPIKE * usual
+        ]
+
+    def is_steady(self, whole_ms: int | None) -> bool:
+        """Tell whether it is paced, slow, or fills most of `whole_ms`: the time in which the cluster has had writes."""
+        lasted_ms = self.last_ms - self.first_ms
+        times = sorted({time_ms for time_ms, _ in self.requests})
+        if lasted_ms < STEADY_MS or len(times) < HABIT:
+            return False
+        is_paced = sum(b - a for a, b in pairwise(times) if b - a >= PACE_MS) > 0.8 * lasted_ms
+        is_paced &= sum(b - a >= PACE_MS for a, b in pairwise(times)) >= HABIT - 1  # one pause may be an election
+        is_slow = lasted_ms >= SLOW_MS and 1000 * self.keys < KEYS_MIN * lasted_ms
+        # Deletes cannot go on for ever unless keys are created too, which the replay will show.
+        return is_paced or is_slow or (self.kind == "load" and whole_ms is not None and lasted_ms > 0.75 * whole_ms)
+
+    def see(self, run: WriteRun, write: Write) -> None:
+        """Count a replayed write, if it is a part of this burst or creates keys beside it."""
+        # A batch of one key is sent as a single put, which the counts of requests do not tell from other puts.
+        margin_ms = BESIDE_MS if write.kind != run.kind else 0
+        if not self.first_ms - margin_ms <= write.time_ms <= self.last_ms + margin_ms:
+            return
+        if (run.kind, run.client) == (self.kind, self.client):
+            self.run = self.run or WriteRun(
+                run.kind, run.is_batch, run.client, run.by, write.time_ms, write.time_ms, write.lowest, write.highest
+            )
+            self.run.add(write)
+            self.first_keys[write.lowest] += 1
+        elif write.created and write.lowest.startswith(self.range.hex()):
+            self.created[write.time_ms] += write.created
+
+    def accident(self) -> WriteRun | None:
+        """Return its writes, unless they destroyed little, served a queue, or wrote the same keys again and again."""
+        if (run := self.run) is None or run.destroyed < KEYS_MIN:
+            return None
+        if self.whole and self.whole.accident():  # which includes this spike
+            return None
+        created = sum(count for time_ms, count in self.created.items() if run.first_ms < time_ms < run.last_ms)
+        is_queue = self.kind == "delete" and 2 * created >= run.removed
+        is_refresh = self.kind == "load" and self.first_keys.total() >= HABIT * len(self.first_keys)
+        return None if is_queue or is_refresh else run
+
+
+def _suspects(activity: Activity) -> list[_Burst]:
+    series: dict[tuple[str, int], list[tuple[int, Bulk]]] = defaultdict(list)
+    times = [tick.time_ms for ticks in activity.ticks.values() for tick in ticks]
+    for ticks in activity.ticks.values():
+        for tick in ticks:
+            for one in tick.bulk:
+                series[one.kind, one.client].append((tick.time_ms, one))
+    # A large load may have pushed everything else off the disks.
+    whole_ms = max(times) - min(times) if times and not activity.compacted else None
+    bursts: list[_Burst] = []
+    for (kind, _), requests in series.items():
+        for burst in map(_Burst, chains(requests, itemgetter(0), LOAD_PAUSE_MS if kind == "load" else PAUSE_MS)):
+            bursts += burst.spikes() + ([] if burst.is_steady(whole_ms) else [burst])
+    # Up to half of a small load may be single puts.
+    return [one for one in bursts if one.keys >= KEYS_MIN // (2 if one.kind == "load" else 1)]
+
+
+def _is_habit(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
+    """Tell whether about as much was destroyed several times: in the same keys, or by this client under one prefix."""
+
+    def first_like_it(belongs: Callable[[_Burst, WriteRun], bool]) -> list[WriteRun]:
+        found = (its for other, its in accidents.items() if other.kind == burst.kind and belongs(other, its))
+        return list(islice((its for its in found if 2 * its.destroyed >= run.destroyed), HABIT))
+
+    if len(first_like_it(lambda other, _: other.client == burst.client and other.range == burst.range != b"")) == HABIT:
+        return True
+    # A job that is started again is a new client with the same token.
+    repeats = first_like_it(
+        lambda other, its: other.token == burst.token and its.lowest <= run.highest and run.lowest <= its.highest
+    )
+    # They must overlap each other too: one wide delete does not repeat several narrow ones.
+    return len(repeats) == HABIT and max(its.lowest for its in repeats) <= min(its.highest for its in repeats)
+
+
+class _Watcher:
+    """A `runs.Watcher` that shows each write to the suspects of its second."""
+
+    def __init__(self, suspects: Sequence[_Burst]) -> None:
+        self.clients: list[int] = []
+        self._suspects: dict[int, list[_Burst]] = defaultdict(list)
+        for one in suspects:
+            for second in range((one.first_ms - BESIDE_MS) // 1000, (one.last_ms + BESIDE_MS) // 1000 + 1):
+                self._suspects[second].append(one)
+
+    def group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+        """Ignore it: `Activity` has told what is compacted."""
+
+    def written(self, run: WriteRun, write: Write) -> None:
+        """Pass a write on."""
+        for suspect in self._suspects.get(write.time_ms // 1000, ()):
+            suspect.see(run, write)
+
+
+def mass_incidents(
+    peers: Peers, groups: Mapping[int, GroupHistory], activity: Activity, directory: Path
+) -> tuple[list[Incident], list[str]]:
+    """Return the incidents, and what the search may have missed. `directory` is the cluster's, for the undo command."""
+    if not (suspects := _suspects(activity)):
+        return [], []
+    limits: list[str] = []
+    for some in _shared_replays(suspects):
+        around = some[0].first_ms - BESIDE_MS, max(one.last_ms for one in some) + BESIDE_MS
+        written = {gid: groups[gid] for gid, ticks in activity.ticks.items() if ticks}
+        limits += list_runs(
+            written, peers.shards, names=peers.token_names, around=around, watcher=_Watcher(some)
+        ).limits
+    known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
+    limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(limits)]
+    accidents = {suspect: run for suspect in suspects if (run := suspect.accident())}
+    found = [
+        _incident(run, directory, known_ms) for one, run in accidents.items() if not _is_habit(one, run, accidents)
+    ]
+    if usual := len(accidents) - len(found):
+        history = command("shardkv inspect history", directory)
+        limits.append(f"taken for usual work: {counted(usual, 'repeated mass write')}, which `{history}` lists")
+    return found, limits
+
+
+def _shared_replays(suspects: Sequence[_Burst]) -> Iterator[list[_Burst]]:
+    pauses = sorted((b - a for a, b in pairwise(sorted(one.first_ms for one in suspects))), reverse=True)
+    yield from chains(suspects, lambda one: one.first_ms, max([PAUSE_MS, *pauses[REPLAYS_MAX - 1 :]]))
+
+
+def _incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
+    prefix = key_range(run.prefix)
+    where = f"all under {quoted(prefix)}" if prefix else f"in {named('group', run.groups)}"
+    author = f"By {run.by}" if run.by else f"By client {run.client:016x}"
+    is_whole = known_ms <= run.first_ms - PAUSE_MS
+    lowest, highest = (quoted(bytes.fromhex(key)) for key in (run.lowest, run.highest))
+    return Incident(
+        "mass-delete" if run.kind == "delete" else "mass-overwrite",
+        f"One client {'deleted' if run.kind == 'delete' else 'overwrote'} {run.destroyed:,} keys",
+        f"{author}, {where}, within {span(max(run.last_ms - run.first_ms, 1))}.",
+        tuple(sorted(run.groups)),
+        since_ms=run.first_ms,
+        until_ms=run.last_ms,
+        earliest_ms=run.first_ms if is_whole else None,
+        latest_ms=run.last_ms,
+        doubt="" if is_whole else "It may have begun earlier: the entries before it are compacted.",
+        evidence=(f"client {run.client:016x} changed keys from {lowest} to {highest}",),
+        advice="If that was a mistake, save the old values with the undo command, and give its file to `shardkv load`.",
+        keys=run.destroyed,
+        undo=undo_command(run, directory),
+    )

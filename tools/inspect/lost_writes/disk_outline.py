@@ -1,0 +1,58 @@
+"""The answers of `read.outline`, as values."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.messages.json_lines import typed
+
+
+class MoveStep(NamedTuple):
+    """A command of the configuration change `num`: freeze, install, keep, revoke or delete."""
+
+    kind: str
+    shard: int
+    num: int
+
+
+class Copy(NamedTuple):
+    """The record of a shard at the end of a log."""
+
+    shard: int
+    state: str
+    num: int
+    brought_by: int
+    changes: int
+    hash: str
+
+
+@dataclass(frozen=True)
+class Outline:
+    """The summary of a disk that has the entries `first` to `last`, and the states from `replays_from` on.
+
+    `first_command` is the index of its first command, and `time_ms` the time of its last; both are 0 if it has none.
+    `has_exports`: its exports may reach further back.
+    """
+
+    first: int
+    replays_from: int
+    last: int
+    first_command: int
+    time_ms: int
+    has_exports: bool
+    steps: tuple[MoveStep, ...]
+    copies: tuple[Copy, ...]
+
+
+def outline_of(disk: Disk, shards: int | None) -> Outline | None:
+    """Read a disk's outline, and add to its digests. Return None if any part of the disk cannot be read."""
+    try:
+        (found,) = ask("outline", disk.place, shards=shards)
+    except Unreadable:
+        return None
+    disk.digests.add(found["first"], found["digests"])
+    disk.digests.read_later = True
+    return typed(Outline, found)

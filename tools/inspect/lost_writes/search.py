@@ -1,0 +1,704 @@
+"""The lost writes: keys whose committed state some disk holds, and the cluster has lost. `shardkv inspect lost` prints them.
+
+`continuity` finds the shards that may have lost anything. For those,
+`read.writes` replays each disk, `ledger` keeps the answers, and `lineage` compares them shard by shard. This module decides
+which disks are the cluster, and puts the results together.
+
+**The cluster's side** of a group is the least log that its members could elect. Raft says that this log has all that is
+committed, so a group without an accident has lost nothing, whatever its peers lag behind.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import groupby
+from pathlib import Path
+
+from shardkv.peer.cut_entries import cut_files, unused_text
+from shardkv.places import peer_name
+from shardkv.shell import command
+from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
+from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.tools.common.failure import UNREACHABLE, fail
+from shardkv.tools.common.recovery_text import may_have, source_of
+from shardkv.tools.inspect.checks.doubts import mismatches
+from shardkv.tools.inspect.checks.findings import listed
+from shardkv.tools.inspect.checks.member_check import sort_out
+from shardkv.tools.inspect.checks.replica_check import contradict
+from shardkv.tools.inspect.checks.replica_group import Group, Log
+from shardkv.tools.inspect.checks.shard_check import in_force
+from shardkv.tools.inspect.cluster.collect_facts import Progress, read_again, survey
+from shardkv.tools.inspect.cluster.discovery import Scope, scope_of
+from shardkv.tools.inspect.cluster.event_log import last_words
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.lost_writes.database import LAST, Cell, Ledger, Stretch
+from shardkv.tools.inspect.lost_writes.disk_outline import Outline, outline_of
+from shardkv.tools.inspect.lost_writes.lineage import UNSURE, Branch, Line, Origin, Since, has_expired, has_jumped
+from shardkv.tools.inspect.lost_writes.precheck import Outlined, ran_through, shards_in, suspect_shards
+from shardkv.tools.inspect.messages.commit_proof import Commitment
+from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.text.formatting import counted, named, quoted
+from shardkv.wire.shard_copy import continues, first_count
+
+
+@dataclass(frozen=True)
+class LostWrite:
+    """The last committed state of a key on some disks, which the cluster does not have in its history."""
+
+    key: bytes
+    """The key."""
+    value: bytes | None
+    """What was written. None if the key was deleted."""
+    expires_ms: int | None
+    """When it was to expire, in ms since 1970. None if never. A lock is a key that expires."""
+    author: str | None
+    """Who wrote it, in words. None if only a snapshot has the write."""
+    time_ms: int | None
+    """When, in ms since 1970. None if only a snapshot has the write."""
+    written_since: Since
+    """Whether the cluster has written or deleted the key since the histories parted: ``"yes"``, ``"no"`` or ``"unknown"``."""
+    current_value: bytes | None
+    """What the cluster has instead. None if the key is missing."""
+    current_version: int
+    """Its version there, 0 if it is missing. With this as `version=`, a put or a delete overwrites no later value."""
+    shard: int
+    """The key's shard."""
+    gid: int
+    """The group that had committed the write."""
+    peers: tuple[str, ...]
+    """The directories that hold it."""
+
+
+@dataclass(frozen=True)
+class LostWrites:
+    """What `shardkv inspect lost` lists. Nothing is lost only if `writes` and `limits` are both empty."""
+
+    writes: Collection[LostWrite]
+    """In order of the keys. They are in a temporary file, not in memory."""
+    kept: Collection[LostWrite]
+    """While the members of a group are forked: what only the cluster's side has, and would be lost with the other side."""
+    limits: tuple[str, ...]
+    """Where the knowledge ends, in sentences."""
+
+
+def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: None) -> LostWrites:
+    """Find the lost writes in directories of clusters and peers. What cannot be read is a limit.
+
+    Raises `Failure` if nothing can be read, or without temporary space.
+    """
+    try:
+        return _Search(scope_of(paths)).run(progress)
+    except sqlite3.OperationalError as error:
+        fail(f"the keys cannot be compared in a temporary file ({error}): set TMPDIR", UNREACHABLE)
+
+
+def _side_of(group: Group) -> tuple[Log | None, bool]:
+    """Return the log that stands for a group, and whether enough voters are at hand to be sure of it."""
+    # No disk names the voters if there is none, or only replacements that are still empty.
+    if not group.voters:
+        return None, False
+    # `shards` is None without a state that the log continues. A peer `counts` unless it is recovering or forming, and a
+    # learner has no vote either.
+    usable = [log for log in group.later if log.facts.shards is not None]
+    voters = [log for log in usable if log.shape.counts and not group.learns(log.shape.peer)]
+    majority = group.size // 2 + 1
+
+    def opponents(log: Log) -> int:
+        return sum(contradict(log, voter) for voter in voters)
+
+    # After a fork, a log that a majority contradicts is not the cluster's. If no voter is left, all logs give a guess.
+    not_outvoted = [log for log in voters if opponents(log) < majority]
+    candidates = sorted(not_outvoted or usable, key=lambda log: log.shape.last)
+    if not candidates:
+        return None, False
+    side = candidates[:majority][-1]  # the least log that is as up to date as a majority, or else the newest
+    return side, len(voters) - opponents(side) >= majority
+
+
+class _Search:
+    """One search for lost writes. Creating it surveys the disks and chooses the cluster's sides, and `run` compares."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.ledger = Ledger()
+        self.limits: list[str] = []
+        self.words = {place: last_words(place) for place in scope.places}
+        disks = survey([*scope.places, *scope.aside])
+        # A disk has no owner if it cannot be read.
+        if all(disk.owner is None for disk in disks):
+            verdict = command("shardkv inspect verdict", scope.given[0])
+            fail(f"{scope.given[0]}: no directory of a peer can be read, see `{verdict}`", UNREACHABLE)
+
+        # An old disk that is given by its own path is not `aside`, but still no member.
+        in_use = [
+            disk for disk in disks if disk.place not in scope.aside and disk.place.suffix not in (REPLACED, REMOVED)
+        ]
+        self.members = sort_out(self._at_home(in_use, scope), scope)
+        if any(disk.facts and disk.facts.running for disk in in_use):
+            read_again(in_use)  # the cluster's side is chosen after all that counts as committed
+
+        known = in_force(self.members.groups.get(0))
+        self.stage = known and known.stage
+        self.retired = self.stage.retired if self.stage else frozenset()
+        # `_choose_sides` says what is missing of retired groups.
+        gone = (path for path in scope.lost if gid_in(path.name) not in self.retired)
+        self.limits += [f"{path} is missing or empty" for path in gone]
+
+        self.logs = {log.disk.place: log for log in self._logs(disks)}
+        self.sides: dict[int, Disk] = {}
+        self.sure: set[int] = set()
+        """The groups whose side a majority confirms."""
+        self._choose_sides()
+        for disk in filter(self._may_miss_cut, disks):
+            self.limits += map(unused_text, cut_files(disk.place))
+
+        self.outlines: dict[Path, Outline] = {}
+        self.past: set[Path] = set()
+        """The disks whose history the side of their group continues."""
+        self.twins: dict[Path, list[Disk]] = {}
+        """For a disk that is replayed, those that need not be."""
+
+    def _may_miss_cut(self, disk: Disk) -> bool:
+        """Tell whether entries that a repair has cut from this log may be committed, and yet in no log at hand."""
+        # An unreadable disk rules nothing out.
+        if disk.owner is None or disk.facts is None:
+            return True
+        # Controllers store no keys. A refilled peer has all that was committed, and so has a majority of intact voters.
+        return disk.owner.gid != 0 and disk.facts.mode == "recovering" and disk.owner.gid not in self.sure
+
+    def _at_home(self, disks: Sequence[Disk], scope: Scope) -> list[Disk]:
+        """Keep, of several directories of one peer, the first with the peer's name: that one is in use, however old."""
+        homes: dict[object, Disk] = {}  # by cluster, group and peer, whatever the incarnation
+        for disk in disks:
+            # Neither an unreadable disk nor one under another name is a home. They stay, unless their peer has one.
+            if disk.owner is None or disk.place.name != disk.owner.name:
+                continue
+            home = homes.setdefault(disk.owner[:3], disk)
+            # A directory that was given by its settings file lies below none of the paths.
+            given = next((path for path in scope.given if home.place.is_relative_to(path)), home.place)
+            # Equal owners have one incarnation too. Otherwise one disk has replaced the other.
+            is_copy = home is not disk and home.owner == disk.owner
+            if is_copy and disk.place.is_relative_to(given):  # one path has led to both, so the choice is a guess
+                self.limits.append(
+                    f"{home.place.parent} was taken for the cluster, and not {disk.place.parent}: give the cluster's "
+                    "own directory first"
+                )
+        return [disk for disk in disks if disk.owner is None or homes.get(disk.owner[:3], disk) is disk]
+
+    def _logs(self, disks: Sequence[Disk]) -> Iterator[Log]:
+        for disk in disks:
+            if disk.owner is None or disk.facts is None:
+                self.limits.append(
+                    f"{disk.place} cannot be read: see `{command('shardkv inspect verdict', disk.place)}`"
+                )
+            elif disk.owner.cluster != self.members.cluster:
+                self.limits.append(f"{disk.place} is of another cluster, and was not compared")
+            elif disk.facts.shape is None:
+                # Group 0 stores no keys of the cluster. But a folder or a kvsrv that is given alone must not pass as
+                # compared.
+                if len(disks) == 1 or disk.owner.gid > 0:
+                    self.limits.append(f"{disk.place} has no log, and was not compared")
+            elif disk.owner.gid:
+                yield Log(disk, disk.facts, disk.facts.shape)
+
+    def _choose_sides(self) -> None:
+        """Fill `sides` and `sure`, and add a limit for each group of which too little is at hand."""
+        if self.stage is None:
+            self.limits.append("no controller can be read, so it is not known which groups there are")
+        # `targets` are the groups of an unfinished change, which may already serve shards.
+        expected = {*self.stage.groups, *self.stage.targets} if self.stage else set()
+        # Controllers (0) store no keys, and a retired group is no longer part of the cluster, so neither has a side.
+        for gid in sorted({*self.members.groups, *expected} - {0, *self.retired}):
+            log, sure = _side_of(self.members.groups.get(gid, Group(gid, ())))
+            if log is not None:
+                self.sides[gid] = log.disk
+            if sure:
+                self.sure.add(gid)
+            else:
+                self.limits.append(
+                    f"no majority of group {gid} is at hand and agrees, so its present state is not known"
+                )
+        for gid in sorted(self.retired):
+            self.limits += _limits_of_retired(self.members.groups.get(gid, Group(gid, ())))
+
+    def _rollbacks(self, shown: Collection[int]) -> Iterator[str]:
+        """Yield a limit for each group that may have lost writes which are on no disk at hand.
+
+        `shown` are the groups of which lost writes are listed.
+        """
+        named_groups: set[int | None] = {0}  # controllers store no keys
+        # Listed writes already account for a mismatch between a group's disks.
+        for doubt in mismatches(self.members, self.words, explained=shown):
+            # Peers that have diverged have the same entries and only different states, so no write is lost.
+            if doubt.gid not in named_groups and doubt.kind != "diverged":
+                named_groups.add(doubt.gid)
+                yield f"{doubt.text}. Give its newer directories, if you have them"
+
+    def run(self, progress: Progress) -> LostWrites:
+        """Read the disks, and compare them shard by shard."""
+        self._fill_ledger(progress)
+        lost = _Pile(self, "lost")
+        kept = _Pile(self, "kept")
+        unserved = []
+        for shard, stretches in groupby(sorted(self.ledger.stretches, key=_shard), key=_shard):
+            if not self._compare(list(stretches), lost, kept):
+                unserved.append(shard)
+        if unserved:
+            self.limits.append(f"no group at hand serves {named('shard', unserved)}, so nothing there was compared")
+        self.limits += [*lost.doubts(), *self._unreplayed(), *self._rollbacks({write.gid for write in lost})]
+        # Several shards of one disk can give the same limit.
+        return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
+
+    def _fill_ledger(self, progress: Progress) -> None:
+        """Outline every disk, and replay the shards for which that does not rule out a loss."""
+        # The cluster's side is read last: running peers go on meanwhile.
+        logs = sorted(self.logs.values(), key=lambda log: self._is_side(log.disk))
+        # Not every disk knows the cluster's number of shards. The sides are asked first.
+        shards = next(filter(None, (AtHand(log.disk.place).shards for log in reversed(logs))), None)
+        for done, log in enumerate(logs):
+            progress(done, 2 * len(logs))
+            if outline := outline_of(log.disk, shards):
+                self.outlines[log.disk.place] = outline
+        self.past = {log.disk.place for log in logs if self._is_past(log)}
+        suspect = self._suspect_shards()
+        for done, log in enumerate(self._without_twins(logs), len(logs)):
+            progress(done, 2 * len(logs))
+            if suspect is None or suspect & shards_in(self.outlines[log.disk.place]):
+                self._read(log, shards, suspect)
+
+    def _is_side(self, disk: Disk) -> bool:
+        return any(disk is side for side in self.sides.values())
+
+    def _is_member(self, one: Stretch | Log) -> bool:
+        group = None if _gid(one.disk) in self.retired else self.members.groups.get(_gid(one.disk))
+        return group is not None and any(disk is one.disk for disk in group.disks)
+
+    def _is_past(self, log: Log) -> bool:
+        """Return whether the side of its group provably continues the history of a log."""
+        side = self.sides.get(_gid(log.disk))
+        # A disk has no outline if a part of it cannot be read, and then nothing is proved.
+        if side is None or not {side.place, log.disk.place} <= self.outlines.keys():
+            return False
+        if side is log.disk:
+            return True
+        ours = self.outlines[log.disk.place]
+        present = self.logs[side.place]
+        if contradict(log, present):
+            return False
+        # A member's uncommitted tail is no loss. That of another disk may have been committed.
+        through = min(self._committed(log), ours.last) if self._is_member(log) else ours.last
+        if (proved := self._leads_to(log.disk, side, through)) is not None:
+            return proved
+
+        # A peer that has left or lagged for long shares no entries. Its writes can be lost only if members were put back
+        # to older disks. The journals of a majority can rule that out. One journal cannot: that member may have been cut
+        # off, and never have had the writes.
+        peer, incarnation = log.shape.peer, log.shape.incarnation
+        has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
+        group = self.members.groups[_gid(side)]
+        # A witness is a voter on the cluster's side that ran at this log's last write, and has committed beyond it.
+        witnesses = sum(
+            ran_through(other.facts.journal, ours.time_ms)
+            for other in group.logs
+            if other.shape.commit > ours.last and not contradict(other, present) and not group.learns(other.shape.peer)
+        )
+        # If it is no member and the group does not know that it left, the group may have gone back behind it.
+        return (has_left or self._is_member(log)) and 2 * witnesses > group.size
+
+    def _leads_to(self, one: Disk, other: Disk, through: int) -> bool | None:
+        """Return whether one history, up to an index, is the beginning of the other one.
+
+        Return None if they share too few entries to tell: only commands are unique, because they have a time.
+        """
+        ours, theirs = self.outlines[one.place], self.outlines[other.place]
+        # `differs` is the first index with different entries, and `equal` the last shared one before it. 0 means none.
+        equal, differs = one.digests.compare(other.digests, through)
+        # Logs that end at one index with different shards have forked, even if the differing entries are compacted.
+        if differs or through > theirs.last or (through == ours.last == theirs.last and ours.copies != theirs.copies):
+            return False
+        # Equal entries prove it if they go back to the first one, or include a command.
+        begins_later = max(ours, theirs, key=lambda outline: outline.first)
+        return True if equal and (begins_later.first == 1 or 0 < begins_later.first_command <= equal) else None
+
+    def _is_repaired(self, shard: int) -> bool:
+        """Return whether the shard may have gone on from an older copy."""
+        # Without controllers, no repair can be ruled out. An `epoch` above 0 shows that they were rebuilt.
+        return self.stage is None or bool(self.stage.epoch) or any(self._recoveries(shard))
+
+    def _suspect_shards(self) -> set[int] | None:
+        """Return the shards to replay, or None for all."""
+        # A disk without an outline may have had any shard.
+        if self.outlines.keys() != self.logs.keys():
+            return None
+        disks = [
+            Outlined(_gid(log.disk), self.outlines[place], self._is_side(log.disk), place in self.past)
+            for place, log in self.logs.items()
+        ]
+        return suspect_shards(disks).union(*(filter(self._is_repaired, shards_in(one.outline)) for one in disks))
+
+    def _without_twins(self, logs: list[Log]) -> list[Log]:
+        """Return the logs that must be replayed, and note the others in `twins`.
+
+        The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all.
+        """
+        # A side gives the cluster's present state. A disk without an outline cannot be shown to equal another.
+        needed = {log.disk.place: log for log in logs if self._is_side(log.disk) or log.disk.place not in self.outlines}
+        others = [log for log in logs if log.disk.place not in needed]
+        for log in sorted(others, key=lambda log: self.outlines[log.disk.place].replays_from):
+            if twin := next((other for other in needed.values() if self._tells_all_of(other, log)), None):
+                self.twins.setdefault(twin.disk.place, []).append(log.disk)
+            else:
+                needed[log.disk.place] = log
+        return [log for log in logs if log.disk.place in needed]
+
+    def _tells_all_of(self, one: Log, other: Log) -> bool:
+        ours, theirs = self.outlines.get(one.disk.place), self.outlines[other.disk.place]
+        # These decide which writes count and how they are judged, so they must be equal for one replay to serve both.
+        alike = {(_gid(log.disk), log.shape.last, self._is_member(log), self._committed(log)) for log in (one, other)}
+        # Exports may reach further back than the outline shows.
+        if ours is None or len(alike) > 1 or theirs.has_exports:
+            return False
+        reaches = ours.first <= theirs.first and ours.replays_from <= theirs.replays_from
+        return reaches and bool(self._leads_to(other.disk, one.disk, theirs.last))
+
+    def holders(self, stretch: Stretch) -> list[str]:
+        """Return the labels of the disks that have a stretch."""
+        # A twin may reach less far back, and so lack a stretch that has ended before its first entry.
+        end = LAST if stretch.end.how == "held" else self.ledger.point(stretch, LAST).at
+        twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
+        return [disk.label for disk in (stretch.disk, *twins)]
+
+    def _unreplayed(self) -> Iterator[str]:
+        """Yield a limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
+        for span in self.ledger.unreplayed:
+            stretches = [stretch for stretch in self.ledger.stretches if stretch.shard == span.shard]
+            # Another disk of the group may have followed the same copy past these writes, up to the same move.
+            is_replayed_elsewhere = any(
+                (stretch.gid, stretch.end.num) == (span.gid, span.num)
+                and stretch.end.how != "gap"
+                and self.ledger.point(stretch, LAST).at >= span.last
+                for stretch in stretches
+            )
+            if is_replayed_elsewhere:
+                continue
+            # The move has taken the writes along, unless the cluster has undone it or does not know of it.
+            of_cluster = (stretch for stretch in stretches if self._is_side(stretch.disk))
+            # Spans are noted for all shards, also for those that are not suspect, and so have no stretches to judge by.
+            went_back = bool(stretches) and all(stretch.end.num < span.num for stretch in of_cluster)
+            recovered = any(count > first_count(span.num) for count in self._recoveries(span.shard))
+            # The move may be in a history that its group has lost. A retired group has no side, so it is never in `past`.
+            is_off = span.disk.place not in self.past and span.gid not in self.retired
+            # A revoked copy was deleted without handing its writes on.
+            if span.revoked or went_back or recovered or is_off:
+                log = command("shardkv inspect log", span.disk.place, "--shard", str(span.shard))
+                yield (
+                    f"{span.disk.label} has writes to shard {span.shard} in entries {span.first}..{span.last} that may be "
+                    f"lost. They cannot be replayed, because the state before them is gone: see `{log}`"
+                )
+
+    def _was_handed_on(self, stretch: Stretch) -> bool:
+        """Return whether the group went on from a stretch as the shard's owner, and no repair has taken the shard back."""
+        controllers = self.members.groups.get(0, Group(0, ())).disks
+        owned = {(num, shard, gid) for disk in controllers if disk.facts for num, shard, _, gid in disk.facts.changes}
+        return (
+            stretch.disk.place in self.past
+            and not self._is_repaired(stretch.shard)
+            and (stretch.end.brought_by, stretch.shard, stretch.gid) in owned
+        )
+
+    def _committed(self, log: Log) -> int:
+        disk, committed = log.disk, self._commitment(_gid(log.disk)).through(log.shape)
+        # `later` is the second reading of a running peer, which may have committed more by then.
+        if self._is_side(disk) and disk.later and disk.later.shape:
+            committed = max(committed, disk.later.shape.commit)
+        return committed
+
+    def _read(self, log: Log, shards: int | None, only: set[int] | None) -> None:
+        disk = log.disk
+        try:
+            answer = ask("writes", disk.place, shards=shards, only=None if only is None else sorted(only))
+            rows = (row for some in answer for row in some["batch"])
+            damage = self.ledger.add(disk, _gid(disk), self._committed(log), rows)
+        except Unreadable as error:
+            damage = [error.why]
+        self.limits += [f"{disk.label}: {text}" for text in damage]
+        # The unreadable part may have later writes, so "not written since" can no longer be proved.
+        if damage and self._is_side(disk):
+            self.sure.discard(_gid(disk))
+
+    def _commitment(self, gid: int) -> Commitment:
+        return GroupHistory.of(gid, [log.disk for log in self.logs.values() if _gid(log.disk) == gid]).commitment()
+
+    def _compare(self, stretches: list[Stretch], lost: _Pile, kept: _Pile) -> bool:
+        """Compare the stretches of one shard, and fill the piles. Return False if that needs an owner, and there is none."""
+        # A stretch is "held" if the group still has the shard at the end of that log.
+        held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_side(stretch.disk)]
+        owner = max(held, key=self._claim, default=None)
+        if owner is None:
+            return all(map(self._has_ended_empty, stretches))  # then there was nothing to lose
+        # These copies came by the move for which the owner froze the shard, or later. `committed` counts their
+        # committed changes, and is -1 if not even their beginning is committed. Without any, they equal the frozen copy.
+        successors = (stretch for stretch in stretches if stretch.end.brought_by >= owner.end.num)
+        if owner.end.frozen and any(stretch.committed > 0 for stretch in successors):
+            return False  # it has gone on at a group that is lost, and a recovery may still take it from there
+
+        line = Line(self.ledger, owner, stretches)
+        now = self.ledger.point(owner, LAST).changes
+        # A stretch of which nothing is committed has no acknowledged write to lose.
+        others = (stretch for stretch in stretches if stretch is not owner and stretch.committed >= 0)
+        branches = [Branch(line, stretch, self._origin(stretch)) for stretch in others]
+        starts = [*(self.ledger.point(stretch, 0).changes for stretch in stretches), *self._recoveries(owner.shard)]
+        for branch in branches:
+            # The count jumps at each recovery or cancelled move. A second one may have lost later writes of these keys.
+            jumped_twice = any(has_jumped(branch.last.changes, count) and has_jumped(count, now) for count in starts)
+            lost.add(branch, doubtful=self._is_doubtful(branch), again=jumped_twice)
+            self._note_undecided_writes(branch)
+
+        # While the owner's group is forked, compare the other way round too, with the member that has got furthest.
+        # As above, that needs something committed to lose.
+        off_the_line = (branch for branch in branches if branch.is_off and branch.stretch.gid == owner.gid)
+        rivals = [branch for branch in off_the_line if self._is_member(branch.stretch)]
+        if rivals and owner.committed >= 0:
+            rival = max(rivals, key=lambda branch: branch.last.changes).stretch
+            kept.add(Branch(Line(self.ledger, rival, stretches), owner), doubtful=False)
+        return True
+
+    def _has_ended_empty(self, stretch: Stretch) -> bool:
+        # The hash of a shard without keys is zero.
+        return stretch.end.how != "held" and self.ledger.point(stretch, LAST).hash == "0" * 32
+
+    def _is_doubtful(self, branch: Branch) -> bool:
+        """Return whether anything speaks against taking a branch for the past of the line."""
+        stretch = branch.stretch
+        # A former owner would have frozen the shard, an outside disk may be of another history, and a recovery or a
+        # cancelled move (a jump) may have left writes behind.
+        serves_beside_owner = self._is_side(stretch.disk) and stretch.end.how == "held" and not stretch.end.frozen
+        is_stranger = not self._is_member(stretch) and stretch.disk.place not in self.past
+        return serves_beside_owner or is_stranger or (branch.jumped and not self._was_handed_on(stretch))
+
+    def _note_undecided_writes(self, branch: Branch) -> None:
+        """Add a limit if a branch ends with writes that may have been committed, and that the cluster may lack."""
+        stretch = branch.stretch
+        may_be_lost = branch.is_off or stretch.gid in self.retired or self._lacks(branch)
+        first_undecided = max(stretch.committed, branch.cut) + 1
+        if may_be_lost and any(self.ledger.keys((stretch, first_undecided, LAST))):
+            self.limits.append(
+                f"the log of {stretch.disk.label} ends with writes that are not known to be committed, and are not "
+                f"listed: see `{command('shardkv inspect log', stretch.disk.place)}`"
+            )
+
+    def _recoveries(self, shard: int) -> Iterator[int]:
+        """Yield the counts of changes that recoveries may have given to a shard."""
+        for kind, num, text in self.stage.repairs if self.stage else ():
+            if kind == "recovery" and may_have(text, shard):
+                yield first_count(num)
+
+    def _lacks(self, branch: Branch) -> bool:
+        """Return whether a disk that is no member has a tail which its group may have committed."""
+        last = self.logs[branch.stretch.disk.place].shape.last
+        return not self._is_member(branch.stretch) and self._commitment(branch.stretch.gid).of(last) != "no"
+
+    def _claim(self, stretch: Stretch) -> tuple[int, int, bool]:
+        """Rank a copy, highest the one that counts. After `--accept-loss` two have one number; the right one has jumped."""
+        # During a move, the frozen source and the serving target can be equal in number and count.
+        return stretch.end.num, self.ledger.point(stretch, LAST).changes, not stretch.end.frozen
+
+    def _origin(self, stretch: Stretch) -> Origin | None:
+        """Return the first recovery of the shard after this stretch, if its group was given up."""
+        # A frozen copy may have gone on at another group, so a later recovery does not show where it parted from the line.
+        if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
+            return None
+        for _, num, text in self.stage.repairs:
+            # Skip repairs from before the stretch's end, and those that did not recover this shard from a lost group.
+            if num <= stretch.end.num or (source := source_of(text, stretch.shard)) is None:
+                continue
+            if source.last is None or source.gid != stretch.gid:  # the copy was not made from this group's log
+                # An empty shard has none of this log's entries. Of a backup or another group's copy, that is unknown.
+                return Origin(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
+            # With the very log that was copied, a shared point shows the parting, and `Branch` need not go by the index.
+            at_hand = any(
+                self.logs[other.disk.place].shape.last == source.last
+                for other in self.ledger.stretches
+                if (other.gid, other.shard) == (stretch.gid, stretch.shard)
+            )
+            return Origin(num, last=source.last.index, at_hand=at_hand)
+        return None
+
+
+def _limits_of_retired(group: Group) -> Iterator[str]:
+    """Yield limits if a group that was given up may have committed more than its disks at hand show."""
+    # A recovering or forming peer (not `counts`) may lack what it has acknowledged.
+    at_hand = {log.shape.peer for log in group.logs if log.shape.counts}
+    if not group.logs:
+        yield f"group {group.gid} was given up, and none of its members' directories is at hand"
+    # While the members change, there are two sets of voters. An absent majority of either may have committed alone.
+    for voters in group.electorates:
+        absent = voters - at_hand
+        if 2 * len(absent) > len(voters):
+            names = listed(peer_name(group.gid, peer) for peer in sorted(absent))
+            yield f"group {group.gid} was given up, and may have committed more on {names}: not at hand"
+
+
+def _gid(disk: Disk) -> int:
+    assert disk.owner is not None
+    return disk.owner.gid
+
+
+def _shard(stretch: Stretch) -> int:
+    return stretch.shard
+
+
+class _Pile(Collection[LostWrite]):
+    """The keys that the branches have named, as one list."""
+
+    def __init__(self, search: _Search, name: str) -> None:
+        self._search, self._ledger, self._name = search, search.ledger, name
+        self._branches: dict[Stretch, Branch] = {}
+        self._later: dict[Stretch, list[Branch]] = {}
+
+    def add(self, branch: Branch, *, doubtful: bool, again: bool = False) -> None:
+        """Add the keys that a branch has lost.
+
+        Without `doubtful`, a branch that nothing is known of is taken for the past of the line. `again`: the shard has
+        had another loss since, which may have taken later writes with it.
+        """
+        self._branches[branch.stretch] = branch
+        for key, word in branch.lost_keys():
+            if word != UNSURE or branch.is_off or doubtful:
+                self._ledger.put(self._name, key, branch.stretch, "unknown" if again and word == "no" else word)
+
+    def __len__(self) -> int:
+        return self._count
+
+    @cached_property
+    def _count(self) -> int:
+        return sum(1 for _ in self)
+
+    def __contains__(self, write: object) -> bool:
+        return any(one == write for one in self)
+
+    def __iter__(self) -> Iterator[LostWrite]:
+        for key, said in self._by_key():
+            yield from self._writes_of(key, said)
+
+    def _writes_of(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> Iterator[LostWrite]:
+        """Yield one write for each different state of a key that is certainly lost."""
+        by_state: dict[tuple[object, ...], list[tuple[Branch, str]]] = {}
+        for branch, word in said:
+            if word != UNSURE:
+                cell = branch.cell(key)
+                # A `LostWrite` has no version of its own, so states that differ only in that are listed once.
+                by_state.setdefault((cell.value, cell.expires_ms), []).append((branch, word))
+        writes = {state: self._write(key, holders) for state, holders in by_state.items()}
+        for state, write in writes.items():
+            if write is None:
+                continue
+            # Rivals hold another lost state of the key. One is harmless only if it lists no write, and was given up
+            # before this branch began.
+            ours = [branch for branch, _ in by_state[state]]
+            rivals = [(branch, writes[other]) for other in by_state if other != state for branch, _ in by_state[other]]
+            if any(_has_written_after(key, rival, ours) for rival, _ in rivals):
+                yield replace(write, written_since="yes")  # although the cluster has lost that later write too
+            elif write.written_since == "no" and any(theirs or not rival.precedes(ours[0]) for rival, theirs in rivals):
+                yield replace(write, written_since="unknown")  # of several states, none is the one to bring back
+            else:
+                yield write
+
+    def doubts(self) -> Iterator[str]:
+        """Yield a limit for each disk with keys that could not be decided."""
+        counts: Counter[str] = Counter()
+        examples: dict[str, bytes] = {}
+        for key, said in self._by_key():
+            unsure = {branch.stretch.disk.label for branch, word in said if word == UNSURE}
+            if unsure and not any(self._write(key, [one]) for one in said if one[1] != UNSURE):
+                counts.update(unsure)
+                examples = dict.fromkeys(unsure, key) | examples
+        for label, count in sorted(counts.items()):
+            yield (
+                f"{label} differs from the cluster in {counted(count, 'more key' if self else 'key')}, such as "
+                f"{quoted(examples[label])}. The logs do not reach back far enough to tell whether its values were lost or "
+                "overwritten later: compare them with `shardkv inspect get`"
+            )
+
+    def _by_key(self) -> Iterator[tuple[bytes, list[tuple[Branch, str]]]]:
+        """Yield each key with the branches that name it, and the `Since` or `UNSURE` of each.
+
+        Leave out the states that a later part of the same lost history has overwritten, or only seen expire.
+        """
+        for key, rows in groupby(self._ledger.pile(self._name), key=lambda row: row[0]):
+            said = [(self._branches[stretch], word) for _, stretch, word in rows]
+            last = [
+                (branch, word)
+                for branch, word in said
+                if all(_equal(key, branch, later) or _ran_out(key, branch, later) for later in self._after(branch))
+                and not any(_ran_out(key, earlier, branch) for earlier, _ in said)
+            ]
+            if last:
+                yield key, last
+
+    def _after(self, branch: Branch) -> list[Branch]:
+        """Return the branches that continue this one, off the line."""
+        stretch, end, logs = branch.stretch, branch.last, self._search.logs
+
+        def follows(other: Branch) -> bool:
+            if point := self._ledger.last_with(other.stretch, end.hash, end.changes, end.changes):
+                # It passes through this branch's end, and continues it only if it has committed more.
+                return point.step < other.stretch.committed
+            # Without a shared point, a later stretch of the same group follows unless their logs are forked.
+            behind_a_gap = other.stretch.gid == stretch.gid and other.first.changes > end.changes
+            behind_a_gap &= continues(end.changes, other.first.changes)  # after a jump, it went on without this one
+            return behind_a_gap and not contradict(logs[stretch.disk.place], logs[other.stretch.disk.place])
+
+        if stretch not in self._later:
+            of_shard = (other for other in self._branches.values() if other.stretch.shard == stretch.shard)
+            self._later[stretch] = [
+                other for other in of_shard if other.is_off and other is not branch and follows(other)
+            ]
+        return self._later[stretch]
+
+    def _write(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> LostWrite | None:
+        """Describe the lost state of a key that these branches share. Return None if the key is missing on both sides."""
+        # Prefer a branch that knows when the key was written, and so by whom.
+        branch = max((branch for branch, _ in said), key=lambda branch: branch.lost_cell(key).time_ms or 0)
+        stretch = branch.stretch
+        cell = branch.lost_cell(key)
+        now = branch.line.now(key)
+        # A lost delete, or a lost value that has expired, would leave the key missing too.
+        if now.value is None and (cell.value is None or has_expired(cell, stretch)):
+            return None
+        # "yes" and "no" each rest on a proof, so one branch is enough. A proved write outweighs the rest.
+        words = {word for _, word in said}
+        since: Since = "unknown"
+        if "yes" in words:
+            since = "yes"
+        elif "no" in words and branch.line.owner.gid in self._search.sure:  # else a later write may be on other disks
+            since = "no"
+        # The expiry is in the shard's own time, which is `ahead_ms` ahead of its group's. 0 means never.
+        expires_ms = cell.expires_ms - stretch.end.ahead_ms if cell.expires_ms else None
+        peers = tuple(sorted({label for branch, _ in said for label in self._search.holders(branch.stretch)}))
+        written = cell.value, expires_ms, cell.author, cell.time_ms, since
+        return LostWrite(key, *written, now.value, now.version, stretch.shard, stretch.gid, peers)
+
+
+def _has_written_after(key: bytes, branch: Branch, earlier: Iterable[Branch]) -> bool:
+    """Return whether a branch has written a key after the cluster had given up all the `earlier` ones."""
+    return bool(branch.cell(key).step) and all(other.precedes(branch) for other in earlier)
+
+
+def _equal(key: bytes, branch: Branch, later: Branch) -> bool:
+    one, other = branch.cell(key), later.cell(key)
+    return one.same(other) and one.expires_ms == other.expires_ms
+
+
+def _ran_out(key: bytes, branch: Branch, later: Branch) -> bool:
+    """Return whether a key has expired on one branch, and the other one begins after that, without it."""
+    return (
+        continues(branch.last.changes, later.first.changes)
+        and later.cell(key) == Cell()
+        and has_expired(branch.cell(key), branch.stretch)
+    )

@@ -1,0 +1,174 @@
+"""What is known of each place after it was read: the answers of `verify` and `survey`, as values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from shardkv.places import peer_name
+from shardkv.raftlog.types import ZERO, LogId
+from shardkv.tools.common.recovery_text import BegunRecovery
+from shardkv.tools.inspect.messages.commit_proof import LogShape
+from shardkv.tools.inspect.messages.entry_digests import Digests
+from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.text.formatting import Row
+
+NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
+CHANGES_MAX = 256
+"""The groups are compared with this many of the last configurations."""
+
+Problem = Literal["crash", "log", "state", "old-log", "old-state", "two-peers"]
+"""The kind of something that `verify` finds. A mere `crash` can leave it, and the peer needs no help. `state` is damage in
+state/ alone, and `log` any other. The rest say how log/ and state/ do not belong together."""
+
+
+class Owner(NamedTuple):
+    """Whose disk it is. `cluster` is in hex."""
+
+    cluster: str
+    gid: int
+    peer: int
+    incarnation: int
+
+    @property
+    def name(self) -> str:
+        """The peer's name."""
+        return peer_name(self.gid, self.peer)
+
+
+class Line(NamedTuple):
+    """A line of a peer's journal."""
+
+    time_ms: int
+    boot: int
+    name: str
+    term: int
+    peer: int | None
+
+
+class Shard(NamedTuple):
+    """A shard in a group's state: the numbers of the last change with a step here, and of the one that brought it."""
+
+    state: str
+    num: int
+    brought_by: int
+
+
+class Stage(NamedTuple):
+    """The controllers' records as of a position. `posted` is the number of the last change, and `open` are the shards
+    that are not where it wants them. `groups` has the number of peers of each group in the current configuration.
+    `repairs` are the (kind, number, text) of the rebuilds and recoveries in force (`shardkv.ctrler.repairs`)."""
+
+    at: LogId
+    current: int
+    posted: int
+    cancelled: bool
+    open: tuple[int, ...]
+    groups: Mapping[int, int]
+    epoch: int = 0
+    retired: frozenset[int] = frozenset()
+    repairs: tuple[tuple[str, int, str], ...] = ()
+    left_out: frozenset[int] = frozenset()
+    due: str = ""
+    targets: frozenset[int] = frozenset()
+    """The groups of the last change, if it is not in force yet."""
+    owners: tuple[int, ...] = ()
+    """The group of each shard in the current configuration."""
+    accepts_loss: bool = False
+    """Whether the last change was cancelled with `--accept-loss`."""
+    recoveries: tuple[BegunRecovery, ...] = ()
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What a disk says about its group and cluster. A kvsrv has no `shape`.
+
+    `applied` is None if state/ cannot be used. `shards` and `stages` are None if the log does not continue the state,
+    too. `members` are the (peer, incarnation) of the voters at the commit index; `learners` and `next_id` are as in
+    that membership. `leaders` are the (term, peer) that entries name.
+    `moves` and `changes` are explained in `survey`.
+    """
+
+    running: bool
+    shape: LogShape | None = None
+    base: int = 0
+    boot: int = 0
+    mode: str = "voter"
+    recover_to: LogId = ZERO
+    highest: LogId = ZERO
+    members: tuple[tuple[int, int], ...] = ()
+    learners: tuple[tuple[int, int], ...] = ()
+    next_id: int = 0
+    last_learners: tuple[tuple[int, int], ...] | None = None
+    """The learners at the end of its log. None in the answer of an older peer."""
+    members_at: int | None = None
+    """The index of its last change of members; 0 if that is in the stored state. None in the answer of an older peer."""
+    leaders: tuple[tuple[int, int], ...] = ()
+    journal: tuple[Line, ...] = ()
+    applied: LogId | None = None
+    state_hash: str = ""
+    shards: Mapping[int, Shard] | None = None
+    moves: Mapping[int, tuple[int, bool]] = field(default_factory=dict)
+    stages: tuple[Stage, ...] | None = None
+    changes: tuple[tuple[int, int, int, int], ...] = ()
+    epoch: int = 0
+    level: int = 0
+    """That of its group at the commit index; 0 if it is unknown."""
+    failed: tuple[str, ...] = ()
+    """The databases whose last commit has failed."""
+    revokes: bool = False
+    """Whether an entry of its log or recent past deletes a shard that was served, after `--accept-loss`."""
+    past_damage: str = ""
+    """What is wrong with its recent past. Empty in the answer of an older peer."""
+    kept: tuple[int, int] | None = None
+    """The first and the last compacted entry that it has. Only `verify` tells it, and not that of an older peer."""
+    disk_ids: Mapping[int, int] = field(default_factory=dict)
+    """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
+    own_machine: bool = False
+    """Whether it runs a user's state machine, whose state was checked only by checksums."""
+    last_ms: int = 0
+    """The time of the last entry in its log that has one. 0 if that is unknown, as in the answer of an older peer."""
+    past_reaches_restore: bool = False
+    """Whether its recent past begins with the state that a restore has written. Only `verify` tells it."""
+
+    def has_removed(self, peer: int) -> bool:
+        """Return whether the removal of this peer is committed here."""
+        return peer < self.next_id and all(peer != member for member, _ in (*self.members, *self.learners))
+
+    @classmethod
+    def from_row(cls, row: Row) -> Facts:
+        """Build the facts from an answer of `survey`."""
+        return typed(cls, row)
+
+
+@dataclass
+class Disk:
+    """A place that was read. `label` is its name for people. `problems` is what is wrong with it by itself, and `opened`
+    is false if there was nothing to read. `log_missing`: the reason is that log/ is gone.
+
+    Running peers are read at different moments, so a peer may lack something only because it was read early. Hence a
+    rule takes what *has happened* from `facts`, and what a peer *lacks* from `later`, which was read after the facts of
+    all peers. If no peer runs, both are the same.
+    """
+
+    place: Path
+    label: str
+    problems: list[str]
+    opened: bool = True
+    owner: Owner | None = None
+    facts: Facts | None = None
+    later: Facts | None = None
+    digests: Digests = field(default_factory=Digests)
+    log_missing: bool = False
+    kinds: Mapping[str, Problem] = field(default_factory=dict)
+
+    def kind_of(self, problem: str) -> Problem:
+        """Return the kind of one of its problems."""
+        return self.kinds.get(problem, "log")
+
+    @property
+    def damage(self) -> list[str]:
+        """The problems that no crash explains."""
+        return [text for text in self.problems if self.kind_of(text) != "crash"]

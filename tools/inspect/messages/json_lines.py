@@ -1,0 +1,169 @@
+"""What the process that reads tells the one that asks: lines of JSON, and the values that they stand for.
+
+Running peers of other releases write and read these lines too. So a key keeps its name, and a new field has a default.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field, is_dataclass
+from functools import cache
+from types import UnionType
+from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+
+from shardkv.tools.inspect.stopped_peer_guard import check_all
+from shardkv.tools.inspect.text.formatting import Row
+
+WRONG, REFUSED, NOTHING = 1, 2, 3
+"""What `exit` says: the contents are wrong, the question is not allowed, there is nothing to read."""
+TRIES_MAX = 10_000
+"""After so many unreadable entries in a row, the rest of a log counts as unreadable."""
+
+T = TypeVar("T")
+
+
+def line_of(value: Row) -> str:
+    """Encode one object of an answer as a line."""
+    return json.dumps(value, separators=(",", ":")) + "\n"
+
+
+def say(value: Row, *, checked: bool = False) -> None:
+    """Write one object. Raises `Started`, unless the caller has `checked` that itself."""
+    if not checked:
+        check_all()
+    print(line_of(value), end="", file=sys.stdout, flush=True)
+
+
+def fail(text: str, code: int) -> int:
+    """Write why there is no answer, or no more of it. Returns the exit code."""
+    say({"error": text, "exit": code}, checked=True)
+    return code
+
+
+def typed(kind: type[T], value: Any) -> T:
+    """Build a dataclass or a named tuple from its JSON, by its annotations. Keys that it does not know are left out."""
+    return cast(T, _maker(cast(Any, kind))(value))
+
+
+@cache
+def _maker(kind: Any) -> Callable[[Any], Any]:
+    """Return the function that builds a value of the type `kind` from its JSON."""
+    origin, parts = get_origin(kind), get_args(kind)
+    # `_fields` marks a named tuple.
+    if is_dataclass(kind) or hasattr(kind, "_fields"):
+        makers = {name: _maker(hint) for name, hint in get_type_hints(kind).items()}
+        make: Any = kind
+
+        def from_row(row: Any) -> Any:
+            if type(row) is not dict:  # JSON turns a named tuple into a list
+                return make(*row)
+            return make(**{name: makers[name](value) for name, value in row.items() if name in makers})
+
+        return from_row
+    if origin in (Union, UnionType):
+        # A union is taken for `X | None`.
+        return lambda value: None if value is None else _maker(parts[0])(value)
+    if origin is Mapping:  # as rows, each with the key first
+        # A value is the rest of its row: several fields, or one item alone.
+        return lambda rows: {key: _maker(parts[1])(rest if rest[1:] else rest[0]) for key, *rest in rows}
+    if origin is tuple and parts[-1] is ...:
+        return lambda items: tuple(map(_maker(parts[0]), items))
+    # JSON has only lists for these two. All other values need no conversion.
+    return origin if origin in (tuple, frozenset) else lambda value: value
+
+
+# --- what a log says (`read.scan`) -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, kw_only=True)
+class Logged:
+    """Something that an entry says. `time_ms` is 0 if the entry has no time."""
+
+    index: int = 0
+    term: int = 0
+    time_ms: int = 0
+
+    def as_row(self) -> Row:
+        """Return the object from which `logged` builds this event."""
+        return {"type": _NAMES[type(self)], **asdict(self)}
+
+
+@dataclass(frozen=True)
+class Elected(Logged):
+    """The first entry of a leader."""
+
+    leader: int
+    boot: int
+
+
+@dataclass(frozen=True)
+class Members(Logged):
+    """The members from here on, as [peer, incarnation]. `change` says in words what is new, if that is known."""
+
+    voters: list[list[int]]
+    learners: list[list[int]]
+    level: int = 1
+    change: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True)
+class Move(Logged):
+    """A step of change `num` in a group: freeze (for group `gid`), chunk, install (with `rows`), delete, keep or revoke."""
+
+    step: str
+    shard: int
+    num: int
+    gid: int = 0
+    rows: int | None = None
+
+
+@dataclass(frozen=True)
+class NewEpoch(Logged):
+    """A command of rebuilt controllers."""
+
+    epoch: int
+
+
+@dataclass(frozen=True)
+class Repaired(Logged):
+    """The controllers' list of rebuilds, recoveries and restores: [kind, number, text] for each."""
+
+    made: list[list[Any]]
+
+
+@dataclass(frozen=True)
+class ConfigRecord(Logged):
+    """A `record` of the controllers: next, current or past. `client`, `seq` and `version` are those of its put. `why` and
+    `end_ms` are known only of an old configuration in a state."""
+
+    num: int
+    shards: list[int]
+    groups: dict[str, list[str]]
+    record: str = ""
+    request: str = ""
+    client: str | None = None
+    seq: int | None = None
+    version: int | None = None
+    begun_ms: int = 0
+    installs: list[int] = field(default_factory=list)
+    cancelled: str = ""
+    why: str = ""
+    end_ms: int = 0
+
+
+_TYPES = {
+    "noop": Elected,
+    "members": Members,
+    "move": Move,
+    "epoch": NewEpoch,
+    "repair": Repaired,
+    "config": ConfigRecord,
+}
+_NAMES = {kind: name for name, kind in _TYPES.items()}
+
+
+def logged(row: Row) -> Logged | None:
+    """Build an event from its object. Return None for a type of a later release."""
+    return typed(_TYPES[row["type"]], row) if row["type"] in _TYPES else None

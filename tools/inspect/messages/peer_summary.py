@@ -1,0 +1,58 @@
+"""The summary of a peer, with which the answers that compare peers begin."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from shardkv.raftlog.types import ZERO, LogId
+from shardkv.tools.inspect.messages.commit_proof import LogShape
+from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.text.formatting import Row
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerSummary:
+    """Who a peer is, and where its log and its state stand. A kvsrv has no log, so its positions are zero.
+
+    `without_state` says why state/ cannot be used; `applied` is zero then. `membership` are the voters as of `applied`, and
+    `voters` those as of `base`, each as [peer, incarnation]. `intent` is a snapshot that is being installed. Only the verb
+    "heading" gives `shard_count`, only "trace" gives `shape`, and "trace" and "sketch" give `voters`.
+    """
+
+    name: str
+    directory: str
+    cluster: str
+    gid: int
+    peer: int
+    incarnation: int = 0
+    running: bool = False
+    store: str = "kvraft"
+    term: int = 0
+    commit: int = 0
+    base: LogId = ZERO
+    first: LogId | None = None
+    last: LogId = ZERO
+    applied: LogId = ZERO
+    intent: LogId | None = None
+    without_state: str = ""
+    membership: list[list[int]] = field(default_factory=list)
+    voters: list[list[int]] = field(default_factory=list)
+    shard_count: int | None = None
+    shape: LogShape | None = None
+    vote: int | None = None
+
+    @staticmethod
+    def from_row(row: Row) -> PeerSummary:
+        """Build a summary from the object of `read.info.heading`."""
+        known = typed(PeerSummary, {key: value for key, value in row.items() if value is not None and key != "shape"})
+        return replace(known, shape=LogShape.from_row(row["shape"])) if "shape" in row else known
+
+    @property
+    def durable(self) -> int:
+        """The last index that the peer has stored as committed."""
+        return max(self.commit, self.applied.index)
+
+    @property
+    def installing(self) -> bool:
+        """Whether it has the state of a snapshot, and still the log from before it, which may never have been committed."""
+        return self.intent == self.applied

@@ -1,0 +1,36 @@
+"""Report how far a replay has come, from the process that reads to the progress bar."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from shardkv.tools.inspect.text.formatting import Row
+
+Progress = Callable[[int, int], None]
+"""Gets how much is done, and of how much."""
+
+REPORT_ENTRIES = 256
+"""A reader reports once in so many entries."""
+
+
+def unwatched(done: int, total: int) -> None:
+    """Show no progress."""
+
+
+def part_of(progress: Progress, number: int, parts: int) -> Progress:
+    """Return the progress of one of several equal parts of the work, which are numbered from 0."""
+    return lambda done, total: progress(1000 * number + 1000 * done // max(total, 1), 1000 * parts)
+
+
+def reports_at(done: int, total: int) -> list[Row]:
+    """Return what a reader adds to its answer after `done` entries: usually nothing."""
+    return [] if done % REPORT_ENTRIES else [{"progress": [min(done, total), total]}]
+
+
+def without_reports(answer: Iterable[Row], progress: Progress) -> Iterator[Row]:
+    """Pass a reader's reports to `progress`, and yield the rest of its answer."""
+    for row in answer:
+        if "progress" in row:
+            progress(*row["progress"])
+        else:
+            yield row

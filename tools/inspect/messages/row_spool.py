@@ -1,0 +1,34 @@
+"""A temporary file of stored rows. A reading process appends sorted runs, and the asking process merges them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from struct import Struct
+from typing import IO
+
+from shardkv.wire.limits import MAX_KEY_BYTES
+
+_LENGTHS = Struct(">HI")
+
+
+def write_rows(file: IO[bytes], rows: Iterable[tuple[bytes, bytes]]) -> int:
+    """Append (key, payload) pairs. Returns how many."""
+    count = 0
+    for key, payload in rows:
+        file.write(_LENGTHS.pack(len(key), len(payload)) + key + payload)
+        count += 1
+    return count
+
+
+def locate_rows(file: IO[bytes], start: int, end: int) -> Iterator[tuple[bytes, int, int]]:
+    """Yield each key between two offsets, with the length and offset of its payload.
+
+    Payloads stay on disk, because a merge holds one row of each of up to 16,384 shards.
+    """
+    descriptor = file.fileno()
+    while start < end:
+        data = os.pread(descriptor, _LENGTHS.size + MAX_KEY_BYTES, start)
+        key_bytes, length = _LENGTHS.unpack_from(data)
+        start += _LENGTHS.size + key_bytes + length
+        yield data[_LENGTHS.size : _LENGTHS.size + key_bytes], length, start - length

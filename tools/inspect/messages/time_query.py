@@ -1,0 +1,105 @@
+"""The values that `read.moment` sends to `ask.moment`, for questions about a point in time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from shardkv.config import shard_of
+from shardkv.machine.shards import State
+from shardkv.store.records import prefix_stop
+from shardkv.tools.inspect.messages.commit_proof import LogShape
+from shardkv.tools.inspect.text.formatting import clock
+
+
+def iso(time_ms: int) -> str:
+    """Format a time as `times.parse_time` takes it."""
+    return clock(max(time_ms, 1)).replace(" ", "T") + "Z"
+
+
+class KeyRange(NamedTuple):
+    """The keys with start <= key < stop, in one shard or in all."""
+
+    start: bytes = b""
+    stop: bytes | None = None
+    shard: int | None = None
+
+    def within(self, prefix: bytes) -> KeyRange:
+        """Narrow the range to the keys with this prefix."""
+        stops = [one for one in (self.stop, prefix_stop(prefix)) if one is not None]
+        return KeyRange(max(self.start, prefix), min(stops, default=None), self.shard)
+
+    def has(self, key: bytes) -> bool:
+        """Return whether the key is between the bounds."""
+        return self.start <= key and (self.stop is None or key < self.stop)
+
+    def shards(self, count: int) -> list[int]:
+        """Return the shards, out of `count`, that may have keys in the range."""
+        if self.shard is not None:
+            return [self.shard]
+        return [shard_of(self.start, count)] if self.stop == self.start + b"\0" else list(range(count))
+
+
+@dataclass(frozen=True)
+class DiskEnd:
+    """Where a peer's disk ends. `written_ms` is the time of its last entry, and `alive_ms` the last time at which the peer is
+    known to have run. `highest` is the highest configuration number that it shows, and `nums` has that of each shard."""
+
+    cluster: str
+    gid: int
+    shape: LogShape
+    written_ms: int
+    alive_ms: int
+    shard_count: int | None = None
+    highest: int = 0
+    nums: Mapping[int, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Controllers:
+    """The configuration at the time asked for (`num`, `owners`). The rest is as of the end of a controller's log: the highest
+    configuration number, the size of each group, and the record `tokens` in hex."""
+
+    num: int = 0
+    owners: tuple[int, ...] = ()
+    shard_count: int | None = None
+    highest: int = 0
+    sizes: tuple[int, ...] = ()
+    tokens: str = ""
+    first_owners: tuple[int, ...] = ()
+    """Those of the oldest configuration, if the time is before it."""
+
+
+class ShardAt(NamedTuple):
+    """A shard's record in group `gid`. `arrived` is the change that brought it, and `target` the group it was frozen for.
+    Its own clock showed `time_ms` at `wall_ms`. Its rows are between the offsets `start` and `end` of the row file."""
+
+    shard: int
+    gid: int = 0
+    state: int = State.ABSENT
+    num: int = 0
+    arrived: int = 0
+    target: int | None = None
+    rows: int = 0
+    size: int = 0
+    hash: int = 0
+    changes: int = 0
+    time_ms: int = 0
+    wall_ms: int = 0
+    start: int = 0
+    end: int = 0
+
+
+@dataclass(frozen=True)
+class GroupAt:
+    """A group's state after entry `index`. `passed`: a later committed entry proves that none is missing. `undecided` counts
+    the commands up to that time that are not known to be committed. Outside the window there is only `earliest_ms`."""
+
+    index: int = 0
+    passed: bool = False
+    undecided: int = 0
+    shards: tuple[ShardAt, ...] = ()
+    earliest_ms: int | None = None
+    is_before_restore: bool = False
+    """Whether `earliest_ms` is the time of the restore that has created the group."""

@@ -1,0 +1,352 @@
+"""The keys of a cluster at a point in time, from its peers' directories or from a backup.
+
+Groups are read one after another into a temporary file. So memory holds at most one peer's window, a slow consumer pins no
+pages of a running peer, and nothing is shown before every shard has been found.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from heapq import merge
+from itertools import repeat
+from pathlib import Path
+from tempfile import NamedTemporaryFile, TemporaryFile
+from typing import IO, NamedTuple
+
+from shardkv.ctrler.config_store import unpack_grants
+from shardkv.machine.versioned import decode_row
+from shardkv.store.engine import FormatMismatch
+from shardkv.tools.backup.file import Header, is_backup, open_backup
+from shardkv.tools.backup.frames import BadFile
+from shardkv.tools.backup.runs import usual_folder
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.inspect.checks.doubts import DisksAtHand
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each, is_address
+from shardkv.tools.inspect.history.mass_writes import mass_writes_at
+from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.messages.row_spool import locate_rows, write_rows
+from shardkv.tools.inspect.messages.time_query import Controllers, DiskEnd, GroupAt, KeyRange, ShardAt, iso
+from shardkv.tools.inspect.point_in_time.group_state import GroupDisks, Question
+from shardkv.tools.inspect.point_in_time.shard_owners import Missing, copy_of
+from shardkv.tools.inspect.text.formatting import named
+
+
+class KeyAt(NamedTuple):
+    """A key that had not expired. `expires_ms` is wall time, or 0."""
+
+    key: bytes
+    value: bytes
+    version: int
+    expires_ms: int
+    shard: int
+
+
+@dataclass
+class ClusterAt:
+    """The copy of each wanted shard, and the header that a backup of them would have. `limits` say why acknowledged writes
+    may be missing, and `notes` what else the reader should know."""
+
+    file: IO[bytes]
+    header: Header
+    copies: dict[int, ShardAt] = field(default_factory=dict)
+    limits: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def stored_rows(self, copy: ShardAt) -> Iterator[tuple[bytes, bytes]]:
+        """Yield a shard's keys and payloads in order, including expired ones."""
+        for key, length, offset in locate_rows(self.file, copy.start, copy.end):
+            yield key, os.pread(self.file.fileno(), length, offset)
+
+    def rows(self) -> Iterator[KeyAt]:
+        """Yield the unexpired keys of all shards, in order."""
+        runs = [zip(locate_rows(self.file, one.start, one.end), repeat(one)) for one in self.copies.values()]
+        for (key, length, offset), copy in merge(*runs):
+            version, value, expires_ms = decode_row(b"", key, os.pread(self.file.fileno(), length, offset))
+            if not 0 < expires_ms <= copy.time_ms:
+                yield KeyAt(key, value, version, expires_ms and expires_ms - copy.time_ms + copy.wall_ms, copy.shard)
+
+
+@contextmanager
+def cluster_at(
+    paths: Sequence[Path],
+    at_ms: int | None,
+    keys: KeyRange,
+    *,
+    shards: int | None = None,
+    for_backup: bool = False,
+    without: Collection[int] = (),
+) -> Iterator[ClusterAt]:
+    """Read directories as of a time, or of their end, or read one backup. `for_backup`: entries that are not known to be
+    committed count too, and the shards of the groups in `without` may be missing. Raises `Failure` and `OSError`."""
+    has_proc = sys.platform == "linux"  # then the file needs no name, and a kill leaves nothing behind
+    with TemporaryFile(dir=usual_folder()) if has_proc else NamedTemporaryFile(dir=usual_folder()) as file:
+        if for_backup or not any(map(is_backup, paths)):
+            name = f"{Path('/proc/self').resolve()}/fd/{file.fileno()}" if has_proc else file.name
+            yield _Directories(paths, Question(at_ms, keys, shards or 0, name, for_backup), set(without)).read(file)
+        elif len(paths) > 1 or at_ms is not None:
+            fail("a backup has only one state: give it alone, and without a time", USAGE)
+        else:
+            yield _read_backup(paths[0], keys, file)
+
+
+def _wanted(keys: KeyRange, count: int) -> list[int]:
+    if keys.shard is not None and keys.shard >= count:
+        fail(f"there is no shard {keys.shard}: the last one is {count - 1}", USAGE)
+    return keys.shards(count)
+
+
+def _read_backup(path: Path, keys: KeyRange, file: IO[bytes]) -> ClusterAt:
+    try:
+        with open_backup(path) as reader:
+            found, wanted = ClusterAt(file, reader.header), set(_wanted(keys, reader.header.shards))
+            for head, page in reader.pages():
+                if head.shard in wanted:
+                    new = ShardAt(head.shard, time_ms=head.time_ms, wall_ms=head.wall_ms, start=file.tell())
+                    write_rows(file, (row for row in zip(*page.rows, strict=True) if keys.has(row[0])))
+                    found.copies[head.shard] = found.copies.get(head.shard, new)._replace(end=file.tell())
+    except (BadFile, FormatMismatch) as error:
+        fail(str(error), UNREACHABLE)
+    file.flush()
+    if missing := wanted & found.header.missing:
+        found.limits.append(f"the backup was made without {named('shard', missing)}")
+    if missing == wanted:
+        fail(found.limits[0], UNREACHABLE)
+    return found
+
+
+class _Directories:
+    """One question to the given directories of a cluster."""
+
+    def __init__(self, paths: Sequence[Path], question: Question, without: set[int]) -> None:
+        self._without = without
+        self._unread: list[str] = []
+        for path in paths:
+            if is_address(path):
+                fail(f"{path} is an address, but a point in time is read from peers' directories", USAGE)
+            if not path.exists():
+                fail(f"{path} does not exist", UNREACHABLE)
+        self._at_hand = DisksAtHand(scope_of(paths))
+        self._disks = self._read_ends()
+        self._group_0 = GroupDisks(0, self._of(0), question) if self._of(0) else None
+        self._controllers = self._read_controllers(question.at_ms)
+        counts = [self._controllers.shard_count, *(disk.shard_count for disk in self._disks.values()), question.shards]
+        if not any(counts):
+            fail("no directory says how many shards the cluster has: add that of a controller", UNREACHABLE)
+        self._question = replace(question, shards=next(filter(None, counts)))
+        gids = sorted({disk.gid for disk in self._disks.values()} - {0})
+        self._groups = {gid: GroupDisks(gid, self._of(gid), self._question) for gid in gids}
+        for gid in sorted(set(self._at_hand.gids) - without):
+            for pair in self._at_hand.forks(gid):
+                one, other = (self._at_hand.group(gid).places[name] for name in pair)
+                fail(f"{one} and {other} have different committed entries: give the disks of one history", UNREACHABLE)
+
+    def _of(self, gid: int) -> dict[Path, DiskEnd]:
+        return {place: disk for place, disk in self._disks.items() if disk.gid == gid}
+
+    def _read_ends(self) -> dict[Path, DiskEnd]:
+        """Ask each directory where it ends, and note those left unread. Raise `Failure` unless they show one cluster."""
+        scope = self._at_hand.scope
+        now_ms = time.time_ns() // 1_000_000
+        disks: dict[Path, DiskEnd] = {}
+        for place, row in ask_each("disk_end", scope.places).items():
+            if isinstance(row, Unreadable):
+                self._unread.append(row.message)
+                continue
+            disk = typed(DiskEnd, row)
+            if disk.shape.running:  # it is alive now, however long ago it last wrote
+                disk = replace(disk, alive_ms=max(disk.alive_ms, now_ms))
+            disks[place] = disk
+            first = next(iter(disks))
+            if disks[first].cluster != disk.cluster:
+                fail(f"{first} and {place} belong to different clusters: give the peers of one", USAGE)
+        self._unread += [f"{path} is missing or empty" for path in scope.lost]
+        # Old disks of replaced and removed peers, and further folders with peers.
+        if others := [*scope.aside, *scope.beside]:
+            self._unread.append(f"not read, unless you name them: {', '.join(map(str, others))}")
+        if not disks:
+            fail("; ".join(self._unread), UNREACHABLE)
+        return disks
+
+    def _read_controllers(self, at_ms: int | None) -> Controllers:
+        for place in self._group_0.disks if self._group_0 else ():
+            try:
+                (row,) = ask("controllers", place, at_ms=at_ms)
+                return typed(Controllers, row)
+            except Unreadable as error:
+                self._unread.append(error.message)
+        return Controllers()
+
+    def read(self, file: IO[bytes]) -> ClusterAt:
+        """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is missing."""
+        wanted = _wanted(self._question.keys, self._question.shards)
+        self._read_groups(wanted)
+        chosen = {shard: copy_of(shard, self._groups, self._controllers) for shard in wanted}
+        missing = {shard: copy.gid for shard, copy in chosen.items() if isinstance(copy, Missing)}
+        self._refuse(missing)
+        copies = {shard: copy for shard, copy in chosen.items() if isinstance(copy, ShardAt)}
+        # `_refuse` has passed, so every shard belongs to a group that the user has left out.
+        if not copies:
+            fail("--without: no shard is left to back up", USAGE)
+
+        at_ms = self._question.at_ms
+        end_ms = max(disk.alive_ms for disk in self._disks.values())
+        cluster = ClusterAt(file, self._header(frozenset(missing), end_ms), copies, notes=self._unread)
+        if at_ms is not None and at_ms > end_ms:
+            cluster.limits.append(f"the disks end at {iso(end_ms)}, so they prove nothing about {iso(at_ms)}")
+        self._add_remarks_of_groups(cluster)
+        # A chosen time, which is never 0, may cut a mass delete or load in two. None stands for the end of the disks.
+        if at_ms:
+            cluster.notes += self._mass_write_notes(at_ms)
+        if self._is_for_backup:
+            cluster.notes += self._token_notes(cluster.header)
+        return cluster
+
+    @property
+    def _is_for_backup(self) -> bool:
+        # Only a backup applies the entries that are not known to be committed.
+        return self._question.with_undecided
+
+    def _read_groups(self, shards: Sequence[int]) -> None:
+        for gid, group in self._groups.items():
+            if gid in self._without:
+                continue
+            # `nums` has each shard that the disk's state or log mentions.
+            if any(disk.nums.keys() & shards for disk in group.disks.values()):
+                group.read()
+            else:  # it has never had these shards
+                group.found = GroupAt()
+
+    def _add_remarks_of_groups(self, cluster: ClusterAt) -> None:
+        """Add the problems of all groups, and the limits and notes of those on which the answer depends."""
+        # A move's target counts too: only it shows that the frozen copy was still current.
+        involved = {gid for copy in cluster.copies.values() for gid in (copy.gid, copy.target)}
+        # An owner counts even without a copy: its disk may lag.
+        involved |= {gid for shard, gid in enumerate(self._controllers.owners) if shard in cluster.copies}
+        for gid, group in self._groups.items():
+            cluster.notes += group.problems
+            if gid in involved:
+                cluster.limits += group.limits()
+                cluster.notes += group.notes(cluster.header.began_ms)
+                self._add_doubts(cluster, group)
+
+    def _add_doubts(self, cluster: ClusterAt, group: GroupDisks) -> None:
+        if group.found is None or group.gid not in self._at_hand.gids:
+            return
+        owned = {shard for shard, gid in enumerate(self._controllers.owners) if gid == group.gid}
+        # An old copy may have gone on without a shard that it had got by this time, or with one that it had lost.
+        has_its_shards = all((copy.gid == group.gid) == (shard in owned) for shard, copy in cluster.copies.items())
+        for doubt in self._at_hand.faults(group.gid):
+            # A group that has gone on after a loss has really had this state. So has one with a later commit.
+            is_its_state = doubt.kind == "loss" or (doubt.kind == "old" and group.found.passed and has_its_shards)
+            if is_its_state:
+                cluster.notes.append(doubt.sentence)
+            else:
+                cluster.limits.append(doubt.text)
+
+    def _mass_write_notes(self, at_ms: int) -> Iterator[str]:
+        histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}
+        # An owner that was not read gets None: a write may have begun earlier there, so none counts as `whole`.
+        # The owner 0 stands for no group.
+        groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
+        knows_all_groups = bool(self._controllers.owners)
+        for write in mass_writes_at(groups, self._question.shards, at_ms, self._question.keys):
+            text = replace(write, whole=write.whole and knows_all_groups).text
+            yield f"this time is in the middle of {text}. Only to undo that, use {write.before}"
+
+    def _refuse(self, missing: Mapping[int, int | None]) -> None:
+        """Raise `Failure` for missing shards, unless the user has left out their group.
+
+        `missing` has the group that should have each shard, or None if that is not known.
+        """
+        # `found` is None if no disk of the group could answer, or if it was left out.
+        unread = {gid for gid, group in self._groups.items() if group.found is None} - self._without
+        excused: set[int | None] = set(self._without)
+        if self._without and not unread:
+            # All other groups at hand were read and lack the shard, so it is taken to be in one that was left out.
+            excused.add(None)
+        unexcused = {shard: gid for shard, gid in missing.items() if gid not in excused}
+        if unexcused:
+            reasons = self._why_missing(unexcused, unread)
+            when = f" as of {iso(self._question.at_ms)}" if self._question.at_ms else ""
+            fail(f"{named('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}", UNREACHABLE)
+
+    def _why_missing(self, missing: Mapping[int, int | None], unread: set[int]) -> list[str]:
+        """Say why shards are missing, and what to do. `unread` are the groups whose disks could not answer."""
+        holders = {gid for gid in missing.values() if gid}
+        if None in missing.values():  # any group that could not answer may have such a shard
+            holders |= unread
+        unread_holders = [self._groups[gid] for gid in sorted(holders & unread)]
+
+        reasons = []
+        if not_given := holders - self._groups.keys():
+            reasons.append(f"no directory of {named('group', not_given)} was read")
+        if any(group.is_before_restore for group in unread_holders):
+            reasons.append("the past begins with a restore from a backup")
+        later_times = self._earliest_times(missing, unread_holders)
+        if later_times:
+            reasons.append(f"after that, the earliest time that these disks can show is {iso(max(later_times))}")
+        for group in unread_holders:
+            reasons += group.problems
+        # The groups at hand have answered, and none has the shards.
+        if not reasons:
+            reasons.append("none of these disks has a copy: give the directories of all groups")
+        reasons += self._unread
+        # If a later time can save all shards, do not advise giving some up.
+        if self._is_for_backup and not later_times:
+            options = " ".join(f"--without {gid}" for gid in sorted(holders)) or "--without GID"
+            reasons.append(f"{options} saves the other shards")
+        return reasons
+
+    def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupDisks]) -> list[int]:
+        """Return times from the latest of which these shards can be read, or none if that is not known."""
+        # A group has `earliest_ms` only if the time lies before its window.
+        window_starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
+        # There are first owners only if the time lies before the oldest configuration. Their times are known only if all
+        # of them were given.
+        first_owners = {gid for shard, gid in enumerate(self._controllers.first_owners) if shard in shards}
+        if first_owners and first_owners <= self._groups.keys():
+            # A group that got the shards later does not limit a time before the first configuration.
+            of_first_owners = [window_starts[gid] for gid in first_owners & window_starts.keys()]
+            # If no window is in the way, the shards had not arrived yet. The other windows are the last resort.
+            return of_first_owners or self._next_installs(shards) or list(window_starts.values())
+        return list(window_starts.values()) or self._next_installs(shards)
+
+    def _next_installs(self, shards: Collection[int]) -> list[int]:
+        """Return when each of these shards next arrived on a given disk. Empty unless all did."""
+        if (at_ms := self._question.at_ms) is None:  # nothing comes after the end of the disks
+            return []
+        # The latest come first, so that each shard's earliest install stays in `times`.
+        moves = sorted((move for one in self._groups.values() for move in one.handovers), key=lambda one: -one.time_ms)
+        times = {move.shard: move.time_ms for move in moves if move.step == "install" and move.time_ms > at_ms}
+        return [times[shard] for shard in shards] if times.keys() >= set(shards) else []
+
+    def _header(self, missing: frozenset[int], end_ms: int) -> Header:
+        """Build a backup's header. Its tokens, and the number that gives a restore its floor, are as of the disks' end."""
+        disks, controllers = list(self._disks.values()), self._controllers
+        # Without controllers, only the groups at hand show the sizes.
+        sizes = controllers.sizes or [len(group.voters) for group in self._groups.values()]
+        return Header(
+            bytes.fromhex(disks[0].cluster),
+            self._question.shards,
+            max(controllers.highest, *(disk.highest for disk in disks)),
+            # A backup must not claim a time after the end of the disks.
+            min(self._question.at_ms or max(disk.written_ms for disk in disks), end_ms),
+            (len(self._group_0.voters) if self._group_0 else 0, len(sizes), max(sizes, default=0)),
+            unpack_grants(bytes.fromhex(controllers.tokens)) if controllers.tokens else (),
+            missing,
+        )
+
+    def _token_notes(self, header: Header) -> Iterator[str]:
+        # `shard_count` is None if controllers were given, but none could tell a configuration.
+        if self._group_0 is None or not self._controllers.shard_count:
+            yield "no controller was read, so the backup has no access tokens"
+        elif header.tokens and not self._group_0.sees_every_commit:
+            names = ", ".join(grant.name for grant in header.tokens)
+            # The controllers that were not given are enough to commit a revocation alone.
+            yield f"controllers that were not read may have revoked these tokens of the backup: {names}"

@@ -1,0 +1,57 @@
+"""Check the records of a log against their checksums, and fingerprint them, without decoding them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from zlib import crc32
+
+from shardkv.raftlog.codec import read_head
+from shardkv.raftlog.storage import CorruptLog, index_key
+from shardkv.store.engine import Engine
+from shardkv.tools.inspect.disk.entry_source import EntrySource
+from shardkv.tools.inspect.disk.peer_directory import open_log
+from shardkv.tools.inspect.disk.read_facts import log_shape
+from shardkv.tools.inspect.disk.readable_entries import indexes
+from shardkv.tools.inspect.messages.entry_digests import DIGEST_BYTES
+from shardkv.tools.inspect.queries.event_trace import heading
+from shardkv.tools.inspect.text.formatting import Row
+
+_RECORDS = 2048
+"""So many records are read in one transaction. Each object of the answer costs a check of the peer's files."""
+
+
+def skim(*directories: Path) -> Iterator[Row]:
+    """Yield the objects of `_skim` for one directory after another."""
+    for directory in directories:
+        yield from _skim(directory)
+
+
+def _skim(directory: Path) -> Iterator[Row]:
+    """Yield the heading of a trace, then {first, last, term, digests} for consecutive entries, and last `EntrySource.reach`.
+
+    The digests can be compared only with those of another skim. Raise `StoreError` at a damaged or missing record.
+    """
+    with open_log(directory) as peer:
+        yield heading(peer) | {"shape": asdict(log_shape(peer))}
+        with peer.log.read() as txn:
+            low, high = indexes(txn)
+        for first in range(low, high + 1, _RECORDS):
+            yield from _runs(peer.log, first, min(first + _RECORDS, high + 1))
+        yield EntrySource(peer, to_read=False).reach()
+
+
+def _runs(log: Engine, first: int, stop: int) -> Iterator[Row]:
+    with log.read() as txn:
+        records = txn.scan("entries", index_key(first), index_key(stop))
+        # A record is an array whose first item is the term.
+        found = [(read_head(record, 1)[1], crc32(record).to_bytes(DIGEST_BYTES)) for _, record in records]
+    if len(found) != stop - first:
+        raise CorruptLog(f"log/entries lacks some of the records {first}..{stop - 1}")
+    for term, of_term in groupby(found, key=itemgetter(0)):
+        digests = [digest for _, digest in of_term]
+        yield {"first": first, "last": first + len(digests) - 1, "term": term, "digests": b"".join(digests).hex()}
+        first += len(digests)

@@ -1,0 +1,310 @@
+"""Who a peer is and where it stands: `inspect info`, and the heading of the answers that compare peers (`traces`)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from shardkv.config import NSHARDS
+from shardkv.peer.past_format import FOLDER
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.storage import (
+    EMPTY,
+    CorruptLog,
+    hard_copies,
+    read_applied,
+    read_base,
+    read_boot,
+    read_hard,
+    read_intent,
+    read_journal,
+    read_slot,
+)
+from shardkv.raftlog.types import Mode
+from shardkv.store.data_file import read_file_sizes
+from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
+from shardkv.store.segments import DiskFiles
+from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_either, open_log
+from shardkv.tools.inspect.disk.readable_entries import ends, indexes
+from shardkv.tools.inspect.disk.shard_count import shard_count
+from shardkv.tools.inspect.disk.stored_state import Moment, joins, moment, record_in
+from shardkv.tools.inspect.disk.undo_window import open_window
+from shardkv.tools.inspect.disk.verify import damaged_records, record_count
+from shardkv.tools.inspect.messages.peer_starts import starts_in
+from shardkv.tools.inspect.text.formatting import Row, counted, named
+
+WRONG_MAX = 10
+"""How many damaged records are named."""
+
+KEYS = (
+    *("name", "directory", "running", "cluster", "gid", "peer", "incarnation", "format", "engine", "store", "boot"),
+    *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
+    *("membership", "learners", "additions"),
+    *("intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
+    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past"),
+    *("starts", "stopped_cleanly", "servers"),
+)
+"""The keys of `info --json`, in their order. Then come the sizes of log and state."""
+
+
+def info(directory: Path) -> Row:
+    """Return what `inspect info` shows, with `KEYS`.
+
+    What a peer of its kind does not have is null. Positions are [term, index].
+
+    `highest` is the greatest position that was ever stored in log/, and `hard_copies` how many of the two copies of
+    the hard state can be read. `state_hash` is stored with the state, `state_hash_now` is computed from it. `config`
+    is the configuration in the stored state, `config_committed` the one after the log up to the durable commit.
+    `without_state` says why state/ cannot be used; then nothing else is known of it. So does `without_log` for log/.
+    The sizes are those of the map, of what is used of it, and of what is free again in that. `first` and `last` are
+    entries that can be read. For `recovers`, see `recovers`, and for `past`, see `_past`.
+    """
+    with open_either(directory) as peer:
+        wrong = list(damaged_records(peer))
+        row: Row = {
+            **dict.fromkeys(KEYS),
+            **heading(peer),
+            "records": record_count(peer),
+            "records_wrong": wrong[:WRONG_MAX],
+            "checksums": f"{len(wrong)} records are wrong" if wrong else "all records pass",
+        }
+        if not peer.without_state:
+            row |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
+            row["servers"] = _servers(peer) if peer.is_controller else None
+        row["recovers"] = recovers(peer, row)
+        with suppress(StoreError):  # `records_wrong` or `without_log` names the damage
+            row["starts"] = _starts(journal := _journal(peer))
+            lines = [line["name"] for line in journal if line["name"] in ("start", "stop")]
+            row["stopped_cleanly"] = lines[-1] == "stop" if lines and not peer.running else None
+        for kind, engine in peer.engines.items():
+            sizes, map_bytes = engine.info(), read_file_sizes(engine.path).map_bytes
+            row |= {
+                f"{kind}_used_bytes": sizes.used_bytes,
+                f"{kind}_free_bytes": sizes.free_pages * sizes.page_size_bytes,
+                f"{kind}_map_bytes": map_bytes,
+                f"{kind}_map_percent": round(100 * sizes.used_bytes / max(map_bytes, 1), 3),
+                f"{kind}_txnid": sizes.last_txnid,
+                f"{kind}_readers": sizes.readers,
+            }
+        return row
+
+
+def starts(directory: Path) -> list[Row]:
+    """Return each `Start` in a peer's journal. Raises `NotThere` for a kvsrv, and `StoreError`."""
+    with open_log(directory) as peer:
+        return _starts(_journal(peer))
+
+
+def _journal(peer: OpenPeer) -> list[Row]:
+    with peer.log.read() as log:
+        return [{"name": line.name, "boot": line.boot, "time_ms": line.time_ms} for line in read_journal(log)]
+
+
+def _starts(journal: list[Row]) -> list[Row]:
+    return [asdict(start) for start in starts_in(journal)]
+
+
+def who(directory: Path) -> Row:
+    """Return the `heading` of a peer, and `shard_count`: the number of shards, null if it is not known."""
+    with open_log(directory) as peer:
+        return {**heading(peer), "shard_count": shard_count(peer)}
+
+
+def heading(peer: OpenPeer) -> Row:
+    """Return the peer's identity, and the positions of its log and its state. Those of a kvsrv are 0."""
+    stamp = peer.stamp
+    row: Row = {
+        "name": peer.name,
+        "directory": str(peer.directory),
+        "running": peer.running,
+        "cluster": stamp.cluster.hex(),
+        "gid": stamp.gid,
+        "peer": stamp.peer,
+        "incarnation": stamp.incarnation,
+        "format": stamp.version,
+        "engine": f"{stamp.engine} {stamp.generation}.x",
+        "store": "kvsrv" if peer.is_kvsrv else "kvraft",
+        "without_state": peer.without_state or None,
+        "without_log": peer.without_log or None,
+    }
+    if peer.is_kvsrv:
+        return {**row, "term": 0, "commit": 0, "base": [0, 0], "last": [0, 0], "applied": [0, 0]}
+    members = EMPTY
+    # If one of log/ and state/ cannot be used, the other still gives its part.
+    if not peer.without_log:
+        with peer.log.read() as log:
+            row |= _log_heading(log)
+            members = read_base(log)[1]
+    if not peer.without_state:
+        with peer.view() as view:
+            applied, applied_members, state_hash = read_applied(view.meta)
+            row |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
+            if applied_members.voters:  # an empty state has no membership, and then that of the log's base counts
+                members = applied_members
+    # These are the members that `peer add` has brought, with the address in each request. Null if there are none.
+    row["additions"] = [[one.id, one.address] for one in members.additions] or None
+    return row | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
+
+
+def _log_heading(log: ReadTxn) -> Row:
+    hard, base, intent = read_hard(log), read_base(log)[0], read_intent(log)
+    first, last = ends(log) or (None, base)
+    return {
+        "boot": read_boot(log),
+        "term": hard.term,
+        "vote": hard.vote,
+        "mode": hard.mode.name.lower(),
+        # A recovering peer may vote again when its log reaches this position. In other modes it means nothing.
+        "recover_to": list(hard.recover_to) if hard.mode is Mode.RECOVERING else None,
+        "highest": list(hard.highest),
+        "hard_copies": len(hard_copies(log)[0]),
+        "commit": hard.commit,
+        "base": list(base),
+        "first": first and list(first),
+        "last": list(last),
+        "intent": intent and list(intent[0]),
+    }
+
+
+def _state(peer: OpenPeer) -> Row:
+    shards = shard_count(peer)
+    with moment(peer, shards=shards) as now:
+        found: Row = {"state_hash_now": now.machine.state_hash(now.txn).hex()}
+        if not peer.is_controller:
+            table = now.machine.shard_table(now.txn) if now.shards_known else []
+            return found | {"shards": [list(row) for row in table]}
+        committed = None if peer.without_log else committed_configuration(peer)
+        return found | {"config": configuration_at(now, shards), "config_committed": committed}
+
+
+def _servers(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
+    """Return each group's peers, as last reported to this controller. A configuration names those at the group's join."""
+    from shardkv.ctrler.config_store import CURRENT, addresses_key, unpack_config, unpack_group  # which loads Trio
+
+    with suppress(StoreError, CodecError), moment(peer, through_log="log" in peer.engines) as now:
+        record = partial(record_in, now.machine, now.txn)
+        groups = unpack_config(current).groups if (current := record(CURRENT)) else {}
+        return [
+            (gid, list(unpack_group(record(addresses_key(gid)), None)[0] or names)) for gid, names in groups.items()
+        ]
+    return None
+
+
+def _past(peer: OpenPeer) -> Row:
+    """Return {first, time_ms, bytes}: the position and the time of the earliest state in the peer's window, and the size of
+    past/.
+
+    The time is null if no command comes before that state.
+    """
+    size = None
+    with suppress(OSError):
+        size = sum(DiskFiles(peer.directory / FOLDER).sizes().values())
+    with open_window(peer, kinds=()) as window:
+        return {"first": list(window.first), "time_ms": window.time_ms or None, "bytes": size}
+
+
+def committed_configuration(peer: OpenPeer) -> Row:
+    """Return the configuration of a controller as of its durable commit.
+
+    If its log does not continue its state, return the stored one.
+    """
+    shards = shard_count(peer)
+    with suppress(CorruptLog, CorruptRecord), moment(peer, through_log="log" in peer.engines) as now:
+        return configuration_at(now, shards)
+    with moment(peer) as now:
+        return configuration_at(now, shards)
+
+
+def configuration_at(now: Moment, shards: int | None) -> Row:
+    """Return {num, next, json} of a controller's state."""
+    from shardkv.ctrler.service import configuration  # which imports all of a peer
+
+    found = configuration(now.txn, shards or NSHARDS)
+    # Configuration 0 is made up from the number of shards alone. If that is a guess, it is not shown.
+    return found | {"json": ""} if shards is None and found["num"] == 0 else found
+
+
+# --- what a start would recover --------------------------------------------------------------------------------------
+
+
+def recovers(peer: OpenPeer, head: Row) -> Row:
+    """Work out what the peer would have after a start, from its own disk.
+
+    The result is {text, snapshot, entries, later, later_text, contradiction}. `head` is its `heading`.
+
+    It takes the stored state, which is as of the index `snapshot`, and applies the `entries` that it knows to be
+    committed. Its log has `later` more, whose fate it learns from its group; `later_text` says what they would change.
+    Numbers that are not known are null. `contradiction` is true if log/ and state/ do not fit together.
+    """
+    row: Row = {
+        "text": "",
+        "snapshot": None,
+        "entries": None,
+        "later": None,
+        "later_text": "",
+        "contradiction": False,
+    }
+    if peer.has_own_machine:
+        return row | {"text": "the state of your own state machine, which is not checked"}
+    if peer.without_state:
+        return row | {"text": "no state: state/ cannot be used"}
+    if peer.without_log:
+        return row | {"text": "nothing: log/ cannot be used, and it has the peer's term and vote"}
+    if "log" not in peer.engines:
+        with moment(peer) as now:
+            return row | {"text": f"{_holds(now)}, from its stored state"}
+    with peer.view() as view:
+        assert view.log is not None
+        last = indexes(view.log)[1]
+        try:
+            with suppress(CorruptRecord):  # a start does not need the entry that its state has applied
+                joins(view.log, read_applied(view.meta)[0])
+        except CorruptLog as error:
+            text = f"nothing as it is: log/ and state/ do not fit, one may be an old copy ({error})"
+            return row | {"text": text, "contradiction": True}
+    snapshot = head["applied"][1]
+    commit = max(head["commit"], snapshot)
+    entries, later = commit - snapshot, max(last - commit, 0)
+    source = f"the snapshot at index {snapshot}" if snapshot else "an empty state"
+    holds = _holds_at(peer, commit)
+    row |= {"snapshot": snapshot, "entries": entries, "later": later}
+    row["text"] = f"{holds}, from {source}" + (f" plus {counted(entries, 'entry', 'entries')}" if entries else "")
+    if later:
+        then = _holds_at(peer, last)
+        more = counted(later, "more entry", "more entries")
+        row["later_text"] = f"its log has {more}, which this disk does not mark as committed"
+        row["later_text"] += "" if then == holds else f"; then it has {then}"
+    return row
+
+
+def _holds_at(peer: OpenPeer, index: int) -> str:
+    try:
+        with moment(peer, through_log=True, committed=index) as now:
+            return _holds(now)
+    except (StoreError, CodecError) as error:
+        return f"a state that cannot be computed ({error})"
+
+
+def _holds(now: Moment) -> str:
+    """Describe a state: a controller's configuration, or a group's keys and shards."""
+    if now.is_controller:
+        config = configuration_at(now, None)
+        # There is no number if the records cannot be decoded.
+        if config["num"] is None:
+            return f"a damaged configuration ({config['damaged']})"
+        unfinished = "" if config["next"] is None else f" with change {config['next']} unfinished"
+        return f"configuration {config['num']}{unfinished}"
+    table = now.machine.shard_table(now.txn)
+    served = [row for row in table if row.state == "serving"]
+    if served:
+        keys = counted(sum(row.rows for row in served), "key")
+        text = f"{keys} in {named('shard', (row.shard for row in served))}"
+    else:
+        text = "no shard that it serves"
+    # These are in the middle of a move: frozen in the old group, staging in the new one.
+    for state, word in (("frozen", "frozen"), ("staging", "arriving")):
+        if numbers := [row.shard for row in table if row.state == state]:
+            text += f", {named('shard', numbers)} {word}"
+    return text

@@ -1,0 +1,61 @@
+"""Count the keys that clients asked to write or delete over time. Nothing is replayed, so refused requests count too."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import groupby
+from pathlib import Path
+
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.machine import Operation, decode_operations
+from shardkv.raftlog.types import Entry, EntryKind
+from shardkv.tools.inspect.disk.entry_json import keys_in
+from shardkv.tools.inspect.disk.entry_source import EntrySource
+from shardkv.tools.inspect.disk.peer_directory import open_log
+from shardkv.tools.inspect.queries.write_counts import write_kind
+from shardkv.tools.inspect.text.formatting import Row
+from shardkv.wire.protocol import Delete, DeleteStep, Put, Transact, decode_command, prefixes
+
+_PUTS = prefixes(lambda kind: kind.cls is Put)
+_OTHER_WRITES = prefixes(lambda kind: kind.cls in (Delete, Transact))
+
+
+def activity(directory: Path, first: int, last: int, tick_ms: int) -> Iterator[Row]:
+    """Yield the fields of `ask.activity.Tick` for each `tick_ms` in which the entries `first` to `last` have a request.
+
+    Entries that cannot be read are left out. Raises `StoreError`.
+    """
+    with open_log(directory) as peer:
+        source = EntrySource(peer, first)
+        found = source.forwards(max(first, source.low), min(last, source.high))
+        commands = (one for one in found if isinstance(one, Entry) and one.kind is EntryKind.COMMAND and one.time_ms)
+        for number, entries in groupby(commands, lambda entry: entry.time_ms // tick_ms):
+            tick: Row = {"time_ms": number * tick_ms, "written": 0, "deleted": 0}
+            bulk: dict[tuple[str, int, str], list[bytes]] = {}
+            for entry in entries:
+                tick["last"] = entry.index
+                with suppress(CodecError):
+                    for operation in decode_operations(entry.data):
+                        if operation.command.startswith(_PUTS):  # the usual case needs no decoding
+                            tick["written"] += 1
+                        elif operation.command.startswith(_OTHER_WRITES):
+                            _count(operation, tick, bulk)
+            if tick["written"] or tick["deleted"]:
+                yield tick | {
+                    "bulk": [[*who, len(keys), min(keys).hex(), max(keys).hex()] for who, keys in bulk.items()]
+                }
+
+
+def _count(operation: Operation, tick: Row, bulk: dict[tuple[str, int, str], list[bytes]]) -> None:
+    command = decode_command(operation.command)
+    assert isinstance(command, Delete | Transact)
+    keys = keys_in(command)
+    deleted = (
+        1 if isinstance(command, Delete) else len({step.key for step in command.steps if type(step) is DeleteStep})
+    )
+    tick["deleted"] += deleted
+    tick["written"] += len(keys) - deleted
+    kind, _ = write_kind(command)
+    if kind in ("delete", "load"):
+        bulk.setdefault((kind, operation.client, (operation.token or b"").hex()), []).extend(keys)

@@ -1,0 +1,249 @@
+"""What a peer's past did to each shard: the states that it went through, and the writes between them.
+
+A *stretch* is a time in which the group held a shard, and each state of the shard is known. It begins with an install, or
+with a stored state. It ends when the shard is deleted, at a gap in the past, or with the log. `judge.lost` compares them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from zlib import crc32
+
+from shardkv.machine import versioned
+from shardkv.machine.shards import ShardRecord, State, brought_by, scope_of
+from shardkv.raftlog.types import Entry
+from shardkv.store.records import prefix_stop
+from shardkv.tools.inspect.disk.entry_json import decoded_operation
+from shardkv.tools.inspect.disk.operation_effects import Applied, apply, shard_for
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.readable_entries import digest
+from shardkv.tools.inspect.disk.shard_count import shard_count
+from shardkv.tools.inspect.disk.stored_state import Player, overlaid
+from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.queries.full_replay import Past, Step, operations_of
+from shardkv.tools.inspect.text.formatting import Row
+from shardkv.wire.protocol import (
+    Command,
+    Delete,
+    DeleteShard,
+    DeleteStep,
+    ExpiryStep,
+    GetStep,
+    Install,
+    Keep,
+    KeyCommand,
+    Put,
+    Revoke,
+    SetStep,
+    Transact,
+    keys_of,
+)
+from shardkv.wire.protocol import Step as TransactionStep
+
+PAGE_BYTES = 1 << 20
+"""An object with rows ends after about so many bytes."""
+
+_OBJECT_BYTES = 256
+_WHOLE = (State.SERVING, State.FROZEN)
+
+
+def writes(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
+    """Yield the objects of `_stretches`, many at a time as {batch}. `only` limits them to these shards."""
+    batch, size = [], 0
+    for row in _stretches(directory, shards, None if only is None else set(only)):
+        batch.append(row)
+        size += _OBJECT_BYTES * (1 + len(row.get("hints", ()))) + sum(
+            len(one[2] or "") + _OBJECT_BYTES for one in row.get("rows", ())
+        )
+        if size > PAGE_BYTES:
+            yield {"batch": batch}
+            batch, size = [], 0
+    yield {"batch": batch}
+
+
+def _stretches(directory: Path, shards: int | None, only: set[int] | None) -> Iterator[Row]:
+    """Yield the stretches of a shard group's peer, with its whole log applied. An object with `shard` is one of:
+
+    * {begin, installed}: a stretch begins at this point. A point is [index, changes, hash, removed].
+    * {rows}: some of the keys there, each as [key, version, value, expires_ms], with key and value in hex.
+    * {point, rows, time_ms, by}: an operation has led to this point, and written these keys. A deleted one has the value
+      null, and the version that it had. A key that has expired was not written.
+    * {spared}: an operation has asked to delete these keys, and has not done it.
+    * {end}: the stretch ends. It has the fields of `ask.ledger.End`.
+
+    An entry gives {index, digest} instead. If the state before it is gone, it also has `time_ms`, `_hints` and `_left`.
+
+    The last one is {damage}: the limits of `Past`, if damage is among them. Raises `StoreError`.
+    """
+    with open_peer(directory) as peer:
+        past = Past(peer, shard_count(peer, shards))
+        stretches = _Stretches(directory, only)
+        for step in past.walk():
+            if isinstance(step, Player):
+                yield from stretches.go_on_from(step)
+            elif not isinstance(step, Step):
+                yield from stretches.end_all("gap")
+            elif step.player is None:
+                yield from stretches.end_all("gap")
+                hints = list(_hints(step.entry, step.later.machine.shard_count(step.later.state), directory))
+                yield _entry(step.entry) | {"time_ms": step.entry.time_ms, "hints": hints, "left": _left(step.entry)}
+            else:
+                yield _entry(step.entry)
+                yield from stretches.played(step.player, step.entry)
+        yield from stretches.end_all("held")
+        yield {"damage": past.limits if past.damaged else []}
+
+
+def counts(directory: Path, shards: int) -> Row:
+    """Return {changes}: [shard, its count of changes] for each shard that a recovery could take from here.
+
+    Raises `StoreError`.
+    """
+    with open_peer(directory) as peer, peer.view(shards) as view, overlaid(view, to_the_end=True) as player:
+        records = enumerate(view.machine.records(player.view, slice(None)))
+        return {"changes": [[shard, record.changes] for shard, record in records if record.state in _WHOLE]}
+
+
+def _entry(entry: Entry) -> Row:
+    return {"index": entry.id.index, "digest": digest(entry).hex()}
+
+
+def _hints(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]:
+    """Yield what an entry may have done, as [shard, key, num, operation, value, author].
+
+    It may have written a key, or begun to serve a shard under the change `num`. `operation` is the same for its repeats.
+    `value` is the CRC of a put without a condition.
+    """
+    for operation, command, _ in operations_of(entry):
+        if isinstance(command, Install | Keep):
+            yield [command.shard, None, command.num, None, None, None]
+        elif isinstance(command, KeyCommand):
+            name = f"{operation.client}#{operation.seq}" if operation.client else None
+            for key, value in _may_write(command).items():
+                crc = None if value is None else crc32(value)
+                yield [shard_for(command, shards), key.hex(), None, name, crc, token_name(operation.token, directory)]
+
+
+def _left(entry: Entry) -> list[list[object]]:
+    """Return the shards that an entry may have deleted, as [shard, num, whether it was revoked]."""
+    commands = (one.command for one in operations_of(entry))
+    return [[one.shard, one.num, isinstance(one, Revoke)] for one in commands if isinstance(one, DeleteShard | Revoke)]
+
+
+def _may_write(command: KeyCommand) -> dict[bytes, bytes | None]:
+    if not isinstance(command, Transact):
+        return {command.key: command.value if isinstance(command, Put) and command.version is None else None}
+    steps = [step for step in (*command.steps, *command.otherwise) if not isinstance(step, GetStep | ExpiryStep)]
+    puts = {step.key: step.value for step in steps if isinstance(step, SetStep)}
+    return (
+        dict(puts)
+        if len(puts) == len(steps) and not command.checks + command.otherwise
+        else dict.fromkeys(keys_of(steps))
+    )
+
+
+def _to_delete(command: Command | TransactionStep | None) -> set[str]:
+    """Return the keys that a command may delete, in hex."""
+    if isinstance(command, Transact):  # its steps may be transactions too
+        return {key for step in (*command.steps, *command.otherwise) for key in _to_delete(step)}
+    return {command.key.hex()} if isinstance(command, Delete | DeleteStep) else set()
+
+
+class _Stretches:
+    """The stretches that have begun and not ended, each with the last record of its shard."""
+
+    def __init__(self, directory: Path, only: set[int] | None) -> None:
+        self._directory, self._only = directory, only
+        self._open: dict[int, ShardRecord] = {}
+
+    def go_on_from(self, player: Player) -> Iterator[Row]:
+        """Continue the stretches that have led to the player's state. End the others, and begin new ones there."""
+        for shard, record in enumerate(player.machine.records(player.view, slice(None))):
+            if shard in self._open and self._open[shard]._replace(incarnation=0) != record._replace(incarnation=0):
+                yield self._end(shard, "gap")
+            if shard not in self._open and record.state in _WHOLE:
+                yield from self._begin(player, shard, record, installed=False)
+
+    def end_all(self, how: str) -> list[Row]:
+        """End all open stretches."""
+        return [self._end(shard, how) for shard in list(self._open)]
+
+    def played(self, player: Player, entry: Entry) -> Iterator[Row]:
+        """Apply an entry. A write is what changes a row, so a duplicate or a put whose condition fails is none."""
+        count = player.machine.shard_count(player.view)
+        for operation in player.go_to(entry):
+            command = decoded_operation(operation).command
+            # None stands for a command to the whole group, such as EXPIRE, or one that cannot be decoded.
+            its_shard = None if command is None else shard_for(command, count)
+            if its_shard is not None and self._only is not None and its_shard not in self._only:
+                player.do(operation)  # all shards share the budget of an EXPIRE
+                continue
+            applied = apply(player, operation, command, rows_only=True)
+            if its_shard is not None and its_shard >= count:  # the cluster has no such shard
+                continue
+            affected = list(self._open) if its_shard is None else [its_shard]
+            for shard in affected:
+                record = player.record(shard)
+                old = self._open.get(shard)
+                # A shard in any other state is still arriving, or is gone.
+                is_whole = record.state in _WHOLE
+                # A shard that another change has brought is another copy, with a stretch of its own.
+                if old is None or not is_whole or brought_by(record) != brought_by(old):
+                    if old is not None:
+                        yield self._end(shard, "revoked" if isinstance(command, Revoke) else "deleted")
+                    if is_whole:
+                        yield from self._begin(player, shard, record, installed=True)
+                else:
+                    self._open[shard] = record
+                    rows = []
+                    # The count of changes and the hash of the rows identify a point. If both stay, no row has changed.
+                    if (record.changes, record.hash) != (old.changes, old.hash):
+                        rows = _written(applied, record.time_ms)
+                        by = token_name(operation.token, self._directory)
+                        point = _point(player, record)
+                        yield {"shard": shard, "point": point, "rows": rows, "time_ms": entry.time_ms, "by": by}
+                    # A delete may have found no key only because its put was lost. `inspect lost` then cannot say that the
+                    # key should exist.
+                    if spared := _to_delete(command) - {row[0] for row in rows}:
+                        yield {"shard": shard, "spared": sorted(spared)}
+        player.settle()
+
+    def _begin(self, player: Player, shard: int, record: ShardRecord, *, installed: bool) -> Iterator[Row]:
+        if self._only is not None and shard not in self._only:
+            return
+        self._open[shard] = record
+        yield {"shard": shard, "begin": _point(player, record), "installed": installed}
+        scope, page, size = scope_of(shard, record), [], 0
+        for key, payload in versioned.rows_from(player.view, scope, scope, prefix_stop(scope)):
+            page.append(_row(key, versioned.decode_row(scope, key, payload)))
+            size += len(key) + len(payload)
+            if size > PAGE_BYTES:
+                yield {"shard": shard, "rows": page}
+                page, size = [], 0
+        yield {"shard": shard, "rows": page}
+
+    def _end(self, shard: int, how: str) -> Row:
+        record = self._open.pop(shard)
+        frozen = record.state is State.FROZEN
+        end = how, frozen, record.num, brought_by(record), record.floor, record.time_ms, record.ahead_ms
+        return {"shard": shard, "end": end}
+
+
+def _point(player: Player, record: ShardRecord) -> list[object]:
+    return [player.at.index, record.changes, record.digest.hex(), record.removed]
+
+
+def _row(key: bytes, row: versioned.StoredRow) -> list[object]:
+    return [key.hex(), row.version, row.value.hex(), row.expires_ms]
+
+
+def _written(applied: Applied, time_ms: int) -> list[list[object]]:
+    found = []
+    for key, old, new in applied.rows():
+        if new is not None and new != old:
+            found.append(_row(key, new))
+        # A row that is gone because its time was over has expired. No client has deleted it.
+        elif new is None and old is not None and not 0 < old.expires_ms <= time_ms:
+            found.append([key.hex(), old.version, None, 0])
+    return found

@@ -1,0 +1,383 @@
+"""Apply a peer's log again: to show its state at any index.
+
+The log can be applied to one of these states:
+
+* an empty one, if the log still has its first entry;
+* that of an export, which the user names or the peer has kept;
+* the stored state of the peer, for the entries after it. For compacted ones, `Past` finds a state.
+
+With the first two, the state is built in a temporary directory from nothing but the entries. If it is then equal to
+the stored state, that one is right. The two are compared at the index of the stored state: their hashes, and row by
+row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from shardkv.machine import versioned
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.raftlog import sessions
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    CorruptLog,
+    read_applied,
+)
+from shardkv.raftlog.types import Entry
+from shardkv.store.engine import ReadTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.records import prefix_stop
+from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer, open_peer
+from shardkv.tools.inspect.disk.readable_entries import readable_entries
+from shardkv.tools.inspect.disk.shard_count import shard_count
+from shardkv.tools.inspect.disk.stored_state import (
+    HELD,
+    Moment,
+    Player,
+    joins,
+    key_text,
+    meant_row,
+    need_shards,
+    overlaid,
+    rows,
+)
+from shardkv.tools.inspect.disk.token_names import without_verifiers
+from shardkv.tools.inspect.queries.full_replay import (
+    Past,
+    Reach,
+    Step,
+    check_reaches,
+    imported,
+    own_state,
+    reach,
+    reach_in,
+)
+from shardkv.tools.inspect.queries.peer_info import configuration_at
+from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE
+from shardkv.tools.inspect.text.formatting import Row, position, shown
+
+DIFFERENCES_MAX = 10
+"""How many differences between two states are shown."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """What to replay. `to` is an index, or "applied" or "commit" for the positions on disk. Other peers have shown
+    that the entries up to `committed` are committed."""
+
+    to: str
+    export: Path | None = None
+    shards: int | None = None
+    uncommitted: bool = False
+    committed: int = 0
+
+
+@dataclass(frozen=True)
+class _Reached:
+    """A player at the wanted index. `first` is the index that it started from, `text` says what from."""
+
+    here: Reach
+    player: Player
+    text: str
+    first: int
+
+
+def replay(
+    directory: Path,
+    to: str,
+    export: str | None,
+    shards: int | None,
+    uncommitted: bool,
+    key: str | None,
+    prefix: str | None,
+    limit: int,
+    in_hex: bool,
+    committed: int = 0,
+) -> Iterator[Row]:
+    """Yield the state at an index.
+
+    First comes a summary, then the `key` if one is given, then the rows that begin with `prefix`. Both are in hex. `Target`
+    explains the first four options and `committed`.
+    """
+    target = Target(to, None if export is None else Path(export), shards, uncommitted, committed)
+    with open_peer(directory) as peer, replayed(peer, target) as (then, summary):
+        yield summary
+        if key is not None:
+            yield meant_row(then, bytes.fromhex(key), in_hex)
+        if prefix is not None:
+            yield from rows(then, prefix, limit=limit, in_hex=in_hex)
+
+
+@contextmanager
+def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
+    """Yield the state at the wanted index, and its summary.
+
+    Raises `NotThere` if the index cannot be reached, or is not committed and `uncommitted` is false.
+    """
+    here = reach(peer)
+    target = replace(target, shards=shard_count(peer, target.shards))
+    index = _index(target, here)
+    # While a snapshot is replacing the log, the old entries up to its index may differ from those that led to it.
+    is_replaced = here.replaced and index <= here.stored.index
+    # The log must have all entries from 1 to `index`. `_index` lets that of the stored state pass even beyond its end.
+    log_suffices = here.base.index == 0 and index <= here.last and not is_replaced
+    if target.export is None and not log_suffices:
+        target = replace(target, export=_export_to_check_with(peer, here, index))
+    from_stored = target.export is None and not log_suffices
+    # A replay from an empty state or an export comes first, because only that can check the stored state.
+    if not from_stored:
+        source = _from_start
+    elif index < here.stored.index:
+        source = _from_past
+    else:
+        source = _from_stored
+    with source(peer, target) as reached:
+        player = reached.player
+        here = reached.here  # a running peer may have gone on meanwhile
+        # The controllers (group 0) always have one shard.
+        shards_known = target.shards is not None or peer.stamp.gid == 0
+        then = Moment(
+            peer.name,
+            peer.is_controller,
+            player.at,
+            here.stored,
+            True,
+            player.view,
+            player.machine,
+            here.last,
+            shards_known,
+        )
+        summary = _summary(then, reached, max(here.committed, target.committed))
+        if peer.is_controller:
+            summary["config"] = configuration_at(then, target.shards)
+        yield then, {**summary, **_comparison(peer, here, player, from_stored)}
+
+
+def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | None:
+    """Return the newest kept export from which the log leads to `index`, if that is the index of the stored state.
+
+    Without it, the stored state would just be compared with itself.
+    """
+    from shardkv.peer.exports import kept_exports  # which loads Trio
+
+    # The log cannot continue an export from before its base. One as of `index` would leave nothing to replay.
+    earlier = [path for number, path in kept_exports(peer.directory).items() if here.base.index <= number < index]
+    # While a snapshot is being installed, the log may end before the stored state, or not lead to it.
+    if earlier and index == here.stored.index <= here.last and not here.replaced:
+        return earlier[-1]
+    return None
+
+
+@contextmanager
+def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+    """Reach a state before the stored one, from the kept past or the kept exports."""
+    here = reach(peer)
+    to = _index(target, here)
+    earliest = None
+    # The wanted state is the one before entry `to` + 1, so the walk may begin at the last state that leads there.
+    past = Past(peer, target.shards, since=to + 1)
+    with closing(past.walk()) as steps:
+        for step in steps:
+            # The walk yields entries (`Step`) with the state before them, gaps, and a bare `Player` for each state from
+            # which it goes on.
+            player = step.player if isinstance(step, Step) else step
+            if not isinstance(player, Player):  # a gap, or an entry without a known state
+                continue
+            if earliest is None:
+                earliest = player.at.index
+            # The walk has jumped to a later state, so the wanted one is not known.
+            if player.at.index > to:
+                break
+            if isinstance(step, Step) and player.at.index < to:
+                player.play(step.entry)
+            if player.at.index == to:
+                # `start` may read "an empty state, then EXPORT". Only the first state is named.
+                yield _Reached(here, player, past.start.partition(", then ")[0], earliest)
+                return
+    # Damage is a fault of the disk. History that was merely compacted is not.
+    if past.damaged:
+        raise CorruptLog(f"index {to} cannot be reached: {'; '.join(past.limits)}")
+    why = f"the log begins after {here.base.index}, the earliest state is as of {earliest}"
+    raise NotThere(f"index {to} cannot be reached: {why}; give --export a file as of {to} or before")
+
+
+def _index(target: Target, here: Reach) -> int:
+    """Return the wanted index. Raises `NotThere` if the log does not have it, or it is not committed and must be."""
+    committed = max(here.committed, target.committed)
+    known = {"applied": here.stored.index, "commit": committed}
+    to = known[target.to] if target.to in known else int(target.to)
+    # The stored state needs no entries, and may be ahead of the log while a snapshot is being installed.
+    if to > here.last and to != here.stored.index:
+        raise NotThere(f"index {to} is not in the log: it ends at {here.last}")
+    if to > committed and not target.uncommitted:
+        raise NotThere(f"index {to} is not known to be committed, only those up to {committed} are: give --uncommitted")
+    return to
+
+
+@contextmanager
+def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+    """Reach the wanted index from the target's export, or else from an empty state."""
+    here = reach(peer)
+    to = _index(target, here)
+    logs = [(peer.log, to)]  # each with the last index to take from it
+    folder = None
+    text = "an empty state"
+    with ExitStack() as stack:
+        if target.export is not None:
+            folder = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-"))) / "start"
+            there = imported(peer, target.export, folder)
+            text = f"{target.export}, as of index {there.stored.index}"
+            if there.stored.index < here.base.index:  # the entries between them are in the export's log
+                check_reaches(target.export, there, here)
+                log = stack.enter_context(closing(LmdbEngine.open_readonly(folder / "log", LOG_TABLES)))
+                logs.insert(0, (log, min(to, here.base.index)))
+                joint = next(readable_entries(log, here.base.index, here.base.index), None)
+                # Another term at the base means another history. If the entry is unreadable, `_play_through` reports it
+                # when it gets there.
+                if isinstance(joint, Entry) and joint.id != here.base:
+                    raise CorruptLog(
+                        f"the log continues {position(here.base)}, but {text} leads to {position(joint.id)}"
+                    )
+            else:
+                with peer.log.read() as txn:
+                    joins(txn, there.stored)  # raises if the log contradicts the export
+        player = stack.enter_context(own_state(peer, target.shards, folder))
+        first = player.at.index
+        # The export is later than the wanted index, and a replay only goes forwards.
+        if first > to:
+            raise NotThere(f"index {to} cannot be reached from {text}")
+        for log, last in logs:
+            _play_through(peer, target.shards, player, log, last)
+        yield _Reached(here, player, text, first)
+
+
+def _play_through(peer: OpenPeer, shards: int | None, player: Player, log: LmdbEngine, last: int) -> None:
+    """Apply `log` up to `last`. Raise `CorruptLog` at a gap, or `NotThere` if the running peer has just caused it."""
+    for entry in readable_entries(log, player.at.index + 1, last):
+        if not isinstance(entry, Entry):
+            break
+        need_shards(peer, shards, entry)
+        player.play(entry)
+    if (lacking := player.at.index + 1) <= last:
+        if log is peer.log and reach(peer).base.index >= lacking:
+            raise NotThere(f"the peer has compacted entry {lacking} just now: try again")
+        raise CorruptLog(f"log/entries, record {lacking} is missing or damaged")
+
+
+@contextmanager
+def _from_stored(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+    """Reach the wanted index from the stored state and the log after it, both as of one moment."""
+    with peer.view(target.shards) as view:
+        assert view.log is not None
+        here = reach_in(view)
+        to, stored = _index(target, here), here.stored
+        if to < stored.index:
+            raise NotThere(f"the peer has stored a state after entry {to} just now: try again")
+        with overlaid(view) as player:
+            for entry in player.catch_up(view.log, to):
+                need_shards(peer, target.shards, entry)
+            yield _Reached(here, player, f"{STORED_STATE}, as of index {stored.index}", stored.index)
+
+
+def _summary(then: Moment, reached: _Reached, committed: int) -> Row:
+    table = then.machine.shard_table(then.txn) if then.shards_known else []
+    at = reached.player.at
+    return {
+        "peer": then.peer,
+        "at": list(at),
+        "start": reached.text,
+        "entries": at.index - reached.first,
+        "committed": at.index <= committed,
+        "state_hash": then.machine.state_hash(then.txn).hex(),
+        "rows": sum(status.rows for status in table),
+        "size": sum(status.size for status in table),
+        "sessions": sum(status.sessions for status in table),
+        "shards": [list(status) for status in table],
+    }
+
+
+# --- compare with the stored state -----------------------------------------------------------------------------------
+
+
+def _comparison(peer: OpenPeer, here: Reach, player: Player, from_stored: bool) -> Row:
+    """Compare the replayed state with the stored one, if both have the same index.
+
+    If the replay has started from that state, only its hash is compared.
+    """
+    row: Row = {"stored": list(here.stored), "stored_hash": here.stored_hash.hex(), "compared": "nothing"}
+    findings: list[str] = []
+    if player.at.index != here.stored.index:
+        return {**row, "findings": findings}
+    if player.at != here.stored:
+        findings.append(f"applied is {position(here.stored)}, but the log has {position(player.at)} there")
+    found = player.machine.state_hash(player.view)
+    if here.stored_hash:  # there is none before the first state is written
+        row["compared"] = "hash"
+        if found != here.stored_hash:
+            findings.append(
+                f"the log gives the state {found.hex()}, the hash stored with the state is {here.stored_hash.hex()}"
+            )
+    if not from_stored:
+        with peer.view() as view:
+            if read_applied(view.meta)[0] == here.stored:  # else a running peer has written its state again
+                row["compared"] = "rows"
+                findings += islice(differences(player.machine, player.view, view.state), DIFFERENCES_MAX)
+    return {**row, "findings": findings}
+
+
+def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -> Iterator[str]:
+    """Yield where the shards of two states of one group differ. In which scope their rows are does not matter."""
+    for shard in range(machine.shard_count(replayed)):
+        a, b = machine.record(replayed, shard), machine.record(stored, shard)
+        # A shard's incarnation selects the scope, which is the prefix under which its rows are stored.
+        if a._replace(incarnation=0) != b._replace(incarnation=0):
+            yield f"shard {shard}: stored is {_shard_text(b)}, the log gives {_shard_text(a)}"
+        if a.state not in HELD or b.state not in HELD:
+            continue
+        scopes = scope_of(shard, a), scope_of(shard, b)
+        for key, ours, theirs in _unequal(versioned.ROWS, (replayed, stored), scopes):
+            texts = [_row_text(scope, key, row) for scope, row in zip(scopes, (ours, theirs), strict=True)]
+            yield f"shard {shard}, key {key_text(key, False)}: stored is {texts[1]}, the log gives {texts[0]}"
+        for key, _, _ in _unequal(sessions.SESSIONS, (replayed, stored), scopes):
+            # The scope alone is the key of the counters.
+            what = f"session of client {key.hex()}" if key else "count of the sessions"
+            yield f"shard {shard}: the log gives another {what}"
+
+
+def _unequal(
+    table: str, views: tuple[ReadTxn, ReadTxn], scopes: tuple[bytes, bytes]
+) -> Iterator[tuple[bytes, bytes | None, bytes | None]]:
+    """Yield (key without its scope, its payload in each view) where they differ, in order of the keys."""
+    streams = [view.scan(table, scope, prefix_stop(scope)) for view, scope in zip(views, scopes, strict=True)]
+    heads = [next(stream, None) for stream in streams]
+    while True:
+        keys = [head[0][versioned.SCOPE_BYTES :] for head in heads if head is not None]
+        if not keys:
+            return
+        # Both scans are sorted, so a side that is not at the lowest key lacks that key.
+        key = min(keys)
+        payloads: list[bytes | None] = [None, None]
+        for side, head in enumerate(heads):
+            if head is not None and head[0][versioned.SCOPE_BYTES :] == key:
+                payloads[side] = head[1]
+                heads[side] = next(streams[side], None)
+        if payloads[0] != payloads[1]:
+            yield key, payloads[0], payloads[1]
+
+
+def _shard_text(record: ShardRecord) -> str:
+    text = f"{record.state.name.lower()} at num {record.num}, {record.rows} rows of {record.size} bytes"
+    return f"{text}, hash {record.digest.hex()}"
+
+
+def _row_text(scope: bytes, key: bytes, payload: bytes | None) -> str:
+    if payload is None:
+        return "nothing"
+    row = versioned.decode_row(scope, key, payload)
+    return f"version {row.version}, {shown(without_verifiers(row.value))}"

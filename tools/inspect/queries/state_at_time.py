@@ -1,0 +1,185 @@
+"""One peer's part of a question about a point in time. `shardkv.tools.inspect.messages.time_query` explains the answers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import IO
+
+from shardkv.ctrler.config_store import CURRENT, NEXT, TOKENS, unpack_change, unpack_config, unpack_past
+from shardkv.machine import versioned
+from shardkv.machine.shards import State, brought_by, recorded, scope_of
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.storage import read_boot, read_clock, read_entries, read_time
+from shardkv.raftlog.types import RESTORED_AT, EntryKind
+from shardkv.store.engine import StoreError
+from shardkv.store.records import prefix_stop
+from shardkv.tools.backup.floor import number_for
+from shardkv.tools.inspect.disk.entry_events import PAST, events_of
+from shardkv.tools.inspect.disk.peer_directory import NotThere, open_log, open_peer
+from shardkv.tools.inspect.disk.read_facts import log_shape
+from shardkv.tools.inspect.disk.shard_count import shard_count
+from shardkv.tools.inspect.disk.stored_state import Player, overlaid, record_in
+from shardkv.tools.inspect.disk.undo_window import Window, open_window
+from shardkv.tools.inspect.messages.json_lines import Move
+from shardkv.tools.inspect.messages.row_spool import write_rows
+from shardkv.tools.inspect.messages.time_query import Controllers, DiskEnd, GroupAt, KeyRange, ShardAt
+from shardkv.tools.inspect.queries.full_replay import reach_in
+from shardkv.tools.inspect.text.formatting import Row
+
+
+def disk_end(directory: Path) -> Row:
+    """Return a `DiskEnd`. Without state/, the log still helps to prove what is committed."""
+    with open_log(directory) as peer:
+        shape, gid = log_shape(peer), peer.stamp.gid
+        nums: dict[int, int] = {}
+        written_ms = stored = changes = 0
+        with suppress(StoreError, CodecError), peer.view() as view:
+            for shard in recorded(view.state) if gid else ():
+                record = view.machine.record(view.state, shard)
+                nums[shard], changes = record.num, max(changes, record.changes)
+            written_ms, stored = read_time(view.meta), reach_in(view).stored.index
+        with peer.log.read() as log:
+            for entry in read_entries(log, max(stored, shape.first.index) + 1):
+                written_ms = max(written_ms, entry.time_ms)
+                for move in events_of(entry):
+                    if isinstance(move, Move):
+                        nums[move.shard] = max(move.num, nums.get(move.shard, 0))
+            clock = read_clock(log, read_boot(log))
+        alive_ms = max(written_ms, clock.time_ms if clock else 0)
+        highest = max([number_for(changes), *nums.values()])
+        end = DiskEnd(peer.stamp.cluster.hex(), gid, shape, written_ms, alive_ms, shard_count(peer), highest)
+        return asdict(end) | {"nums": list(nums.items())}
+
+
+def controllers(directory: Path, at_ms: int | None) -> Row:
+    """Return the fields of `Controllers`. The state has the history of configurations, so this needs no window."""
+    with open_peer(directory) as peer, peer.view() as view, overlaid(view, to_the_end=True) as player:
+        value = partial(record_in, view.machine, player.view)
+        # The cluster has no configuration yet, so all fields keep their defaults.
+        if (current := value(CURRENT)) is None:
+            return {}
+        latest = unpack_config(current)
+        change = value(NEXT)
+        scope = scope_of(0, view.machine.record(player.view, 0))
+        # The search goes from the newest configuration back. If none was in force yet, `past` ends as the oldest one.
+        # It stays None only if the history is empty.
+        in_force = past = None
+        for key, payload in player.view.scan(versioned.ROWS, scope + PAST, prefix_stop(scope + PAST), reverse=True):
+            past = unpack_past(versioned.decode_row(scope, key, payload).value)
+            # Without a time, the newest one is wanted.
+            if at_ms is None or past.in_force_ms <= at_ms:
+                in_force = past.config
+                break
+        return asdict(
+            Controllers(
+                num=in_force.num if in_force else 0,
+                owners=in_force.shards if in_force else (),
+                shard_count=len(latest.shards),
+                # A change that is posted and not yet in force has used its number too.
+                highest=max(latest.num, unpack_change(change).config.num if change else 0),
+                sizes=tuple(map(len, latest.groups.values())),
+                tokens=(value(TOKENS) or b"").hex(),
+                # For a time before the oldest configuration, the caller uses its groups to suggest a time that works.
+                first_owners=past.config.shards if past and not in_force else (),
+            )
+        )
+
+
+def handovers(directory: Path, shards: int, last: int) -> Iterator[Row]:
+    """Yield each freeze and install in the window up to index `last`, as a `Move`. Some may have had no effect."""
+    with open_peer(directory) as peer, open_window(peer, shards) as window:
+        for entry in window.entries(window.first.index + 1, last):
+            for move in events_of(entry):
+                if isinstance(move, Move) and move.step in ("freeze", "install"):
+                    yield asdict(move)
+
+
+def group_at(
+    directory: Path,
+    shards: int,
+    at_ms: int,
+    committed: int,
+    with_undecided: bool,
+    keys: tuple[str, str | None, int | None],
+    file: str,
+    index: int | None = None,
+) -> Row:
+    """Return a `GroupAt` for the time `at_ms`, or for an `index`.
+
+    The rows in `keys`, a `KeyRange` in hex, are appended to `file`. Entries after `committed` count only `with_undecided`.
+    """
+    wanted = KeyRange(bytes.fromhex(keys[0]), None if keys[1] is None else bytes.fromhex(keys[1]), keys[2])
+    with open_peer(directory) as peer, open_window(peer, shards) as window:
+        found = _position(window, at_ms, committed, with_undecided) if index is None else GroupAt(index)
+        if found.earliest_ms is not None:
+            return asdict(found)
+        try:
+            with window.player_at(found.index) as player, Path(file).open("ab") as out:
+                here = sorted({*recorded(player.view)} & {*wanted.shards(shards)})
+                copies = [_copy(player, ShardAt(shard, peer.stamp.gid), at_ms, wanted, out) for shard in here]
+        except OSError as error:
+            raise NotThere(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
+        return asdict(found) | {"shards": copies}
+
+
+def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
+    """Find the last entry up to `at_ms`. If the window begins later, return only its earliest time."""
+    reach = reach_in(window.view)
+    # The caller knows from other peers what is committed, but this disk may know more.
+    committed = max(committed, reach.committed)
+    # While a snapshot is being installed, the stored state may be ahead of the log.
+    last = max(reach.last, reach.stored.index)
+    start = window.start_at(at_ms)
+    index = start.at.index
+    undecided = 0
+    # If no state is old enough, `start_at` gives the earliest one. Time 0 means unknown, and index 0 is the empty state,
+    # which is never too late.
+    may_start_too_late = index and not 0 < start.time_ms <= at_ms
+    if may_start_too_late:
+        if window.first.index:
+            # The history before `start` is gone. A state without a time is no later than the next entry that has one.
+            # If no entry has one either, nothing shows that the state is too late.
+            times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
+            if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
+                return GroupAt(earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_AT)
+        else:
+            index = 0  # the whole history is there, so the search can begin with the empty state
+    for entry in window.entries(index + 1, last):
+        if entry.time_ms > at_ms:
+            # Only if this later entry is committed does it prove that none up to `at_ms` is missing.
+            return GroupAt(index, passed=entry.index <= committed, undecided=undecided)
+        # Noops and memberships change no keys, so their fate does not matter.
+        if entry.index > committed and entry.kind is EntryKind.COMMAND:
+            undecided += 1
+        if entry.index <= committed or with_undecided:
+            index = entry.index
+    return GroupAt(index, passed=False, undecided=undecided)
+
+
+def _copy(player: Player, copy: ShardAt, at_ms: int, wanted: KeyRange, out: IO[bytes]) -> ShardAt:
+    record, start = player.machine.record(player.view, copy.shard), out.tell()
+    if record.state in (State.SERVING, State.FROZEN) and wanted.has(wanted.start):
+        scope = scope_of(copy.shard, record)
+        stop = prefix_stop(scope) if wanted.stop is None else scope + wanted.stop
+        count = write_rows(out, versioned.rows_from(player.view, scope, scope + wanted.start, stop))
+        if not wanted.start and wanted.stop is None and count != record.rows:
+            raise StoreError(f"shard {copy.shard} has {count} rows, but its record says {record.rows}")
+    time_ms = max(record.time_ms, at_ms + record.ahead_ms)
+    return copy._replace(
+        state=record.state,
+        num=record.num,
+        arrived=brought_by(record),
+        target=record.gid,
+        rows=record.rows,
+        size=record.size,
+        hash=record.hash,
+        changes=record.changes,
+        time_ms=time_ms,
+        wall_ms=time_ms - record.ahead_ms,
+        start=start,
+        end=out.tell(),
+    )

@@ -1,0 +1,233 @@
+"""Counts of the keys that each operation in a peer's window has created, overwritten and removed.
+
+The counts come from a replay, which compares the rows before and after each operation. So an operation that was refused, or
+was a client's retry, counts nothing. `shardkv.tools.inspect.history.write_runs` groups the answers into runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import cache, partial
+from pathlib import Path
+
+from shardkv.machine.shards import brought_by
+from shardkv.machine.versioned import decode_row
+from shardkv.raftlog.machine import Operation
+from shardkv.raftlog.storage import check_level
+from shardkv.raftlog.types import RESTORED_AT, Entry
+from shardkv.tools.inspect.disk.entry_json import decoded_operation, keys_in
+from shardkv.tools.inspect.disk.lazy_replay import SkippingReplay
+from shardkv.tools.inspect.disk.operation_effects import apply
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.spilling_window import open_spilling_window
+from shardkv.tools.inspect.disk.stored_state import Player, need_shards
+from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.disk.undo_window import Window
+from shardkv.tools.inspect.messages.progress import reports_at
+from shardkv.tools.inspect.queries.full_replay import operations_of, reach_in
+from shardkv.tools.inspect.text.formatting import Row
+from shardkv.wire.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, prefixes
+
+PAGE_ROWS = 1000
+"""An object of the answer ends after about this many rows."""
+
+(_TRANSACTION,) = prefixes(lambda kind: kind.cls is Transact)
+
+
+def write_counts(
+    directory: Path,
+    shards: int | None,
+    after: int,
+    last: int,
+    names: Row,
+    prefix: str,
+    key: str | None,
+    around: tuple[int, int] | None,
+    progress: bool = False,
+    values_of: list[int] | None = None,
+) -> Iterator[Row]:
+    """Count by a replay the keys with `prefix` that each operation after the index `after`, up to `last`, has changed.
+
+    Yield {rows}, each row with the fields of `ask.runs.Write` except the group. Last comes {start, start_ms, end}: the
+    index and the time (None if unknown) after which the count began, and the index at which it ended.
+
+    With `key`, each row also says what happened to that key. `prefix` and `key` are in hex. If `shards` is None, their
+    number is found on the disk. `names` has the names of tokens by their ids. `around`, a first and a last time in ms, asks
+    for a quick look at the batches and deletes between them, which may leave out other writes. With `progress`, also yield
+    those reports. Raises `StoreError`.
+
+    With `values_of`, a list of clients, each row has five more items: the shard, the change that has brought it here, the
+    index, the operation's number in its entry, and [key, old, whether it exists now] for each changed key. `old` is
+    [version, value, expires_ms by the group's clock or 0], or None if the key was missing or the client is another one.
+    """
+    wanted = bytes.fromhex(prefix)
+    watched = None if key is None else bytes.fromhex(key)
+    author = cache(partial(token_name, directory=directory, earlier=names))
+    with open_peer(directory) as peer, open_spilling_window(peer, shards) as window, ExitStack() as stack:
+        start = max(after, _start(window, after, around))
+        times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
+        # The time matters only if the window begins later than the caller has asked for, and a quick look does not claim to
+        # be complete. If the first state has no time, that of the next entry stands in.
+        follows_restore = start == RESTORED_AT.index and window.first == RESTORED_AT  # nobody could write earlier
+        start_ms = 0 if start == after or around or follows_restore else window.time_ms or next(times, None)
+        end = start
+        replay = None
+        term = 0  # until the first entry of interest
+        rows: list[list[object]] = []
+        for entry in window.entries(start + 1, last):
+            if around and entry.time_ms > around[1]:
+                break
+            end = entry.index
+            if progress:
+                yield from reports_at(end - start, last - start)
+            # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key, and a quick
+            # look begins only at a delete or a transaction.
+            if not term and (wanted not in entry.data or (around and not _may_be_mass(entry))):
+                continue
+            term = term or entry.term
+            # Both raise if this entry cannot be replayed.
+            need_shards(peer, shards, entry)
+            check_level(entry)
+            # The caller must know of elections, because the pause that one causes does not end a load. A term's first entry
+            # has no time, so the next one that has a time marks it.
+            if entry.time_ms and term < entry.term:
+                term = entry.term
+                rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
+            # The other entries change no wanted key. `replay.before` makes up for them when it needs a later state.
+            if wanted in entry.data:
+                replay = replay or stack.enter_context(_replay_from(window, entry.index, last))
+                rows += _counted(replay.before(entry.index), entry, wanted, watched, author, values_of)
+            if len(rows) >= (PAGE_ROWS if values_of is None else 1):  # values may be large
+                yield {"rows": rows}
+                rows = []
+        yield {"rows": rows}
+        # The caller asks the next peer for what follows `end`. A quick look has left out the rest on purpose.
+        yield {"start": start, "start_ms": start_ms, "end": last if around else end}
+
+
+def batches(directory: Path, after: int, since_ms: int, until_ms: int) -> Iterator[Row]:
+    """Yield {client, time_ms} for the batches of puts between two times and after an index, without a replay.
+
+    Raise `StoreError` if an entry cannot be read.
+    """
+    with open_peer(directory) as peer, open_spilling_window(peer, None) as window:
+        for entry in window.entries(_start(window, after, None) + 1, reach_in(window.view).last):
+            if since_ms <= entry.time_ms <= until_ms and _TRANSACTION in entry.data:
+                for operation, command, _ in operations_of(entry):
+                    if isinstance(command, Transact) and write_kind(command)[0] == "load":
+                        yield {"client": operation.client, "time_ms": entry.time_ms}
+
+
+@contextmanager
+def _replay_from(window: Window, first: int, last: int) -> Iterator[SkippingReplay]:
+    entries = partial(window.entries, last=last)
+    with window.player_at(first - 1) as player, closing(SkippingReplay(player, window, entries)) as replay:
+        yield replay
+
+
+def _counted(
+    player: Player,
+    entry: Entry,
+    prefix: bytes,
+    watched: bytes | None,
+    author: Callable[[bytes | None], str],
+    values_of: list[int] | None,
+) -> Iterator[list[object]]:
+    """Apply an entry, and yield a row for each operation that has changed keys with the prefix."""
+    for number, operation in enumerate(player.go_to(entry)):
+        if found := _apply(player, operation, number, prefix, watched, values_of):
+            yield [entry.time_ms, *found[:2], operation.client, author(operation.token), *found[2:]]
+    player.machine.settle(player.view)  # the sessions can wait, because they belong to this player alone
+
+
+def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:
+    """Return the index of the state from which the replay can begin.
+
+    That is a state from no later than the first time in `around`, if that is given and there is such a state. Otherwise it
+    is the index `after`, if that is not 0 and the history reaches back so far, or else the index of the earliest state.
+    History older than necessary is not read.
+    """
+    # If no state is old enough, `start_at` and `start_for` give the earliest one. Time 0 means unknown.
+    if around and 0 < (found := window.start_at(around[0])).time_ms <= around[0]:
+        return found.at.index
+    # For 0, `start_for` would read all of the recent past. `first` does not if the log is complete.
+    return after if after and window.start_for(after).index <= after else window.first.index
+
+
+def _may_be_mass(entry: Entry) -> bool:
+    return any(isinstance(one.command, Delete | Transact) for one in operations_of(entry))
+
+
+def _apply(
+    player: Player, operation: Operation, number: int, prefix: bytes, watched: bytes | None, values_of: list[int] | None
+) -> list[object] | None:
+    """Apply an operation, and describe what it did to the keys with `prefix`. Return None if it changed none.
+
+    Otherwise return these fields of `ask.runs.Write`: the kind of operation, whether it is a batch, the numbers of keys
+    named, created, overwritten and removed, the lowest and the highest changed key in hex, and what it did to the key
+    `watched`.
+    """
+    command = decoded_operation(operation).command
+    # Only clients' commands on wanted keys count. The others are applied too, because later outcomes depend on them.
+    if not isinstance(command, KeyCommand) or not (keys := [key for key in _keys(command) if key.startswith(prefix)]):
+        player.do(operation)
+        return None
+    applied = apply(player, operation, command, rows_only=True)
+    shard, scope = applied.shard, applied.scope
+    created, overwritten, removed = list[bytes](), list[bytes](), list[bytes]()
+    for key, old, new in applied.payloads:
+        if new == old or not key.startswith(prefix):
+            continue
+        # The top bit marks a row that expires, so the others need no decoding.
+        expires_ms = old and old[0] & 0x80 and decode_row(scope, key, old).expires_ms
+        # An expired row may still be stored, but to clients its key was already gone.
+        was_live = old is not None and not (expires_ms and expires_ms <= player.record(shard).time_ms)
+        if was_live and new is None:
+            removed.append(key)
+        elif was_live:
+            overwritten.append(key)
+        elif new is not None:
+            created.append(key)
+    if not (changed := created + overwritten + removed):
+        return None
+    to_key = ""
+    if watched in changed:
+        to_key = "created" if watched in created else "destroyed"
+    counts = map(len, (keys, created, overwritten, removed))
+    row: list[object] = [*write_kind(command), *counts, min(changed).hex(), max(changed).hex(), to_key]
+    if values_of is not None:
+        record, gone, olds = player.record(shard), set(removed), {}
+        wanted = {*overwritten, *removed} if operation.client in values_of else set()
+        for key, old, _ in applied.payloads:
+            if old and key in wanted:
+                version, value, ends_ms = decode_row(scope, key, old)
+                olds[key] = [version, value.hex(), ends_ms and ends_ms - record.ahead_ms]
+        changes = [[key.hex(), olds.get(key), key not in gone] for key in changed]
+        row += [shard, brought_by(record), player.at.index, number, changes]
+    return row
+
+
+def _keys(command: KeyCommand) -> Iterable[bytes]:
+    """Return the keys that `command` may write, each once. Those that a flat transaction only checks do not count."""
+    if isinstance(command, Transact) and not command.otherwise and Transact not in map(type, command.steps):
+        return {step.key for step in command.steps}
+    return keys_in(command)
+
+
+def write_kind(command: KeyCommand) -> tuple[str, bool]:
+    """Return the kind of a write, and whether it is a batch as of `put_many`, `delete_many` or `shardkv load`.
+
+    The kinds are "put", "load" (a batch of puts), "delete" and "transaction".
+    """
+    if not isinstance(command, Transact):
+        return "delete" if isinstance(command, Delete) else "put", False
+    # A batch has no checks of its own.
+    kinds = set() if command.checks else set(map(type, command.steps))
+    if kinds == {DeleteStep}:
+        return "delete", True
+    # `load --keep-existing` wraps each put in a transaction that checks that the key is missing.
+    if kinds in ({SetStep}, {Transact}):
+        # A single put is sent as a transaction too if it has a ttl.
+        return ("load", True) if len(command.steps) > 1 else ("put", False)
+    return "transaction", False

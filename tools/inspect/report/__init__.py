@@ -1,0 +1,18 @@
+"""Verdicts and timelines as text and as pages.
+
+For a terminal:
+
+    verdict_text    puts a verdict into words, which the page uses too
+    timeline_text   lists the events
+    stats_text      lays out `inspect log --stats`
+
+For a browser:
+
+    verdict_page    builds the whole page. Begin to read here
+    timeline_page   draws the peers over time, the logs and the owners of shards
+    incident_cards  words the incidents, failures and changes beside the chart
+    crash_table     lists the crashes and recoveries
+    log_excerpt     chooses and reads the entries that the page lists
+    log_browser     packs the entries for the script in `log_browser.js`
+    shiviz          writes the events with vector clocks, for the viewer ShiViz
+"""

@@ -1,0 +1,216 @@
+"""What the page lists beside its chart: the incidents, the other failures, the changes, and the steps of a test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+
+from shardkv.shell import command
+from shardkv.tools.common.page import Axis, Card, group_name
+from shardkv.tools.inspect.checks.incident import Incident
+from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.history.write_run_names import UNDO_FILE
+from shardkv.tools.inspect.messages.configs import Configuration
+from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.report.crash_table import Crashes, time_of_day
+from shardkv.tools.inspect.text.formatting import clock, counted, named, span
+from shardkv.tools.inspect.timeline.event import Event
+from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
+
+LISTED_MAX = 100
+"""A list has so many cards, the last ones."""
+FORK_TAB = "Fork"
+_TONES = {"mass-delete": "warn", "mass-overwrite": "warn", "lost-contact": "warn", "ended-together": ""}
+_LABELS = {
+    "fault": "fault",
+    "outage": "no majority",
+    "not-served": "shards not served",
+    "no-space": "no space",
+    "mass-delete": "mass delete",
+    "mass-overwrite": "mass overwrite",
+    "lost-contact": "leader out of reach",
+    "ended-together": "crash",
+}
+_DEPOSED = {
+    "paused": "was paused, and another leader was elected meanwhile",
+    "cut-off": "was cut off, and another leader was elected meanwhile",
+    None: "did not notice at once that another leader was elected; its journal does not say why",
+}
+_ALONE = "stepped down, because it was cut off or its followers were down"
+
+
+@dataclass(frozen=True)
+class Cards:
+    """A maker of cards for the chart with this `axis`. `fork_times` has, by group, the first and the last time of the
+    committed entries at a fork. `paths` stand for the cluster in commands."""
+
+    axis: Axis
+    events: Sequence[Event]
+    configs: Sequence[Configuration]
+    fork_times: Mapping[int, tuple[int, int]]
+    paths: Sequence[Path]
+
+    def _between(self, since_ms: int | None, until_ms: int | None) -> tuple[float, float]:
+        """Return two places on the chart. An unknown time is at its edge."""
+        zero_ms, end = self.axis.zero_ms, self.axis.end
+        since, until = (min(max((ms - zero_ms) / 1000, 0.0), end) for ms in (since_ms or 0, until_ms or inf))
+        return since, until
+
+    # --- incidents ---------------------------------------------------------------------------------------------------
+
+    def incident(self, one: Incident) -> Card:
+        """Describe an incident."""
+        since_ms, until_ms = (one.since_ms, one.until_ms) if one.since_ms else self._dated_by_entries(one)
+        when, label = "no disk says when", _LABELS[one.kind]
+        if since_ms:
+            when = _second(since_ms)
+        elif one.earliest_ms:
+            when = f"after {_second(one.earliest_ms)}"
+        else:
+            label += ", time unknown"
+        is_bounded = one.kind == "outage" or not since_ms
+        details = [
+            ("What to do", "" if one.undo else one.advice),
+            ("Likely cause", one.cause),
+            *_times(one),
+            ("Shards", self._shards(one)),
+            *(("Evidence", text) for text in one.evidence),
+            ("Finding", one.text if one.kind == "fault" else ""),
+            ("Peers", ", ".join(one.peers)),
+        ]
+        return Card(
+            one.title,
+            f"Writes may be lost. Likely cause: {one.cause}." if one.finding == "forked" else one.text,
+            when + " · no end is recorded" * one.ongoing,
+            _TONES.get(one.kind, "bad"),
+            self._between(since_ms, until_ms) if since_ms else None,
+            self._between(one.earliest_ms, one.latest_ms) if is_bounded else None,
+            label,
+            [group_name(gid) for gid in one.groups],
+            one.peers,
+            FORK_TAB if self._fork_of(one) else "",
+            [(word, text) for word, text in details if text],
+            list(self._commands(one)),
+            one.doubt,
+        )
+
+    def _fork_of(self, one: Incident) -> tuple[int, int] | None:
+        return self.fork_times.get(one.groups[0]) if one.finding == "forked" and one.groups else None
+
+    def _dated_by_entries(self, one: Incident) -> tuple[int | None, int | None]:
+        """Find the time of an incident that the verdict's own reading does not date."""
+        if one.finding == "died":
+            ends = [event for event in self.events if event.peer in one.peers and event.kind in ("crash", "error")]
+            if ends and not ends[-1].is_interval:
+                return ends[-1].time_ms, ends[-1].time_ms
+        if one.kind == "not-served" and self.configs and not self.configs[-1].finished:
+            return self.configs[-1].posted_ms, None
+        return self._fork_of(one) or (None, None)
+
+    def _shards(self, one: Incident) -> str:
+        time_ms = one.since_ms or one.latest_ms or inf
+        in_force = [config for config in self.configs if config.in_force_ms and config.in_force_ms <= time_ms]
+        if one.kind not in ("outage", "no-space") or not in_force or not one.groups[0]:
+            return ""
+        shards = [shard for shard, gid in enumerate(in_force[-1].shards) if gid in one.groups]
+        return f"{len(shards)} of {len(in_force[-1].shards)}: {named('shard', shards)}"
+
+    def _commands(self, one: Incident) -> Iterator[tuple[str, str]]:
+        if one.undo:
+            yield "To undo it, save the old values", one.undo
+            # Without --dir, the load would go to whichever cluster is the default.
+            home = next((folder.path for folder in scope_of(self.paths).folders if folder.cluster), "DIR")
+            yield "Then load them into the running cluster", command("shardkv load", UNDO_FILE, dir=home)
+        elif one.earliest_ms:
+            since, until = iso(one.earliest_ms), iso(one.latest_ms) if one.latest_ms else None
+            group = one.groups[0] if len(one.groups) == 1 else None
+            yield "Its events", command("shardkv inspect timeline", *self.paths, group=group, since=since, until=until)
+
+    # --- the lesser cards --------------------------------------------------------------------------------------------
+
+    def lists(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
+        """Return the cards that are no incidents, under their headings."""
+        steps = list(self._steps())
+        failures = [*self._crashes(incidents), *self._lost_leaders(incidents)]
+        found: dict[str, Sequence[Card]] = {}
+        for noun, cards in (("step", steps), ("lesser failure", failures), ("change", list(self._changes()))):
+            last = f": the last {LISTED_MAX}" if len(cards) > LISTED_MAX else ""
+            found[counted(len(cards), noun) + last] = sorted(cards, key=lambda card: card.during or ())[-LISTED_MAX:]
+        return found
+
+    def _event(self, event: Event, title: str) -> Card:
+        return Card(
+            title,
+            when=_second(event.place()),
+            during=self._between(event.place(), event.until_ms or event.likely_until_ms or event.place()),
+            groups=[group_name(event.gid)],
+            lanes=[event.peer],
+            details=[("Time, UTC", clock(event.time_ms)), ("Event", event.text)],
+        )
+
+    def _steps(self) -> Iterator[Card]:
+        """Yield the steps of a test. Each was told when it was done."""
+        before_ms = None
+        for number, event in enumerate((event for event in self.events if event.kind == "client"), 1):
+            during, before_ms = self._between(before_ms, event.time_ms), event.time_ms
+            yield Card(event.text, when=f"{number}.", during=during, details=[("Done, UTC", clock(event.time_ms))])
+
+    def _crashes(self, incidents: Sequence[Incident]) -> Iterator[Card]:
+        crashes = Crashes(self.events)
+        damaged = {name for one in incidents if one.finding == "damaged" for name in one.peers}
+        for event in crashes.events:
+            # The verdict may have no journal of a damaged disk, and then cannot name it among those that ended together.
+            is_unread = event.peer in damaged and not event.until_ms and not event.likely_until_ms
+            if not any((is_unread or event.peer in one.peers) and _overlaps(event, one) for one in incidents):
+                back = "" if event.until_ms or not event.is_interval else ", and its disk was not started again"
+                card = self._event(event, f"{event.peer} crashed or was killed{back}")
+                card = card._replace(when=_second(event.likely_until_ms or event.until_ms or event.time_ms))
+                yield card._replace(details=list(zip(("When", "Role", "Recovery"), crashes.story(event), strict=True)))
+
+    def _lost_leaders(self, incidents: Sequence[Incident]) -> Iterator[Card]:
+        """Explain the leaders that lost their group while their process lived."""
+        fates: dict[tuple[str, int], tuple[Event, str]] = {}
+        for event in self.events:
+            key = event.peer, event.term
+            if event.kind == "deposed":
+                fates[key] = event, _DEPOSED[event.cause]
+            elif event.kind == "pause" or event.cause == NO_MAJORITY:
+                if not any(one.kind == "outage" and _overlaps(event, one) for one in incidents):
+                    fates.setdefault(key, (event, "was paused" if event.kind == "pause" else _ALONE))
+            elif event.kind == "stop" and key in fates and fates[key][1] == _ALONE:
+                del fates[key]  # the whole group was being stopped
+        for event, what in fates.values():
+            yield self._event(event, f"{event.peer}, the leader of term {event.term}, {what}.")
+
+    def _changes(self) -> Iterator[Card]:
+        for event in self.events:
+            if event.kind in ("config", "cancel"):
+                yield self._event(event, event.text)._replace(groups=())
+            elif event.kind == "members" and event.index != 1:  # every log begins with its members
+                yield self._event(event, f"group {event.gid}: {event.text}")
+
+
+def _second(time_ms: int) -> str:
+    return time_of_day(time_ms).partition(".")[0]
+
+
+def _overlaps(event: Event, one: Incident) -> bool:
+    if one.kind not in ("outage", "ended-together") or event.gid not in one.groups:
+        return False
+    end_ms = (event.until_ms or inf) if event.is_interval else event.time_ms
+    return event.time_ms <= (one.until_ms or one.latest_ms or inf) and (one.since_ms or one.earliest_ms or 0) <= end_ms
+
+
+def _times(one: Incident) -> Iterator[tuple[str, str]]:
+    if one.kind == "outage" and one.since_ms and one.until_ms:
+        most = f", at most {span(one.latest_ms - one.earliest_ms)}" if one.latest_ms and one.earliest_ms else ""
+        yield "Lasted", f"{'probably' if one.doubt else 'at least'} {span(one.until_ms - one.since_ms)}{most}"
+    if one.keys:
+        yield "Keys", f"{one.keys:,}. {one.text}"
+    if one.since_ms:
+        end = f" to {time_of_day(one.until_ms)}" if one.until_ms and one.until_ms > one.since_ms else ""
+        yield "Time, UTC", clock(one.since_ms) + end
+    elif one.earliest_ms:
+        yield "Time, UTC", f"after {clock(one.earliest_ms)}"

@@ -1,0 +1,126 @@
+"""The log browser of the page: its data. The files of the same name beside it have its markup, style and script.
+
+The data is compressed JSON, and the script puts it into the page only as text, so no key or value can become markup.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from base64 import urlsafe_b64encode
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from shardkv.shell import command
+from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.common.page import Widget, group_name
+from shardkv.tools.inspect.checks.incident import Incident
+from shardkv.tools.inspect.cluster.group_history import renewals_after
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.messages.configs import Configuration
+from shardkv.tools.inspect.messages.json_lines import Members
+from shardkv.tools.inspect.report.log_excerpt import Excerpt
+from shardkv.tools.inspect.text.formatting import Row, ranges, safe
+from shardkv.tools.inspect.timeline.merge_events import Event
+
+STORY = {
+    "leader": "election",
+    "truncation": "truncation",
+    "caught-up": "caught-up",
+    "step-down": "step-down",
+    "journal": "journal",
+    **{kind: kind for kind in ("start", "stop", "crash", "error", "snapshot", "pause", "deposed", "request")},
+}
+"""The kinds of events that stand between the entries, and their names there."""
+NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
+
+
+def log_browser(
+    excerpt: Excerpt,
+    traces: Sequence[PeerTrace],
+    configs: Sequence[Configuration],
+    events: Sequence[Event],
+    incidents: Sequence[Incident],
+    paths: Sequence[Path],
+) -> Widget | None:
+    """Return the browser, or None if no peer has a log. `paths` stand for the cluster in commands."""
+    logs = [trace for trace in traces if trace.head.last.index]
+    if not logs:
+        return None
+    left_out = excerpt.total - len(excerpt.entries)
+    partial = (
+        f"{left_out:,} older entries are not listed or searched. `{command('shardkv inspect log', *paths)}` has all."
+    )
+    rest = {
+        "limits": [*map(safe, dict.fromkeys(excerpt.limits)), NOT_BY_KEY],
+        "partial": partial if left_out > 0 else "",
+        "names": {gid: group_name(gid) for gid in {0, *(trace.gid for trace in traces)}},
+        "disks": [_disk(trace, traces) for trace in logs],
+        "events": [*_story(events), *_marks(incidents)],
+        # A configuration whose entry is not known to be committed may never have counted.
+        "configs": [_config(config) for config in configs if config.committed],
+    }
+    packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(excerpt.entries)}]]".encode())).decode()
+    style, markup, script = (Path(__file__).with_suffix(end).read_text("utf-8") for end in (".css", ".html", ".js"))
+    data = f'<script id="packed" type="text/plain">{packed}</script>'
+    return Widget("Log", f'<style>{style}</style>{markup}{data}<script type="module">{script}</script>')
+
+
+def _story(events: Sequence[Event]) -> Iterator[list[object]]:
+    """Encode the events as the page's script reads them. What several peers did at once is one row."""
+    peers: dict[tuple[int, int, int, str, str], list[str]] = defaultdict(list)
+    for event in events:
+        # The script places events between the entries by their time, and 0 means that it is unknown.
+        if event.kind in STORY and event.time_ms:
+            text = f"records: {event.text}" if event.kind == "journal" else event.text
+            if event.kind == "crash" and event.is_interval:  # the row stands at a time at which the peer still ran
+                text = f"is last seen here; it {text}"
+            peers[event.time_ms, event.gid, event.term, STORY[event.kind], text].append(event.peer)
+    for (*fields, text), names in peers.items():
+        who = names[0] if len(names) == 1 else f"each of {', '.join(sorted(names))}"
+        yield [*fields, safe(f"{who} {text}")]
+
+
+def _marks(incidents: Sequence[Incident]) -> Iterator[list[object]]:
+    """Yield a row like that of an event for the beginning of each incident, and for the end of a long one."""
+    for rank, one in enumerate(incidents, 1):
+        if one.since_ms and one.groups:
+            yield [one.since_ms, one.groups[0], 0, "incident", f"Incident {rank}: {one.title}"]
+            if one.until_ms and one.until_ms > one.since_ms and not one.ongoing and not one.keys:
+                yield [one.until_ms, one.groups[0], 0, "incident", f"End of incident {rank}"]
+
+
+def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
+    """Describe a disk for the script.
+
+    Disks with the same `log` can have the same entries. `members` are [from which index, voters].
+    """
+    head = trace.head
+    changes = [
+        (head.base.index, head.voters),
+        *((one.index, one.voters) for one in trace.told if isinstance(one, Members)),
+    ]
+    return {
+        "name": trace.name,
+        # Only the directory's name shows that a peer was removed.
+        "label": safe(Path(head.directory).name) if head.directory.endswith(REMOVED) else trace.name,
+        "log": f"{head.gid}/{renewals_after(head, (other.head for other in traces))}",
+        "base": head.base.index,
+        "last": head.last.index,
+        # A log that was never compacted has no voters at its base.
+        "members": [[index, ranges(peer for peer, _ in voters)] for index, voters in sorted(changes) if voters],
+    }
+
+
+def _config(config: Configuration) -> Row:
+    owners = {gid: ranges(shard for shard, its in enumerate(config.shards) if its == gid) for gid in set(config.shards)}
+    return {
+        "num": config.num,
+        "posted": config.posted_ms,
+        "from": config.in_force_ms,
+        "finished": config.finished,
+        "owners": [
+            f"{f'group {gid}' if gid else 'no group'}: shards {shards}" for gid, shards in sorted(owners.items())
+        ],
+    }

@@ -1,0 +1,243 @@
+"""What provably came before what, as a log for the viewer ShiViz: events with vector clocks.
+
+Each peer is a host. Its events are those of its journal, in their order, and then which entries its log has now. The
+edges between hosts do not use wall clocks. There is one only where an event must have come first:
+
+* a candidate asks before it gets a vote;
+* a vote comes before the leadership that needed it, unless another voter may have given the deciding vote;
+* a leader leads before others follow it, and appends its entries before they are in other logs;
+* a configuration is posted before its shards are frozen, a shard is frozen before it is installed elsewhere, and all
+  are installed before the configuration is in force. These steps are shown if the logs still have their first entry.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field
+from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
+
+from shardkv.places import peer_name
+from shardkv.tools.common.failure import NEGATIVE, fail
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.messages.json_lines import ConfigRecord, Members, Move
+from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.timeline.crash_times import Evidence
+from shardkv.tools.inspect.timeline.journal_events import journal_events
+from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
+
+PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
+"""The first line: the regular expression by which ShiViz reads the rest."""
+
+
+@dataclass(eq=False)
+class HostEvent:
+    """An event of a host. `after` are events of any host that came before it."""
+
+    host: str
+    text: str
+    kind: str
+    term: int
+    other: int | None = None
+    after: list[HostEvent] = field(default_factory=list)
+    clock: dict[str, int] = field(default_factory=dict)
+
+
+def shiviz(groups: Collection[GroupHistory]) -> Iterator[str]:
+    """Yield the lines of the file. Raises `Failure` as `ordered`."""
+    yield PARSER
+    yield ""
+    for node in ordered(graph(groups)):
+        yield f"{node.host} {json.dumps(node.clock, sort_keys=True)}"
+        yield node.text
+
+
+def graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
+    """Return all events with their edges, by host."""
+    hosts = {name: _own(trace, group) for group in groups for name, trace in group.traces.items()}
+    for group in groups:
+        _elections(list(group.traces.values()), hosts)
+    _moves(groups, hosts)  # before `_entries`, whose events end a leadership
+    for group in groups:
+        _entries(group, hosts)
+    for nodes in hosts.values():
+        for before, node in pairwise(nodes):
+            node.after.append(before)
+    return [node for nodes in hosts.values() for node in nodes]
+
+
+def _own(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
+    found = journal_events(trace, Evidence(list(group.traces.values())))
+    return [HostEvent(trace.name, f"{clock(e.time_ms)} {e.text}", e.kind, e.term, e.other) for e in found]
+
+
+def _elections(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
+    """Add the edges of a group's elections: from candidate to vote, from vote to leader, and from leader to follower."""
+    first: dict[tuple[str, str, int], HostEvent] = {}
+    for trace in group:
+        for node in hosts[trace.name]:
+            first.setdefault((trace.name, node.kind, node.term), node)
+    gid = group[0].gid
+    for trace in group:
+        for node in hosts[trace.name]:
+            # Whom it has voted for, or follows. That peer's journal may be missing or too short: then there is no edge.
+            other = "" if node.other is None else peer_name(gid, node.other)
+            if node.kind == "vote":
+                asked = first.get((other, "candidate", node.term))
+                if asked is not None:
+                    node.after.append(asked)
+            elif node.kind == "follow":
+                leader = first.get((other, "leader", node.term))
+                if leader is not None:
+                    node.after.append(leader)
+            elif node.kind == "leader":
+                node.after += _needed_votes(node, trace, group, hosts)
+
+
+def _needed_votes(
+    leader: HostEvent, trace: PeerTrace, group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]
+) -> list[HostEvent]:
+    """Return the votes without which this leader had no majority.
+
+    A voter may have voted for it too if its journal is missing, no longer reaches back to the term, or is that of another
+    disk. Then no other vote was certainly needed.
+    """
+    voters = _voters_before(leader.term, trace, group)
+    votes: list[HostEvent] = []
+    unknown = 0
+    by_peer = {other.head.peer: other for other in group}
+    vote_for_leader = "vote", leader.term, trace.head.peer
+    for peer, incarnation in voters:
+        if peer == trace.head.peer:
+            continue
+        nodes = hosts[by_peer[peer].name] if peer in by_peer else []
+        its_votes = [node for node in nodes if (node.kind, node.term, node.other) == vote_for_leader]
+        # A full journal drops its oldest lines. That of a new disk begins in a low term, but lacks the old disk's votes.
+        would_show_vote = nodes and nodes[0].term < leader.term and by_peer[peer].head.incarnation == incarnation
+        votes += its_votes
+        if not its_votes and not would_show_vote:
+            unknown += 1
+    needed = len(voters) // 2  # besides the leader's own vote
+    # With a vote to spare, any one of them may have come after the election was won.
+    return votes if len(votes) + unknown == needed else []
+
+
+def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> list[list[int]]:
+    """Return the voters, as [peer, incarnation], that the peer of `trace` knew when it stood for election in `term`."""
+    changes: list[Members] = []
+    for other in group:
+        for event in other.told:
+            # What this peer has compacted may still be in another log.
+            was_in_its_log = other is trace or event.index <= trace.head.base.index
+            # Entries of this term and later ones came after the election.
+            if was_in_its_log and isinstance(event, Members) and event.term < term:
+                changes.append(event)
+    changes.sort(key=lambda change: change.index)
+    # Without a change, take the voters as of the log's base, or else those of the stored state.
+    return changes[-1].voters if changes else trace.head.voters or trace.head.membership
+
+
+def _append(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
+    """Insert an event at the end of its leader's term. False if the journal does not have this leadership."""
+    nodes = hosts.get(host, [])
+    at = next((i for i, n in enumerate(nodes) if n.kind == "leader" and n.term == term), None)
+    if at is None:
+        return False
+    end = next((i for i in range(at + 1, len(nodes)) if nodes[i].kind in ENDS_LEADERSHIP), len(nodes))
+    # "holds" describes the log as it is now, so it stays last even if the journal shows no end of the leadership.
+    end = next((i for i in range(at + 1, end) if nodes[i].kind == "holds"), end)
+    nodes.insert(end, node)
+    return True
+
+
+def _entries(group: GroupHistory, hosts: dict[str, list[HostEvent]]) -> None:
+    gid, leaders = group.gid, group.leaders
+    holds: dict[int, list[tuple[PeerTrace, HostEvent, int, int]]] = {}
+    for trace in group.traces.values():
+        for run in trace.runs:
+            text = f"its log holds the entries {run['first']}..{run['last']} of term {run['term']}"
+            node = HostEvent(trace.name, text, "holds", run["term"])
+            hosts[trace.name].append(node)
+            holds.setdefault(run["term"], []).append((trace, node, run["first"], run["last"]))
+    for term, held in sorted(holds.items()):
+        if term not in leaders:
+            continue
+        host = peer_name(gid, leaders[term])
+        first, last = min(h[2] for h in held), max(h[3] for h in held)
+        appended = HostEvent(host, f"has appended the entries {first}..{last} of term {term}", "append", term)
+        if _append(hosts, host, term, appended):
+            for _, node, _, _ in held:
+                if node.host != host:
+                    node.after.append(appended)
+
+
+def _moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) -> None:
+    """Add the steps of configuration changes at the leaders that appended them, and the edges between the steps."""
+    by_step = _insert_steps(groups, hosts)
+    for (step, shard, num), node in by_step.items():
+        for earlier in _EARLIER[step]:
+            # "next" (posted) and "current" (in force) are the controllers' steps, which are listed under shard 0.
+            before = by_step.get((earlier, 0 if earlier in ("next", "current") else shard, num))
+            if before is not None:  # `_insert_steps` may have left it out, and a shard without an owner is not frozen
+                node.after.append(before)
+        # A configuration comes into force only after each of its shards is installed or kept.
+        if step in ("install", "keep") and ("current", 0, num) in by_step:
+            by_step["current", 0, num].after.append(node)
+
+
+def _insert_steps(
+    groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]
+) -> dict[tuple[str, int, int], HostEvent]:
+    """Insert the first committed entry of each step at its leader. Return the events by (step, shard, change).
+
+    The steps of the controllers have the shard 0.
+    """
+    steps: dict[tuple[str, int, int, int], HostEvent] = {}
+    for group in groups:
+        if group.gaps(damaged=False):  # then a repeat of a step could pass for its first entry
+            continue
+        leaders = group.leaders
+        for event, committed in group.told:
+            # An uncommitted step may never have happened, and one without a known leader has no host.
+            if not isinstance(event, Move | ConfigRecord) or committed != "yes" or event.term not in leaders:
+                continue
+            step, shard = (event.step, event.shard) if isinstance(event, Move) else (event.record, 0)
+            key = step, group.gid, shard, event.num
+            host = peer_name(group.gid, leaders[event.term])
+            where = f"shard {shard}, configuration {event.num}" if group.gid else f"{event.num}"
+            node = HostEvent(host, f"{clock(event.time_ms)} entry {event.index}: {step} {where}", "entry", event.term)
+            # Steps such as "chunk" have no edges. A repeat may come after later steps, so only the first entry counts.
+            if step in _EARLIER and key not in steps and _append(hosts, host, event.term, node):
+                steps[key] = node
+    return {(step, shard, num): node for (step, _, shard, num), node in steps.items()}
+
+
+_EARLIER: dict[str, tuple[str, ...]] = {
+    "next": (),
+    "freeze": ("next",),
+    "install": ("next", "freeze"),
+    "current": ("next",),
+    "delete": ("freeze", "current"),
+    "keep": ("next",),
+}
+"""Which steps of a change come before a step: those of the same shard, or of the configuration."""
+
+
+def ordered(nodes: Sequence[HostEvent]) -> list[HostEvent]:
+    """Return the events in an order that keeps all edges, with their vector clocks.
+
+    Raises `Failure` if there is none: then the journals and logs contradict each other.
+    """
+    try:
+        found = list(TopologicalSorter({node: node.after for node in nodes}).static_order())
+    except CycleError as error:
+        stuck = error.args[1][0]
+        fail(f"{stuck.host}: {stuck.text!r} would have to come before itself", NEGATIVE)
+    for node in found:
+        for before in node.after:
+            for host, count in before.clock.items():
+                node.clock[host] = max(count, node.clock.get(host, 0))
+        node.clock[node.host] = node.clock.get(node.host, 0) + 1
+    return found

@@ -1,0 +1,57 @@
+"""Lay out the summary of `inspect log --stats` for a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shardkv.tools.inspect.text.formatting import Row, clock, counted, span
+
+_TABLES = (  # the key in the summary, the title, what is counted, and what ranks the rows
+    ("kinds", "kind", "operations", "bytes"),
+    ("authors", "author", "operations", "bytes"),
+    ("prefixes", "prefix", "writes", "bytes"),
+    ("keys", "most written keys", "writes", "writes"),
+)
+
+
+def stats_lines(summary: Row) -> Iterator[str]:
+    """Yield the lines of a `LogStats.summary` with its `limits`."""
+    entries = counted(summary["entries"], "entry", "entries")
+    yield f"-- {counted(summary['operations'], 'operation')} in {entries} of {summary['bytes']:,} bytes"
+    if not summary["entries"]:
+        return
+    yield "-- refused and repeated operations count too"
+    if summary["uncommitted"]:
+        yield f"-- not known to be committed: {summary['uncommitted']:,} of the entries"
+    if summary["forked"]:
+        yield f"-- the logs fork, and all sides count: {summary['forked']:,} of the entries"
+    yield from _rates(summary)
+    for name, *words in _TABLES:
+        if summary[name]["rows"]:
+            yield from _table(summary[name], *words)
+    yield ""
+    yield f"{'operations':>11} {'bytes':>14}  largest entries"
+    for entry in summary["largest"]:
+        when = f", {clock(entry['time_ms'])} UTC" if entry["time_ms"] else ""
+        yield _line(entry, f"group {entry['gid']}, index {entry['index']}{when}")
+
+
+def _rates(summary: Row) -> Iterator[str]:
+    if peak := summary["peak"]:
+        yield f"-- peak rate: {counted(peak['writes'], 'write')} in the second from {clock(peak['from_ms'])} UTC"
+    if gap := summary["longest_gap"]:
+        yield f"-- longest gap between writes: {span(gap['to_ms'] - gap['from_ms'])}, from {clock(gap['from_ms'])} UTC"
+        if summary["limits"]:
+            yield "-- entries that were not read may raise that peak, or lie in that gap"
+
+
+def _table(table: Row, title: str, unit: str, weight: str) -> Iterator[str]:
+    yield ""
+    yield f"{unit:>11} {'bytes':>14}  {title}" + (f" (the top {len(table['rows'])})" if table["more"] else "")
+    yield from (_line(row, row["name"]) for row in table["rows"])
+    if table["error"]:
+        yield f"-- an estimate: each one, listed or not, may have up to {table['error']:,} more {weight}"
+
+
+def _line(row: Row, name: str) -> str:
+    return f"{row['operations']:>11,} {row['bytes']:>14,}  {name}"

@@ -1,0 +1,422 @@
+"""The timeline as a page: every peer over time, the logs, who owned which shard, and all events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import groupby
+from math import inf
+
+from shardkv.places import peer_name
+from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.common.page import (
+    BAD,
+    QUIET,
+    ROLES,
+    Axis,
+    Block,
+    Grid,
+    Kind,
+    Lane,
+    Lanes,
+    Page,
+    Rates,
+    Span,
+    Widget,
+    group_name,
+    roles,
+)
+from shardkv.tools.inspect.cluster.group_history import Fork, GroupHistory, groups_of
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.history.write_activity import TICK_MS, Activity
+from shardkv.tools.inspect.incidents.correlated_stops import IN_TURN_MS
+from shardkv.tools.inspect.messages.commit_proof import Commitment
+from shardkv.tools.inspect.messages.configs import Configuration
+from shardkv.tools.inspect.messages.json_lines import Members
+from shardkv.tools.inspect.report.crash_table import crash_table
+from shardkv.tools.inspect.report.incident_cards import FORK_TAB
+from shardkv.tools.inspect.text.formatting import clock, counted, named, ranges, safe, span
+from shardkv.tools.inspect.timeline.event import Event, end_of
+from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
+
+CONFIGS_MAX = 50
+"""Only the last configurations have a lane, this many."""
+OPEN_END = 0.08
+"""A crash without a later start gets at least this share of the chart, so that its open interval can be seen."""
+COUNTS_MAX = 50_000
+"""The chart has at most so many counts of writes. In a long run, each stands for a longer time."""
+ROLE_AFTER = {
+    **dict.fromkeys(("leader",), "leader"),
+    **dict.fromkeys(("candidate", "pre-candidate"), "candidate"),
+    **dict.fromkeys(("start", "follow", "step-down"), "follower"),
+    **dict.fromkeys(("stop", "crash", "deposed"), ""),
+}
+"""What a peer is after an event."""
+SIGNS = (
+    Kind("start", "starts", "sign", sign="►", minor=True),
+    Kind("stop", "stops in good order", "sign", sign="■", minor=True),
+    Kind("crash", "found gone", "sign", BAD, "✕"),
+    Kind("error", "cannot start, or ends with an error", "sign", BAD, "!", minor=True),
+    Kind("pause", "a leader is paused", "sign", BAD, "‖", minor=True),
+    Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘", minor=True),
+    Kind("truncation", "drops entries that its leader has overruled", "sign", sign="✂", minor=True),
+    Kind("members", "the members of the group change", "sign", sign="◆", minor=True),
+)
+KINDS = (
+    Kind("config", "a configuration is in force", "faint", QUIET, told=True, minor=True),
+    Kind("move", "shards move to their new groups", "half", 3, told=True, minor=True),
+    *ROLES,
+    *SIGNS,
+    Kind("deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True, minor=True),
+    Kind("down", "down, or cut off", "dotted", BAD, told=True),
+    Kind("unknown", "no disk says if it ran", "dashed", QUIET, told=True),
+    Kind("silent", "keeps no journal", "dashed", QUIET, minor=True),
+    Kind("gone", "has no directory that can be read", "faint", BAD, minor=True),
+    Kind("removed", "is no member any more", "faint", QUIET, minor=True),
+    Kind("client", "a step of the test", "faint", 4, told=True, minor=True),
+)
+SIDES = (3, 4, 6, 7)
+"""The colours of the sides of a fork."""
+FATES = {"yes": "committed", "no": "never committed", "unknown": "not known to be committed"}
+LOG_KINDS = (
+    Kind("entries", "entries of one term, in its colour", colour=2),
+    Kind("compacted", "compacted entries", colour=QUIET),
+    Kind("side", "entries of one side of a fork, in its colour", colour=SIDES[0]),
+    Kind("fork", "the logs fork here", "sign", sign="▼"),
+    Kind("applied", "their effects are in the state on disk", "under"),
+    Kind("commit", "the peer's disk says: committed up to here", "line"),
+)
+
+
+def page(
+    traces: Sequence[PeerTrace],
+    found: Sequence[Event],
+    configs: Sequence[Configuration],
+    browser: Widget | None = None,
+    old: Sequence[PeerTrace] = (),
+    forks: Mapping[int, Sequence[Fork]] | None = None,
+    activity: Activity | None = None,
+) -> Page:
+    """Build the page, without a verdict.
+
+    Events without a time are only in the list. `old` are further disks, whose events are among those `found`. `forks` are
+    those of each group.
+    """
+    traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
+    shown = [event for event in found if event.time_ms]
+    axis = time_axis(found, traces)
+    begin, end = _extent(found, traces)
+    text = f"{_crashes(found, traces)} {len(shown)} events in {span(end - begin)}."
+    if len(shown) < len(found):
+        text += f" Without a time: {len(found) - len(shown)} more."
+    lanes = list(_changes(configs, begin, axis.end))
+    if steps := [event for event in shown if event.kind == "client"]:
+        lanes.append(_steps(steps, begin))
+    lanes += _peers(traces, configs, list(_drawn(found)), begin, axis.end)
+    rates = _rates(activity, begin) if activity and any(activity.ticks.values()) else None
+    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _uncounted(activity), True, rates, folds=True)]
+    if browser is not None:
+        blocks.append(browser)
+    groups = groups_of(traces)
+    for gid, its_forks in sorted((forks or {}).items()):
+        blocks += (_side_by_side(groups[gid], fork) for fork in its_forks)
+    blocks.append(_events([event for event in found if event.kind != "client"], begin))
+    if (crashes := crash_table(found)).rows:
+        blocks.append(crashes)
+    if configs:
+        blocks.append(_shards(configs))
+    blocks.append(_logs(groups, forks or {}))
+    return Page(_title(traces, begin, end), blocks, text)
+
+
+def _title(traces: Sequence[PeerTrace], begin: int, end: int) -> str:
+    first, last = (clock(time_ms).partition(".")[0] for time_ms in (begin, end))
+    when = f"{first} to {last.removeprefix(first.partition(' ')[0]).strip()} UTC · " if begin else ""
+    disks = f"{counted(len(traces), 'disk')} of {counted(len({trace.gid for trace in traces}), 'group')}"
+    running = sum(trace.head.running for trace in traces) or "none"
+    return f"Cluster {traces[0].head.cluster[:8]} · {when}{disks}, {running} running"
+
+
+def _extent(found: Sequence[Event], traces: Sequence[PeerTrace]) -> tuple[int, int]:
+    """Return the first and the last time of an event or an entry."""
+    shown = [event for event in found if event.time_ms]
+    runs = [run for trace in traces for run in (*trace.kept, *trace.runs) if run["from_ms"]]
+    begin = min([*(event.time_ms for event in shown), *(run["from_ms"] for run in runs)], default=0)
+    return begin, max([end_of(shown), *(run["to_ms"] for run in runs)])
+
+
+def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace]) -> Axis:
+    """Return the chart's axis, with room for the last crash that no start follows."""
+    begin, end = _extent(found, traces)
+    open_ms = max((event.time_ms for event in found if event.is_interval and event.until_ms is None), default=0)
+    is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
+    edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
+    return Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
+
+
+def _rates(activity: Activity, begin: int) -> Rates:
+    step_ms = TICK_MS
+    while sum(len({tick.time_ms // step_ms for tick in ticks}) for ticks in activity.ticks.values()) > COUNTS_MAX:
+        step_ms *= 10
+    zero_ms = begin - begin % max(step_ms, 1000)
+    counts: dict[str, list[tuple[int, int, int]]] = {}
+    for gid, ticks in activity.ticks.items():
+        steps = ((n, list(some)) for n, some in groupby(ticks, lambda tick: (tick.time_ms - zero_ms) // step_ms))
+        counts[group_name(gid)] = [
+            (n, sum(tick.written for tick in some), sum(tick.deleted for tick in some)) for n, some in steps
+        ]
+    return Rates((zero_ms - begin) / 1000, step_ms / 1000, counts)
+
+
+def _uncounted(activity: Activity | None) -> str:
+    """Say where an empty chart does not mean that nothing was written."""
+    if activity is None:
+        return ""
+    sentences = [f"{safe(limit[0].upper() + limit[1:])}." for limit in activity.limits]
+    if gids := activity.compacted:
+        sentences.append(f"The writes of {named('group', gids)} before the first bar are compacted, and not known.")
+    return " ".join(sentences)
+
+
+def _drawn(events: Sequence[Event]) -> Iterator[Event]:
+    """Yield the events that have a place in the chart. An entry goes to the lane of the disk that has led its term."""
+    elections = {(event.gid, event.term): event for event in events if event.kind == "leader"}
+    for event in events:
+        # If the term's election is unknown, the event keeps its own peer.
+        election = elections.get((event.gid, event.term), event)
+        # Only events from a journal have a `boot`. An election's entry has no time, so it is drawn at `place()`: the time
+        # by which it is sorted, or 0 if there is none.
+        if event.kind == "leader" and not event.boot and event.place():
+            # No journal has this election, only an entry. The leadership lasted at most until the next one.
+            successors = (
+                later.place() for (gid, term), later in elections.items() if gid == event.gid and term > event.term
+            )
+            yield replace(event, time_ms=event.place(), until_ms=min(successors, default=None))
+        elif event.time_ms:
+            # A change of members is an entry, which names only a peer. That peer may have led from an old disk.
+            yield replace(event, peer=election.peer) if event.kind == "members" else event
+
+
+def _crashes(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
+    crashed = [event.peer for event in found if event.kind == "crash"]
+    elections = counted(sum(event.kind == "leader" for event in found), "election")
+    who = f" on {len(set(crashed))} of {counted(len(traces), 'peer')}" if crashed else ""
+    return f"The disks record {counted(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
+
+
+def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
+    """Yield a lane that shows which configuration was in force, and on top of that when shards moved."""
+
+    def at(time_ms: int | None) -> float:
+        # None: it still lasts. A configuration may be older than the first event, at which the chart begins.
+        return end if time_ms is None else max(time_ms - begin, 0) / 1000
+
+    # One that is only posted has no such time.
+    in_force = [config for config in configs if config.in_force_ms]
+    ends_ms = [successor.in_force_ms for successor in in_force[1:]]
+    spans = [
+        Span("config", at(config.in_force_ms), at(end_ms), f"{config.num} is in force", str(config.num))
+        for config, end_ms in zip(in_force, [*ends_ms, None], strict=False)
+    ]
+    for config in configs:
+        # A bar needs a known beginning. A cancelled change gets one even if no shard has moved.
+        if config.posted_ms and (config.moves or config.cancelled):
+            took = f" (in {span(config.in_force_ms - config.posted_ms)})" if config.in_force_ms else ""
+            text = f"{config.num} is posted: {len(config.moves)} shards move{took}"
+            if config.cancelled:
+                text += ", cancelled"
+            if not config.finished:
+                text += ", not finished"
+            spans.append(Span("move", at(config.posted_ms), at(config.in_force_ms), text, "shards move"))
+    if spans:
+        yield Lane("configuration", spans)
+
+
+def _peers(
+    traces: Sequence[PeerTrace], configs: Sequence[Configuration], shown: Sequence[Event], begin: int, end: float
+) -> Iterator[Lane]:
+    """Yield a lane for each disk, and for each peer that is known only to the others."""
+    events: dict[str, list[Event]] = {trace.name: [] for trace in traces}
+    for event in shown:
+        # An event may name a peer whose disk was not read.
+        events.setdefault(event.peer, []).append(event)
+    configured = {(int(gid), name) for config in configs for gid, names in config.groups.items() for name in names}
+    for gid in sorted({trace.gid for trace in traces} | {gid for gid, _ in configured}):
+        group = [trace for trace in traces if trace.gid == gid]
+        # A configuration names the peers as of the group's join, so it counts only if no log names any.
+        members = _members(group) or {name: True for its_gid, name in sorted(configured) if its_gid == gid}
+        for trace in group:
+            # Nothing shows that a peer was removed if no membership names it.
+            is_member = members.get(peer_name(gid, trace.head.peer), True)
+            # The old disk of a removed peer already says so in its name.
+            name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
+            yield Lane(name, _life(events[trace.name], begin, end), group_name(gid))
+        yield from _without_disk(gid, group, members, end)
+
+
+def _without_disk(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float) -> Iterator[Lane]:
+    """Yield a lane for each present or former member whose disk was not read."""
+    # An old disk is named after its directory. That of a removed peer stands for it, that of a replaced one does not.
+    with_disk = {trace.name for trace in group} | _removed_ones(group, members)
+    for name in sorted(members.keys() - with_disk):
+        kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
+        yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_name(gid))
+
+
+def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
+    """Return each peer that a log of the group names, and whether it is a member at the end of the newest one."""
+    found: dict[str, bool] = {}
+    for trace in sorted(group, key=lambda trace: trace.head.last):
+        told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, Members))
+        # A log that was never compacted has no voters at its base, which must not count as the removal of all.
+        for members in filter(None, dict(sorted([(trace.head.base.index, trace.head.voters), *told])).values()):
+            found = dict.fromkeys(found, False) | {peer_name(trace.gid, peer): True for peer, _ in members}
+    return found
+
+
+def _removed_ones(group: Sequence[PeerTrace], members: Mapping[str, bool]) -> set[str]:
+    """Return the names of the removed peers whose old disk has a lane."""
+    return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head.peer), True)}
+
+
+def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
+    """Return the spans of one disk's lane."""
+
+    def at(time_ms: int | None) -> float:
+        return end if time_ms is None else (time_ms - begin) / 1000
+
+    signs = {kind.name for kind in SIGNS}
+    bars: list[Span] = []
+    marks: list[Span] = []
+    role_changes: list[tuple[float, str, int]] = []
+    stops = {event.boot: event.time_ms for event in events if event.kind == "stop"}
+    for event in events:
+        since, until = at(event.time_ms), at(event.until_ms)
+        # No `boot`: no journal has this election. Only its entry is left, which may be from an earlier disk.
+        if event.kind == "leader" and not event.boot:
+            text = f"was elected in term {event.term}; how long it led is unknown, because its journal is missing"
+            bars.append(Span("unknown", since, until, text, f"term {event.term}, end unknown"))
+        elif event.kind in ROLE_AFTER:
+            role = ROLE_AFTER[event.kind], event.term
+            if not role_changes or role_changes[-1][1:] != role:  # a peer without a majority asks again and again
+                role_changes.append((since, *role))
+        # Being deposed lasts until the peer learns of it, so it is a bar. A step-down has a sign only if the leader has
+        # missed its majority. A crash whose time is known is no interval, and gets a plain sign.
+        if event.kind == "deposed":
+            bars.append(Span("deposed", since, until, event.text, (event.cause or "deposed").replace("-", " ")))
+        elif event.cause == NO_MAJORITY:
+            if stops.get(event.boot, inf) - event.time_ms > IN_TURN_MS:  # or else its whole group was being stopped
+                marks.append(Span(NO_MAJORITY, since, None, event.text))
+        elif event.kind == "crash" and event.is_interval:
+            # A crash leaves no record. It probably lies between the last sign of life and when the peer was missed or
+            # started again. Its sign is where it was noticed, since any earlier time would be a guess.
+            missed = at(event.likely_until_ms or event.until_ms)
+            bars.append(Span("unknown", since, missed, "may still run, or have crashed: that is unknown", "no record"))
+            # It is set if another peer has missed this one.
+            if event.likely_until_ms:
+                bars.append(Span("down", missed, until, "is probably down, unless it is cut off"))
+            if event.likely_until_ms or event.until_ms:
+                marks.append(Span("crash", missed, None, event.text))
+        elif event.kind in signs:
+            marks.append(Span(event.kind, since, None, event.text))
+    # An empty lane would look like a peer that never ran.
+    if not role_changes:
+        bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
+    return [*roles(role_changes, end, begin), *bars, *marks]
+
+
+def _steps(steps: Sequence[Event], begin: int) -> Lane:
+    """Draw the steps of a test, as its clients told them. Each was told when it was done."""
+    spans, before = [], 0.0
+    for number, event in enumerate(steps, 1):
+        at = (event.time_ms - begin) / 1000
+        spans.append(Span("client", before, at, f"{number}: {event.text}", str(number)))
+        before = at
+    return Lane("step", spans)
+
+
+def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
+    """Draw each log beside the longest one of its group."""
+    lanes = []
+    for trace in (trace for group in groups.values() for trace in group.traces.values()):
+        most = max(one.head.last.index for one in groups[trace.gid].traces.values())
+        if not most:
+            continue  # a single configuration server has no log
+        (term, base), applied, commit = trace.head.base, trace.head.applied.index, trace.head.commit
+        spans = [Span("compacted", 0, base / most, f"has compacted 1 to {base}, the last of term {term}")]
+        for run in trace.runs:
+            first, last, term = run["first"], run["last"], run["term"]
+            text = f"has {first} to {last} of term {term}"
+            spans.append(Span("entries", (first - 1) / most, last / most, text, f"term {term}", term))
+        spans += _forked(trace, forks.get(trace.gid, ()), most, groups[trace.gid].commitment())
+        spans.append(Span("applied", 0, applied / most, f"has the effects of 1 to {applied} on disk"))
+        spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
+        heading = f"{group_name(trace.gid)}, {most:,} entries"
+        lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=most))
+    return Lanes("Logs on disk", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there.", tab="Peers")
+
+
+def _forked(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commitment) -> Iterator[Span]:
+    """Mark the forks in one log. It keeps the colours of its terms if all other sides are tails that never counted."""
+    for fork in forks:
+        for number, side in enumerate(fork.sides):
+            if trace.name in side.names:
+                at, end, name = (fork.at - 1) / most, trace.head.last.index / most, _side_name(number)
+                text = f"is on {name} of the fork at entry {fork.at}"
+                if any(known.of((other.term, fork.at)) != "no" for other in fork.sides if other is not side):
+                    yield Span("side", at, end, text, name, SIDES[number % len(SIDES)])
+                yield Span("fork", at, None, f"parts from other logs at entry {fork.at}")
+
+
+def _side_name(number: int) -> str:
+    return f"side {number + 1}"
+
+
+def _side_by_side(group: GroupHistory, fork: Fork) -> Grid:
+    """Tabulate the entries of each side, from a little before the fork."""
+    known = group.commitment()
+    heads = [
+        f"{_side_name(number)}: {', '.join(side.names)} ({FATES[known.of((side.term, fork.at))]})"
+        for number, side in enumerate(fork.sides)
+    ]
+    title = f"The logs of group {group.gid} fork at entry {fork.at}"
+    grid = Grid(title, ["entry", *heads], 1 + len(heads), tab=FORK_TAB)
+    for index in sorted({index for side in fork.sides for index in side.lines}):
+        grid.add(str(index), *(side.lines.get(index, "") for side in fork.sides), bad=index == fork.at)
+    last = max(trace.head.last.index for trace in group.traces.values())
+    if grid.rows and last > (shown := int(grid.rows[-1].cells[0])):
+        grid.add(f"{shown + 1} to {last}", *["see the tab Log"] * len(heads))
+    return grid
+
+
+def _shards(configs: Sequence[Configuration]) -> Lanes:
+    """Draw the owners of the shards, in a lane for each configuration."""
+    lanes = []
+    for config in configs[-CONFIGS_MAX:]:
+        spans = []
+        for gid, run in groupby(range(len(config.shards)), key=config.shards.__getitem__):
+            shards = list(run)
+            owner = f"group {gid}" if gid else "no group"
+            text = f"gives the shards {ranges(shards)} to {owner}"
+            spans.append(Span(str(gid), shards[0], shards[-1] + 1, text, owner))
+        posted = "" if config.finished else " (posted)"
+        lanes.append(Lane(f"configuration {config.num}{posted}", spans))
+    groups = sorted({gid for config in configs for gid in config.shards})
+    kinds = [Kind(str(gid), f"group {gid}" if gid else "no group", colour=gid or QUIET) for gid in groups]
+    text = f"The last {CONFIGS_MAX} of {len(configs)} configurations." if len(configs) > CONFIGS_MAX else ""
+    return Lanes(
+        "Which group owns which shard", lanes, kinds, Axis(0, len(configs[-1].shards), unit="shard"), text, tab="Shards"
+    )
+
+
+def _events(shown: Sequence[Event], begin: int) -> Grid:
+    grid = Grid("Events", ["time (UTC)", "peer", "event", "term", "what happened"], 5)
+    for event in shown:
+        cells = (clock(event.time_ms), event.peer, event.kind, str(event.term or ""), event.text)
+        grid.add(
+            *cells,
+            at=max((event.time_ms or event.order_ms) - begin, 0) / 1000,
+            bad=event.kind in ("crash", "error"),
+            group=group_name(event.gid),
+        )
+    return grid

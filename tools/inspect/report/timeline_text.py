@@ -1,0 +1,30 @@
+"""The timeline for a terminal: short lines, wrapped to its width."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from textwrap import wrap
+
+from shardkv.tools.inspect.text.formatting import clock, safe
+from shardkv.tools.inspect.timeline.merge_events import Event
+
+NAME_MAX = 20
+"""A longer name of a peer does not widen the column."""
+TEXT_MIN = 20
+
+
+def timeline_lines(found: Sequence[Event], width: int) -> Iterator[str]:
+    """Yield a heading, a line for the date wherever it changes, and the events."""
+    names = min(max((len(event.peer) for event in found), default=0), NAME_MAX)
+    heading = f"time (UTC)   {'peer':<{names}} term  "
+    yield f"{heading}event"
+    today = ""
+    for event in found:
+        day, _, time = clock(event.time_ms).partition(" ")
+        if time and day != today:
+            today = day
+            yield f"-- {day}"
+        text = event.text.replace(f" at {today} ", " at ")
+        line = safe(f"{time or '-':<12} {event.peer:<{names}} {event.term or '-':>4}  {text}")
+        indent = " " * len(heading)
+        yield from wrap(line, max(width, len(indent) + TEXT_MIN), subsequent_indent=indent, break_on_hyphens=False)

@@ -1,0 +1,141 @@
+"""Entries as a table for people: one operation a line, with a line for the date wherever the day changes.
+
+The process that reads makes the lines (`Table`). A tab in them separates the words of an operation from what follows
+them. The process that prints replaces it, and makes the lines fit its terminal (`Screen`).
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import sys
+from textwrap import wrap
+
+from shardkv.tools.inspect.text.fixed_phrases import is_token_or_operator
+from shardkv.tools.inspect.text.formatting import Row, clock, safe
+
+HEADER = "  index term time (UTC)   operation"
+CLIENT_SHOWN = 6
+"""How many hex digits of a client's number are shown."""
+
+_COLUMNS = re.compile(r"[ \d!~:.-]+ ")
+_DISPENSABLE = [re.compile(one) for one in (r"shard \d+", r"\[\w+#\d+\]", "by the operator")]
+_FATES = {"no": "[never committed]", "unknown": "[not known to be committed]"}
+_DATE = re.compile(r"-- (?<=^-- )(\d{4}-\d\d-\d\d)\n", re.MULTILINE)  # with ^ first, the search is many times slower
+
+
+class Table:
+    """A formatter of entries that remembers the day of the last one."""
+
+    def __init__(self) -> None:
+        self._day = ""
+
+    def lines(self, row: Row, mark: str = " ") -> str:
+        """Format an object of `inspect log --json` as one or more lines. Each begins with `mark`."""
+        day, _, time = clock(row["time_ms"]).partition(" ")
+        head = f"{mark}{row['index']:>6} {row['term']:>4} {time or '-':<12} "
+        if operations := row.get("operations"):
+            text = "\n".join([head + operation_text(operation) for operation in operations])
+        else:
+            text = head + (row.get("text") or f"{row['kind']} {row.get('data', '')}")
+        if note := _note(row):
+            lines = (line.partition("\t") for line in text.split("\n"))
+            text = "\n".join([f"{words}\t{note}  {after}".rstrip() for words, _, after in lines])
+        if time and day != self._day:
+            self._day = day
+            return f"-- {day}\n{text}"
+        return text
+
+
+def cluster_line(form: str, row: Row) -> Row:
+    """Reduce an entry of a cluster's log to {index, term, kind, time_ms, line}. `form` is table, count or a JSON form."""
+    line = ""
+    if form == "table":
+        for operation in row.get("operations", ()):
+            if not is_token_or_operator(operation["by"]):
+                del operation["by"]  # it would be the same on most lines
+        # The line before it is not known yet. So each gets its date, and the screen drops the repeated ones.
+        line = Table().lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}")
+    elif form != "count":
+        line = json.dumps(row)
+    return {"index": row["index"], "term": row["term"], "kind": row["kind"], "time_ms": row["time_ms"], "line": line}
+
+
+def _note(row: Row) -> str:
+    """Return the marks of an entry in a cluster's log: its side of a fork, and whether it may be uncommitted."""
+    side = [safe(f"[fork: on {', '.join(row['peers'])}]")] if row.get("forked") else []
+    return "  ".join([*side, *filter(None, [_FATES.get(row.get("fate", ""))])])
+
+
+def operation_text(operation: Row) -> str:
+    """Put an operation into words.
+
+    After a tab come its outcome and its author if they were asked for, its shard and its session.
+    """
+    after = []
+    if "outcome" in operation:
+        outcome = operation["outcome"]
+        after.append(f"-> {'outcome not known' if outcome is None else outcome.get('text', outcome['code'])}")
+    if "by" in operation:
+        after.append(safe(f"by {operation['by']}"))
+    if operation.get("fate") in _FATES:
+        after.append(_FATES[operation["fate"]])
+    if "shard" in operation:
+        after.append(f"shard {operation['shard']}")
+    if "client" in operation:
+        after.append(f"[{operation['client'][:CLIENT_SHOWN]}#{operation['seq']}]")
+    words = str(operation["text"])
+    return f"{words}\t{'  '.join(after)}" if after else words
+
+
+class Screen:
+    """A filter that prepares lines for standard output.
+
+    Only a terminal gets them cut, and not if they must stay `whole`. For `fold`, see `fitted`.
+    """
+
+    def __init__(self, *, whole: bool = False, fold: bool = False) -> None:
+        self._fold = fold
+        self._width = shutil.get_terminal_size().columns if sys.stdout.isatty() and not whole else None
+        self._day = ""
+
+    def text(self, lines: str) -> str:
+        """Prepare lines of a `Table`, without a date that was shown already."""
+        lines = _DATE.sub(self._once, lines)
+        if self._width is None:
+            return lines.replace("\t", "  ")
+        return "\n".join([fitted(line, self._width, fold=self._fold) for line in lines.split("\n")])
+
+    def _once(self, date: re.Match[str]) -> str:
+        before, self._day = self._day, date[1]
+        return "" if before == self._day else date[0]
+
+
+def fitted(line: str, width: int, *, fold: bool = False) -> str:
+    """Fit a line into one or more of at most `width` columns.
+
+    Only the words of an operation are cut. To make room, its shard, its session and the usual author are dropped, unless
+    `fold` keeps them. The rest goes to the next line.
+    """
+    from rich.cells import cell_len, set_cell_size
+
+    words, _, after = line.partition("\t")
+    if line.startswith("--"):  # a remark, and no operation
+        # On a tiny screen, the minimum leaves room for some words after each "-- ".
+        return "\n".join(wrap(line, max(width, 20), subsequent_indent="-- ", break_on_hyphens=False))
+    parts = [part for part in after.split("  ") if part]
+    if not fold:
+        for dispensable in _DISPENSABLE:
+            if cell_len("  ".join([words, *parts])) > width:
+                parts = [part for part in parts if not dispensable.fullmatch(part)]
+    if cell_len(whole := "  ".join([words, *parts])) <= width:
+        return whole
+    if cell_len(words) > width:
+        words = set_cell_size(words, max(width - 3, 0)) + "..."
+    # The rest lines up with the operation, after the columns of index, term and time.
+    columns = _COLUMNS.match(words)
+    # A line without such columns gets a small indent. On a narrow screen, half of the width stays for the text.
+    indent = " " * min(columns.end() if columns else 2, width // 2)
+    rest = wrap("  ".join(parts), width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
+    return "\n".join([words, *rest])

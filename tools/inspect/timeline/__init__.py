@@ -1,0 +1,8 @@
+"""What happened in a cluster, and in which order (`inspect timeline` and `config-history`).
+
+merge_events    puts the events of all peers in one order, and lists the configurations
+event           defines an event of the timeline, and its filter
+journal_events  turns the lines of a journal into events
+event_reasons   words the journal lines that say why something happened
+crash_times     dates a crash by all disks of its group
+"""

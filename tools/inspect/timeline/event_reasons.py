@@ -1,0 +1,88 @@
+"""Put into words the journal lines that say why something happened (`shardkv.raftlog.journal_lines`).
+
+Releases before 0.9.0 have not written these lines. So a missing line proves nothing, and no reason is ever guessed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from shardkv.raftlog.journal_lines import ASKED, COMPACTED, COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
+from shardkv.tools.inspect.text.formatting import Row, span
+
+_CAUSES = {
+    Cause.TIMEOUT.value: ("timeout", "a timeout, peer {peer} sent no heartbeat"),
+    Cause.DEAD_LEADER.value: ("dead-leader", "a dead leader, peer {peer} could no longer be reached"),
+    Cause.HAND_OVER.value: ("hand-over", "a hand-over by peer {peer}"),
+    Cause.START.value: ("start", "a start, it has known no leader since"),
+}
+EXPLAINING = {*_CAUSES, NO_MAJORITY_HEARD}
+"""The lines that are no events of their own, but a part of the event that they explain."""
+NO_MAJORITY = "no-majority"
+"""The `cause` of a step-down for which too few followers answered."""
+
+
+class Reason(NamedTuple):
+    """Why an event happened.
+
+    `cause` is a fixed word for programs, such as "timeout", or None if it is not known. `words` is the phrase to append
+    to the event's text.
+    """
+
+    cause: str | None = None
+    words: str = ""
+
+
+def numbers_in(name: str, form: str) -> tuple[int, ...]:
+    """Return the numbers in the name of a journal line, or none unless it has this `form`, with a {} for each."""
+    found = re.fullmatch(form.replace("{}", "([0-9]{1,19})"), name)
+    return tuple(map(int, found.groups())) if found else ()
+
+
+def election_reasons(journal: Sequence[Row], me: int) -> dict[tuple[int, int], Reason]:
+    """Return why peer `me` has started each election, as far as its journal says, by (number of the start, term)."""
+    found = {}
+    for line in journal:
+        if line["name"] in _CAUSES:
+            cause, words = _CAUSES[line["name"]]
+            if cause == "timeout" and line["peer"] is None:
+                words = f"a timeout, it knew no leader of term {line['term'] - 1}"
+            elif cause == "timeout" and line["peer"] == me:
+                words = "a timeout, nobody took over after it had stepped down"
+            found[line["boot"], line["term"]] = Reason(cause, f"; cause: {words.format_map(line)}")
+    return found
+
+
+def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
+    """Return why a leader has stepped down, or an empty `Reason` if that is not known.
+
+    `before` is the preceding line of its journal. `was_paused`: its process had not been running until just before.
+    """
+    if was_paused:
+        return Reason("paused", ", after its pause")
+    if before is not None and before["name"] == NO_MAJORITY_HEARD:
+        return Reason(NO_MAJORITY, ": it has not heard a majority of its group for too long")
+    return Reason()
+
+
+def noted_event(name: str) -> tuple[str, str, int] | None:
+    """Describe a journal line about a pause, a compaction, or a request to change the cluster.
+
+    Return the event's kind, its text, and how many ms before the line it began, or None for any other line.
+    """
+    if name.startswith(ASKED):
+        return "request", f"is {name}", 0
+    words, _, digits = name.rpartition(" ")
+    if not (digits.isascii() and digits.isdecimal() and len(digits) < 20):
+        return None
+    return {
+        PAUSED: (
+            "pause",
+            f"is paused while it leads: its process does not run for {span(int(digits))} or more",
+            int(digits),
+        ),
+        COMPACTED: ("compaction", f"compacts its log up to entry {digits}", 0),
+        COMPACTED_OFTEN: ("compaction", f"compacts its log up to entry {digits}, after more compactions not listed", 0),
+    }.get(f"{words} ")

@@ -1,0 +1,153 @@
+"""Turn the lines of one peer's journal into events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from shardkv.raftlog.journal_lines import (
+    CAUGHT_UP,
+    DROPPED,
+    LAST_ANSWER,
+    LAST_HEARTBEAT,
+    SNAPSHOT_AT,
+    SNAPSHOT_REPLACES,
+    UNREACHABLE,
+)
+from shardkv.raftlog.start_facts import FACTS
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.messages.peer_starts import starts_in
+from shardkv.tools.inspect.text.formatting import Row
+from shardkv.tools.inspect.timeline.crash_times import Evidence
+from shardkv.tools.inspect.timeline.event import Event
+from shardkv.tools.inspect.timeline.event_reasons import (
+    EXPLAINING,
+    Reason,
+    election_reasons,
+    noted_event,
+    numbers_in,
+    step_down_reason,
+)
+
+AT_ONCE_MS = 100
+"""A leader that steps down within this time of another event has done so because of that event."""
+_WORDS = {
+    "start": "starts, number {boot}",
+    "stop": "stops cleanly",
+    "pre-candidate": "asks whether it could win an election after term {term}",
+    "candidate": "asks for votes in term {term}",
+    "vote": "votes for peer {peer} in term {term}",
+    "leader": "leads term {term}",
+    "follow": "follows peer {peer} in term {term}",
+    "went back in time": "lacks entries that it had acknowledged: it went back in time",
+    "fills again": "fills a peer again that went back in time",
+    "forked": "sees that its group contradicts its own history: writes may be lost",
+    "recovered": "has caught up with its leader, and may vote",
+}
+
+
+def journal_events(trace: PeerTrace, evidence: Evidence) -> Iterator[Event]:
+    """Yield the events of a peer's journal in its order, with the crashes. `evidence` is that of its group."""
+    runs = _runs(trace.journal)
+    for run, later in zip(runs, [*runs[1:], None], strict=False):
+        yield from _run_events(trace, run)
+        has_ended = later is not None or not trace.head.running
+        if has_ended and run[-1]["name"] != "stop":
+            yield evidence.crash(trace, run, later[0]["time_ms"] if later else None)
+
+
+def _runs(journal: Sequence[Row]) -> list[list[Row]]:
+    """Split a journal before each start."""
+    runs: list[list[Row]] = []
+    for line in journal:
+        if line["name"] == "start" or not runs:
+            runs.append([])
+        runs[-1].append(line)
+    return runs
+
+
+def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
+    """Yield the events of one start, each with what the lines around it add."""
+    elections = election_reasons(run, trace.head.peer)
+    is_candidate = False
+    resumed_ms = -AT_ONCE_MS  # no pause yet
+    # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one counts.
+    superseded = [line for line in run if numbers_in(line["name"], CAUGHT_UP)][:-1]
+    for number, line in enumerate(run):
+        name = line["name"]
+        before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
+        if _belongs_to_another_event(name) or line in superseded:
+            continue
+        event = _line_event(trace, line)
+        if name == "start":
+            (start,) = starts_in(run)
+            event = replace(event, text=f"{event.text}: {start.text}", start=start)
+        elif name == "snapshot installed":
+            event = _snapshot(event, before)
+        elif name in ("candidate", "leader"):
+            # Both show why the election began. The journal of an older release does not say.
+            event = _explained(event, elections.get((line["boot"], line["term"]), Reason()))
+        elif name == "follow" and line["peer"] is None:  # it has become a follower, and knows no leader
+            words = "stops asking for votes" if is_candidate else "steps down"
+            # A leader that steps down right after a pause has lost its leadership by that pause.
+            has_just_resumed = event.time_ms <= resumed_ms + AT_ONCE_MS
+            # A full journal drops its oldest lines, so its first run may begin with this one.
+            reason = step_down_reason(before[-1] if before else None, was_paused=has_just_resumed)
+            event = _explained(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
+        elif event.kind == "pause":
+            # The line is written when the pause ends, whereas the event has the time at which it began.
+            resumed_ms = line["time_ms"]
+        # A later line "follow" does not say which role the peer gives up, so remember it.
+        if name in ("pre-candidate", "candidate", "leader"):
+            is_candidate = name != "leader"
+        yield event
+
+
+def _belongs_to_another_event(name: str) -> bool:
+    # "alive", `UNREACHABLE` and the last heartbeat or answer date a crash. `EXPLAINING` lines give the cause of an
+    # election or a step-down, `FACTS` describe a start, and the rest an installed snapshot.
+    if name in ("alive", UNREACHABLE) or name in EXPLAINING or name.startswith(FACTS):
+        return True
+    return any(numbers_in(name, form) for form in (LAST_HEARTBEAT, LAST_ANSWER, SNAPSHOT_AT, SNAPSHOT_REPLACES))
+
+
+def _line_event(trace: PeerTrace, line: Row) -> Event:
+    """Return what a line says by itself. An unknown line is shown as it is."""
+    name, time_ms = line["name"], line["time_ms"]
+    kind = name if name in _WORDS else "journal"
+    text = _WORDS.get(name, "{name} in term {term}").format_map(line)
+    event = Event(time_ms, trace.name, trace.gid, kind, line["term"], text, line["peer"], boot=line["boot"])
+    if numbers := numbers_in(name, DROPPED):
+        # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
+        text = f"drops {_entries(*numbers)} from its log: overruled by the leader of term {event.term}"
+        return replace(event, kind="truncation", text=text, index=numbers[0], last_index=numbers[1])
+    if numbers := numbers_in(name, CAUGHT_UP):
+        text = f"has caught up with peer {event.other}, at entry {numbers[0]}"
+        return replace(event, kind="caught-up", text=text, index=numbers[0])
+    if noted := noted_event(name):
+        kind, text, lasted_ms = noted
+        event = replace(event, kind=kind, text=text)
+        if lasted_ms:  # only a pause has a length
+            return replace(event, time_ms=max(time_ms - lasted_ms, 0), until_ms=time_ms, is_interval=True)
+    return event
+
+
+def _explained(event: Event, reason: Reason) -> Event:
+    return replace(event, text=event.text + reason.words, cause=reason.cause)
+
+
+def _snapshot(event: Event, before: Sequence[Row]) -> Event:
+    """Describe an installed snapshot by the lines `before` it."""
+    text, index = "has installed a snapshot of the state, which its leader sent", None
+    for line in before:
+        if numbers := numbers_in(line["name"], SNAPSHOT_AT):
+            index = numbers[0]
+            text += f", up to entry {index}"
+        # This line follows the `SNAPSHOT_AT` of its snapshot. Without that, it may be about an earlier one.
+        elif index and (numbers := numbers_in(line["name"], SNAPSHOT_REPLACES)):
+            text += f"; that replaces its {_entries(*numbers)}, which it did not know to be committed"
+    return replace(event, kind="snapshot", text=text, index=index)
+
+
+def _entries(first: int, last: int) -> str:
+    return f"entry {first}" if first == last else f"entries {first} to {last}"

@@ -1,0 +1,5 @@
+"""The old values that some runs of writes have destroyed (`inspect undo`).
+
+plan           decides for each key of some runs whether its old value can be restored
+writes_by_key  sorts the recent writes by key in a temporary database (`inspect undo`)
+"""

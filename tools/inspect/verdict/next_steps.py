@@ -1,0 +1,227 @@
+"""The shards without service, and the steps that wait for the operator.
+
+The steps come from `shardkv.tools.cluster.remote.unfinished`, as for `status`. Here its `Situation` is built from disks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import replace
+
+from shardkv.places import split_name
+from shardkv.raftlog.types import LEVEL
+from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, lost_to_rebuild, unfinished
+from shardkv.tools.inspect.checks import cluster_findings
+from shardkv.tools.inspect.checks.advice import without_groups
+from shardkv.tools.inspect.checks.cluster_findings import Outage
+from shardkv.tools.inspect.checks.findings import TOGETHER, Finding
+from shardkv.tools.inspect.checks.member_check import Members, Owned
+from shardkv.tools.inspect.checks.peer_check import only_its_state
+from shardkv.tools.inspect.checks.replica_group import Group
+from shardkv.tools.inspect.checks.shard_check import InForce, frozen, left_frozen
+from shardkv.tools.inspect.cluster.discovery import Scope
+from shardkv.tools.inspect.messages.disk_facts import Disk, Stage
+
+
+def what_is_next(
+    disks: Sequence[Disk], scope: Scope, members: Members, known: InForce | None, earlier: Sequence[Finding]
+) -> list[Finding]:
+    """Return the `earlier` findings, then a fault for each step that is due, and notes for the rest. `disks` include those
+    of retired groups."""
+    now = _situation(disks, scope, members, known, earlier)
+    steps = [
+        Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=step.advice)
+        for step in unfinished(now)
+    ]
+    # Each of them was made from one group, and could not know that others are lost too.
+    revised = [replace(one, advice=without_groups(one.advice, lost_to_rebuild(now))) for one in earlier]
+    return [*revised, *steps, *_not_served(now, members, known), *_old_level(now)]
+
+
+def _situation(
+    disks: Sequence[Disk], scope: Scope, members: Members, known: InForce | None, earlier: Sequence[Finding]
+) -> Situation:
+    """Describe the cluster by its disks, and add what `cluster.toml` and the controllers say, if they are at hand."""
+    # An unreadable disk has no owner. No step can use it, nor a foreign, damaged or replaced one.
+    ours = [(disk, disk.owner) for disk in disks if disk.owner and disk.owner.cluster == members.cluster]
+    refused = {finding.place for finding in earlier if finding.kind == "replaced"}
+    usable = [(disk, owner) for disk, owner in ours if not disk.damage and str(disk.place) not in refused]
+    now = _from_disks(usable, members, earlier)
+    if known is not None:
+        now = _with_records(now, known.stage, usable)
+    # Only a folder with a readable `cluster.toml` names its cluster.
+    if (folder := next((folder for folder in scope.folders if folder.cluster), None)) is not None:
+        now = replace(
+            now,
+            folder=folder.path,
+            local=folder.whole,
+            source=folder.source,
+            highest=folder.highest,
+            controllers=folder.controllers,
+        )
+        # `unstarted` has the controllers' incarnations, unless the file records that they have run.
+        if folder.unstarted and _await_their_start(folder.unstarted, ours, are_down=0 in now.down):
+            now = _with_unstarted_controllers(now, folder.unstarted, usable)
+    return replace(now, levels=_levels(members, {0, *now.members}))
+
+
+def _from_disks(usable: Owned, members: Members, earlier: Sequence[Finding]) -> Situation:
+    blocking = frozenset(_blocking(members))
+    # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
+    without_state = {finding.place for finding in earlier if finding.kind == "no-state"}
+    stateless = frozenset(gid for gid, group in members.groups.items() if group.place in without_state)
+    return Situation(
+        # Groups that are ahead of the controllers show that there has been a configuration.
+        has_a_past=any(finding.kind == "old-group" and finding.place == "group 0" for finding in earlier),
+        members=frozenset(members.groups.keys() - {0}),
+        groups=frozenset(members.groups),
+        down=_without_a_majority(members, earlier) | set(map(gid_in, blocking)) | stateless,
+        stateless=stateless,
+        blocking=blocking,
+        running=frozenset(owner.name for _, owner in _running(usable)),
+        # The other places are addresses of running peers.
+        on_disk={owner.name: disk.place for disk, owner in usable if disk.place.is_dir()},
+    )
+
+
+def _running(owned: Owned) -> Owned:
+    return [(disk, owner) for disk, owner in owned if disk.facts and disk.facts.running]
+
+
+def _with_records(now: Situation, stage: Stage, usable: Owned) -> Situation:
+    """Add what the controllers have committed."""
+    # Controllers with an outdated configuration count as lost. Those without any are new, and wait for a rebuild.
+    are_outdated = now.has_a_past and stage.current != 0
+    return replace(
+        now,
+        num=stage.current,
+        due=stage.due,
+        # `targets` are the groups of a change that is not yet in force.
+        members=stage.targets | stage.groups.keys(),
+        left_out=stage.left_out,
+        retired=stage.retired,
+        recoveries=stage.recoveries,
+        down=now.down | ({0} if are_outdated else set()),
+        returned={str(disk.place): owner.name for disk, owner in _running(usable) if owner.gid in stage.retired},
+    )
+
+
+def _await_their_start(incarnations: Sequence[int], ours: Owned, *, are_down: bool) -> bool:
+    """Tell whether a renewal has made these controllers, and no disk at hand suggests that they have run."""
+    from shardkv.ctrler.first_change import is_renewed  # which loads most of a peer
+
+    shapes = [disk.facts.shape for disk, owner in ours if owner.gid == 0 and disk.facts]
+    # A new peer makes entry 1 itself. Any further entry is from a leader.
+    # A lower incarnation is that of a controller from before the renewal.
+    elected = any(shape and shape.last.index > 1 and shape.incarnation >= min(incarnations) for shape in shapes)
+    # The file that names them may be an old copy. So a group that has seen a rebuild (an `epoch` above 0) is a sign too.
+    # But that may have been an earlier rebuild, so it does not count if the disks show that the controllers are down.
+    rebuilt = not are_down and any(disk.facts and disk.facts.epoch for disk, _ in ours)
+    # The controllers of a new cluster are unstarted too. Only `ctrl renew` marks their incarnations.
+    return all(map(is_renewed, incarnations)) and not elected and not rebuilt
+
+
+def _with_unstarted_controllers(now: Situation, incarnations: Sequence[int], usable: Owned) -> Situation:
+    """Count the controllers as down, and leave out the disks of their predecessors, which have the same names."""
+    new = {owner.name for _, owner in usable if owner.incarnation in incarnations}
+    on_disk = {name: place for name, place in now.on_disk.items() if gid_in(name) != 0 or name in new}
+    return replace(now, unstarted=incarnations, down=now.down | {0}, on_disk=on_disk)
+
+
+def _levels(members: Members, gids: Container[int]) -> dict[int, int]:
+    """Return the feature levels of these groups, as far as they are known."""
+    levels = {}
+    for gid, group in members.groups.items():
+        level = max((log.facts.level for log in group.logs), default=0)
+        if level and gid in gids:  # 0 is unknown
+            levels[gid] = level
+    return levels
+
+
+def _without_a_majority(members: Members, earlier: Sequence[Finding]) -> frozenset[int]:
+    """Return the groups in which at least half of the voters are known to have lost their logs."""
+    groups = members.groups
+    lost_voters: Counter[int] = Counter()
+    # An unreadable directory without a peer's name cannot be counted for any group.
+    for gid, peer in filter(None, map(split_name, _lost_logs(members, earlier))):
+        is_learner = gid in groups and groups[gid].learns(peer)
+        if not is_learner:
+            lost_voters[gid] += 1
+    # A group is not in `groups` if no disk of it could be read. Its size is 0 if none of them names the voters.
+    return frozenset(gid for gid, count in lost_voters.items() if gid not in groups or 2 * count >= groups[gid].size)
+
+
+def _lost_logs(members: Members, earlier: Sequence[Finding]) -> set[str]:
+    """Return the names of the peers whose logs are missing or damaged."""
+    lost = {name for finding in earlier if finding.kind in ("missing", "damaged") for name in finding.suspects}
+    for group in members.groups.values():
+        for disk in group.disks:
+            # Each disk of a group has an owner: that test is for the type checker.
+            if disk.label in lost and disk.owner:
+                lost.remove(disk.label)  # a suspect is a directory, which need not have its peer's name
+                if not only_its_state(disk):  # with an intact log, the peer has all its promises
+                    lost.add(disk.owner.name)
+    return lost
+
+
+def _blocking(members: Members) -> Iterator[str]:
+    """Yield the names of the recovering voters of each group whose other voters are no majority."""
+    for group in members.groups.values():
+        # They do not vote until a leader has filled them, and without them none is elected. A learner has no vote anyway.
+        recovering = [log for log in group.logs if log.facts.mode == "recovering" and not group.learns(log.shape.peer)]
+        if _has_certain_members(group) and group.leave_no_majority(recovering):
+            # Each disk of a group has an owner: the test is for the type checker.
+            yield from (log.disk.owner.name for log in recovering if log.disk.owner)
+
+
+def _has_certain_members(group: Group) -> bool:
+    """Tell whether the logs of all members are at hand, so that none can know of other voters."""
+    newest = group.newest
+    # A log that was cut may name much older members, so a lone voter is not believed.
+    if newest is None or group.size <= 1:
+        return False
+    # Even a learner may know of a promotion that the others lack. A peer of an older release tells no `last_learners`.
+    learners = {peer for peer, _ in newest.facts.last_learners or ()}
+    # `electorates` are the voters before and after an open change of members.
+    return learners.union(*group.electorates) <= {log.shape.peer for log in group.logs}
+
+
+def _not_served(now: Situation, members: Members, known: InForce | None) -> Iterator[Finding]:
+    """Report what would have no service if all peers were started."""
+    if known is not None:  # only the controllers know which group has which shard
+        for outage, shards in _outages(now, members, known).items():
+            yield cluster_findings.not_served(shards, outage)
+    # A new client needs the configuration from the controllers, group 0. `members` includes a first change's groups.
+    is_unconfigured = now.num == 0 and not now.members
+    if 0 in now.down:
+        yield cluster_findings.no_new_clients("majority")
+    # Unless a rebuild or a restore is `due`, or there has been a configuration before, the cluster is only new.
+    elif is_unconfigured and (now.due or now.has_a_past):
+        yield cluster_findings.no_new_clients("configuration")
+
+
+def _outages(now: Situation, members: Members, known: InForce) -> dict[Outage, list[int]]:
+    """Return the shards without service, each under the first reason that applies."""
+    moving = frozen(members.groups, known)
+    stuck = {shard for group in members.groups.values() for shard in left_frozen(group, known)}
+    shards: dict[Outage, list[int]] = defaultdict(list)
+    for shard, gid in enumerate(known.stage.owners):
+        # A rebuild has gone on without the group, or a recovery has given it up.
+        if gid in now.left_out | now.retired:
+            shards[Outage("lost")].append(shard)
+        elif gid in now.down - {0}:  # as an owner, 0 is no group, and not the controllers
+            shards[Outage("down", gid)].append(shard)
+        elif shard in moving:
+            shards[Outage("moving", known.stage.posted)].append(shard)
+        elif shard in stuck:
+            shards[Outage("stuck", gid)].append(shard)
+    return shards
+
+
+def _old_level(now: Situation) -> Iterator[Finding]:
+    """Report if all groups are at one feature level, and this release offers a higher one."""
+    levels = set(now.levels.values())
+    # Different levels are an upgrade that has not finished, which `unfinished` reports.
+    if len(levels) == 1 and (level := levels.pop()) < LEVEL:
+        yield cluster_findings.old_level(level)

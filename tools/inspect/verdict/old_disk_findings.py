@@ -1,0 +1,88 @@
+"""The wording of what `old_check` finds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from shardkv.tools.inspect.checks.advice import OLD_COPY
+from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, listed
+from shardkv.tools.inspect.checks.member_check import Old
+from shardkv.tools.inspect.checks.replica_group import Group
+from shardkv.tools.inspect.messages.disk_facts import Disk, Stage
+from shardkv.tools.inspect.text.formatting import counted, named
+
+LISTING = "`shardkv inspect lost DIR` lists the keys."
+WHAT = {
+    "replaced": "the old disk of a replaced peer",
+    "removed": "{name} was removed from its group, as the log of {who} says",
+    "renewal": "the disk of a controller from before the present ones",
+    "aside": "an old disk that was set aside",
+}
+
+
+class LostKeys(NamedTuple):
+    """The number of keys with lost writes, the groups whose disks have those, and the limits of the search."""
+
+    total: int
+    holders: set[int]
+    limits: tuple[str, ...]
+
+
+def set_aside(old: Old, *, is_ahead: bool, is_compared: bool) -> Finding:
+    """Report an old disk, and how it compares with its group."""
+    disk = old.disk
+    what = WHAT[old.why].format(name=disk.owner and disk.owner.name, who=old.who)
+    if is_ahead:
+        standing = "it has committed entries that its group lacks"
+    elif disk.facts is None:
+        standing = f"it cannot be read, and is not compared ({'; '.join(disk.problems[:1])})"
+    else:
+        standing = "it shows no loss" if is_compared else "it is not compared"
+    return Finding("note", "set-aside", str(disk.place), f"{what}: {standing}")
+
+
+def rolled_back(group: Group, disk: Disk) -> Finding:
+    """Report a group that has gone back behind an old disk."""
+    text = f"{disk.label} has committed entries that the group has lost"
+    evidence = (
+        f"{disk.label} is no member, but none of the members knows that",
+        *(log.standing() for log in group.logs),
+    )
+    advice = f"Do not start the group. Keep copies, and put its newest directories back. {LISTING}"
+    return Finding("fault", "rolled-back", group.place, text, group.labels, evidence, OLD_COPY, advice)
+
+
+def given_up(gid: int, disks: Sequence[Disk], *, awaits_recovery: bool) -> Finding:
+    """Report a retired group, and what is left of its disks."""
+    intact = [disk.label for disk in disks if not disk.damage]
+    text = f"it was given up; intact: {listed(intact) or 'no peer at hand'}"
+    evidence = tuple(f"{disk.label}: {disk.damage[0]}" for disk in disks if disk.damage)
+    advice = "Keep these directories: the recovery needs them." if awaits_recovery and intact else ""
+    return Finding("note", "given-up", f"group {gid}", text, (), evidence, advice=advice)
+
+
+def deeds(stage: Stage | None, abandoned: Sequence[Disk]) -> list[str]:
+    """Name the recorded acts by which the operator has accepted a loss."""
+    changes = []
+    if stage is not None:
+        changes = [f"the recovery in change {num}" for kind, num, _ in stage.repairs if kind == "recovery"]
+        if stage.accepts_loss:
+            changes.append(f"change {stage.posted} with --accept-loss")
+    return changes + [f"giving up {disk.label}" for disk in abandoned]
+
+
+def accepted_loss(deeds: Sequence[str], keys: LostKeys, *, over_network: bool) -> Finding:
+    """Report an accepted loss, and its size if that is known."""
+    text = f"a loss was accepted by {listed(deeds) or 'giving up a copy of a shard'}: "
+    if keys.total:
+        holders = named("group", keys.holders)
+        text += f"the cluster lacks writes of {counted(keys.total, 'key')}, which disks of {holders} have"
+    elif over_network:  # running peers cannot replay their logs for a caller
+        text += "the lost keys cannot be counted over the network, only from the peers' directories"
+    else:
+        text += (
+            "the directories at hand have 0 keys with writes that the cluster lacks, but lost ones may have had more"
+        )
+    advice = f"{LISTING} The note stays while a disk has these writes." if keys.total else ""
+    return Finding("note", "accepted-loss", TOGETHER, text, (), keys.limits, advice=advice)

@@ -1,8 +1,0 @@
-"""New files and directories that are made from a peer's.
-
-The modules run in the process that reads:
-
-    export   saves a peer to a file, imports such a file, and copies a peer
-    fit      checks that imported peers fit together
-    repair   copies what is readable of a damaged peer to a new directory
-"""

@@ -1,0 +1,381 @@
+"""Tests with the fixture `world`: a simulated network (`shardkv.tools.testkit.world`) for asynchronous tests.
+
+    async def test_x(world): ...
+
+Such a test, and its asynchronous fixtures, run inside of the world and not in an event loop of another plugin. To the
+others the test looks like one without `async`: so they leave it alone, whatever their settings and markers.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from itertools import zip_longest
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from shardkv.tools.pytest_plugin.items import command_words, is_ours, state_if_any, state_of, uses
+from shardkv.tools.pytest_plugin.options import given, second_name
+from shardkv.tools.pytest_plugin.real_and_sim import REMARKS
+
+if TYPE_CHECKING:
+    from shardkv.tools.pytest_plugin.network_page import Event
+    from shardkv.tools.testkit.world import World
+
+OTHER_MARKS = ("trio", "anyio", "asyncio")
+"""By these marks other plugins recognize their tests."""
+ON_TRIO = 'a test with `world` runs on Trio; only the programs of `world.host(..., backend="asyncio")` run on asyncio'
+REPEATS = f"it repeats the case for Trio: {ON_TRIO}"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
+    """Collect a test that runs in a world as one without `async`."""
+    if not inspect.iscoroutinefunction(obj) or not collector.istestfunction(obj, name):
+        return None
+    if not _may_get_our_world(collector, obj):
+        return None
+    owner = collector.cls or collector.obj  # pytest 6 collects methods from an object that it throws away
+    own = vars(owner).get(name)
+    plain = _plain(obj)
+    setattr(owner, name, plain)  # from where pytest takes it when the test runs
+    items = list(collector._genfunctions(name, plain))
+    if all(uses(item, "world") for item in items):
+        _skip_asyncio_twins(items)
+        return items
+    if own is None:  # its `world` is a parameter, so the test is none of ours
+        delattr(owner, name)
+    else:
+        setattr(owner, name, own)
+    return None
+
+
+def _backend_in(values: dict[str, Any]) -> object:
+    """Return the name of anyio's backend among a test's parameters, or None. The parameter may be a pair of the name and
+    options."""
+    backend = values.get("anyio_backend")
+    return backend[0] if isinstance(backend, tuple) and backend else backend
+
+
+def _skip_asyncio_twins(items: list[pytest.Function]) -> None:
+    """Skip the asyncio case that anyio generates for a simulated test, because it would only repeat the Trio case under a
+    wrong name.
+
+    A test that reads `anyio_backend` may pass it to a simulated host. Such a case runs, and counts as skipped only if it
+    passes without an asyncio host.
+    """
+    cases: dict[object, list[tuple[pytest.Function, list[int]]]] = {"trio": [], "asyncio": []}
+    for item in items:
+        params = item.callspec.params if hasattr(item, "callspec") else {}
+        if isinstance(backend := _backend_in(params), str) and backend in cases:
+            cases[backend].append((item, [id(value) for name, value in params.items() if name != "anyio_backend"]))
+    twins = [others for item, others in cases["trio"] if all(mark.name != "skip" for mark in item.own_markers)]
+    for item, others in cases["asyncio"]:
+        info = item._fixtureinfo
+        theirs = (found[-1] for name, found in info.name2fixturedefs.items() if not name.startswith("anyio_backend"))
+        read = {*info.argnames, *(name for fixture in theirs for name in fixture.argnames)}
+        if others in twins and any(name.startswith("anyio_backend") for name in read):
+            item._shardkv_has_trio_case = True  # type: ignore[attr-defined]
+        elif others in twins:
+            item.add_marker(pytest.mark.skip(reason=REPEATS))
+
+
+def _has_asyncio_host(item: pytest.Function) -> bool:
+    world = state_of(item).world
+    return world is not None and world._has_asyncio_host
+
+
+def _may_get_our_world(collector: Any, test: object) -> bool:
+    try:
+        info = collector.session._fixturemanager.getfixtureinfo(collector, test, collector.cls)
+        found = info.name2fixturedefs.get("world")
+    except (AttributeError, TypeError):  # a pytest with other private names must still run the tests of others
+        return False
+    return bool(found) and is_ours(found[-1])
+
+
+def _plain(test: Callable[..., Any]) -> Callable[..., Any]:
+    """The same test as a function that returns its coroutine."""
+
+    @functools.wraps(test)
+    def plain(*args: Any, **kwargs: Any) -> Any:
+        return test(*args, **kwargs)
+
+    marks, takes_backend = getattr(test, "pytestmark", []), "anyio_backend" in inspect.signature(test).parameters
+    plain.pytestmark = [  # type: ignore[attr-defined]
+        mark for mark in marks if mark.name not in OTHER_MARKS and (takes_backend or "anyio_backend" not in mark.args)
+    ]
+    plain._shardkv_in_world = True  # type: ignore[attr-defined]
+    plain._trio_test_runner_wrapped = True  # type: ignore[attr-defined]  # a mark of the whole module says "trio"
+    return plain
+
+
+def runs_in_world(node: object) -> bool:
+    """Whether this is an `async def` test that runs inside of its world."""
+    return isinstance(node, pytest.Function) and getattr(node.obj, "_shardkv_in_world", None) is True
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run the test in its world."""
+    __tracebackhide__ = True
+    if not runs_in_world(pyfuncitem):
+        return None
+    world: Any = pyfuncitem.funcargs["world"]
+    arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
+    world.run(_with_fixtures, world, pyfuncitem.obj, arguments)
+    return True
+
+
+@contextmanager
+def _without_asyncio_mark(item: Any) -> Iterator[None]:
+    """Hide a test's `asyncio` mark from pytest-asyncio while the block runs. That plugin warns if the mark of a class or
+    module reaches a test that it does not run. The mark is not removed, because `-m` still needs it."""
+    closest = item.get_closest_marker
+    item.get_closest_marker = lambda name, default=None: default if name == "asyncio" else closest(name, default)
+    try:
+        yield
+    finally:
+        del item.get_closest_marker
+
+
+def _remarks(item: pytest.Function) -> Iterator[str]:
+    world = state_of(item).world
+    for host in world.net.hosts.values() if world is not None else ():
+        yield from host.unhandled_errors()  # asyncio only logs them, so even a failed `assert` lets the test pass
+    if world is not None and not world.net._has_broken:
+        kinds = {fault.kind for fault in world.faults}
+        if idle := sorted(kinds & {"reset", "silent-links", "clogged-links"}):
+            yield f"the random faults {', '.join(idle)} have met no connection"
+    if _backend_in(item.funcargs or {}) == "asyncio" and not _has_asyncio_host(item):
+        yield f"`anyio_backend` says asyncio, but {ON_TRIO}"
+    yield from _remarks_on_fixtures(item)
+
+
+def _remarks_on_fixtures(item: pytest.Function) -> Iterator[str]:
+    """Name the fixtures that have had no effect on the test's world."""
+    import trio
+
+    outside = "runs outside of the world, on the real network and clock"
+    values = item.funcargs or {}
+    used = set(_needed_by(values.get(name) for name in item._fixtureinfo.argnames))
+    for name, found in item._fixtureinfo.name2fixturedefs.items():
+        func, value = found[-1].func, values.get(name)
+        if isinstance(value, _Later):
+            if value not in used:
+                yield f"the fixture `{name}` has not run: in a world, an async fixture must be an argument of the test"
+        elif isinstance(value, trio.abc.Clock):
+            yield f"the world ignores the clock `{name}`: it has its own virtual time, which `trio.sleep` advances"
+        elif _is_async(inspect.unwrap(func)) and getattr(func, "_force_asyncio_fixture", False):
+            yield f"the fixture `{name}` of pytest-asyncio {outside}"
+        elif _is_async(func) and "anyio_backend" in item.fixturenames:
+            yield f"the fixture `{name}` of anyio {outside}"
+
+
+def _needed_by(values: Iterable[object]) -> Iterator[_Later]:
+    """Yield the fixtures that the world makes to get these values."""
+    for value in values:
+        if isinstance(value, _Later):
+            yield value
+            yield from _needed_by(value.arguments.values())
+
+
+def _is_async(func: object) -> bool:
+    return inspect.iscoroutinefunction(func) or inspect.isasyncgenfunction(func)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[None, Any, None]:
+    """Attach the remarks about a simulated test to its report, for the summary. They are not warnings, because a warning
+    would fail suites that have passed so far."""
+    outcome = yield
+    if call.when != "call" or outcome.excinfo is not None or not runs_in_world(item):
+        return
+    report = outcome.get_result()
+    if report.passed and hasattr(item, "_shardkv_has_trio_case") and not _has_asyncio_host(item):
+        report.outcome, report.longrepr = "skipped", (item.location[0], (item.location[1] or 0) + 1, REPEATS)
+    elif remarks := list(_remarks(item)):
+        setattr(report, REMARKS, remarks)
+
+
+# --- what happened -------------------------------------------------------------------------------------------------------
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+    """Write down what happens in the world of a test, and compare it with a second run, if these options are given."""
+    world = state.world if (state := state_if_any(item)) and state.reported else None
+    twice, file = given(item.config, "--sim-twice"), given(item.config, "--sim-events")
+    events: list[Event] = []
+    if world is not None and (twice or file):
+        world._trace.log = lambda *event: events.append(event)
+    with _without_asyncio_mark(item) if runs_in_world(item) else nullcontext():
+        outcome = yield
+    if world is None:
+        return
+    try:
+        if file:
+            _write_events(Path(file), item.name, world, events)
+        if twice and outcome.excinfo is None:
+            _compare([_event_text(*event) for event in events], _play_again(item, world.seed))
+    except (OSError, pytest.fail.Exception) as error:
+        if not hasattr(outcome, "force_exception"):  # before pluggy 1.1
+            raise
+        outcome.force_exception(error)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
+    """Note a test's fixtures before anyio wraps them. Forget its world when all is over: it takes memory."""
+    if isinstance(item, pytest.Function) and runs_in_world(item):
+        fixtures = (fixture for found in item._fixtureinfo.name2fixturedefs.values() for fixture in found)
+        vars(item)["_shardkv_fixtures"] = {fixture: (fixture.func, fixture.argnames) for fixture in fixtures}
+    yield
+    if (state := state_if_any(item)) is not None:
+        state.world = state.play = state.cluster_run = None
+
+
+def _write_events(file: Path, test: str, world: World, events: list[Event]) -> None:
+    from shardkv.user_files import write_private
+
+    if file.suffix == ".html":
+        from shardkv.tools.pytest_plugin.network_page import page
+
+        write_private(file, page(test, world, events))
+    else:
+        write_private(file, "".join(f"{_event_text(*event)}\n" for event in events))
+
+
+def _event_text(kind: str, now: float, source: str, target: str, data: bytes) -> str:
+    return f"{now:.9f} s  {source} -> {target}: {kind} {data.decode()}".rstrip() if target else f"{now:.9f} s  {source}"
+
+
+def _play_again(item: pytest.Item, seed: int) -> list[str]:
+    """The events of the same test in another process, where strings have other hashes."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
+    with TemporaryDirectory() as folder:
+        file = Path(folder, "events")
+        words = command_words(item, seed, str(state_of(item).play or "") or "none")  # this play, not a whole sweep
+        command = [sys.executable, "-m", *words, second_name("--sim-events"), str(file)]
+        command.append(f"--basetemp={folder}/tmp")  # or each such run displaces the kept files of an earlier one
+        done = subprocess.run(
+            command, cwd=item.config.invocation_params.dir, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
+        if not file.exists():
+            pytest.fail(f"the test was not played again: {done.stdout.decode()}", pytrace=False)
+        return file.read_text().splitlines()
+
+
+def _compare(here: list[str], there: list[str]) -> None:
+    for number, (one, other) in enumerate(zip_longest(here, there, fillvalue="nothing"), 1):
+        if one != other:
+            pytest.fail(
+                f"The same seed plays differently in another process. The first event that differs is number {number}:\n"
+                f"  here:   {one}\n  there:  {other}\n"
+                "The program depends on something that no seed controls: the order of a set, for example, or an `id()`.",
+                pytrace=False,
+            )
+
+
+# --- asynchronous fixtures -----------------------------------------------------------------------------------------------
+
+
+class _Later:
+    """The value of a fixture that is made inside of the world."""
+
+    def __init__(self, func: Callable[..., Any], arguments: dict[str, Any]) -> None:
+        self.func = func
+        self.arguments = arguments
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Any:
+    """Keep a fixture for later if it is asynchronous, or needs one that is."""
+    if not runs_in_world(request.node):
+        return None
+    func, names = _function_of(fixturedef, request)
+    arguments = {name: request.getfixturevalue(name) for name in names}
+    if (fixturedef.argname, getattr(func, "__module__", "")) == ("nursery", "pytest_trio.plugin"):
+        func, arguments = _nursery, {}
+    if not _is_async(func) and not any(isinstance(value, _Later) for value in arguments.values()):
+        return None
+    later = _Later(func, arguments)
+    fixturedef.cached_result = (later, fixturedef.cache_key(request), None)
+    return later
+
+
+def _function_of(fixturedef: pytest.FixtureDef[Any], request: Any) -> tuple[Callable[..., Any], Sequence[str]]:
+    """Return a fixture's function, and the names of its arguments.
+
+    anyio's plugin wraps async fixtures to run them in its own loop. On Trio that loop would keep the world from starting, so
+    the fixture is unwrapped.
+    """
+    current = fixturedef.func, fixturedef.argnames
+    is_wrapped = getattr(fixturedef.func, "__module__", "") == "anyio.pytest_plugin"
+    if is_wrapped and _backend_in({"anyio_backend": request.getfixturevalue("anyio_backend")}) == "trio":
+        return getattr(request.node, "_shardkv_fixtures", {}).get(fixturedef) or current
+    return current
+
+
+async def _nursery() -> AsyncIterator[Any]:
+    """In place of pytest-trio's fixture, which only its own runner can make."""
+    import trio
+
+    async with trio.open_nursery() as nursery:
+        yield nursery
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def _torn_down(fixture: Any) -> AsyncIterator[Any]:
+    """As pytest does, keep the test's failure from the fixture, so that its code after `yield` runs."""
+    __tracebackhide__ = True
+    import trio
+
+    failure = None
+    try:
+        async with AsyncExitStack() as stack:
+            is_async = hasattr(fixture, "__aenter__")
+            value = await stack.enter_async_context(fixture) if is_async else stack.enter_context(fixture)
+            try:
+                yield value
+            except BaseException as error:  # tidy: pytest's outcomes are no `Exception`; all are raised again
+                if BaseExceptionGroup("", [error]).subgroup((trio.Cancelled, KeyboardInterrupt, GeneratorExit)):
+                    raise
+                failure = error
+    finally:
+        if failure is not None:
+            raise failure
+
+
+async def _with_fixtures(world: World, test: Callable[..., Any], arguments: dict[str, Any]) -> None:
+    """Make what was kept for later, run the test, and take the fixtures down."""
+    __tracebackhide__ = True
+    made: dict[_Later, Any] = {}
+
+    async def value(later: Any) -> Any:
+        if not isinstance(later, _Later):
+            return later
+        if later not in made or later.func is _nursery:  # each user has a nursery of its own
+            func, kwargs = later.func, {name: await value(argument) for name, argument in later.arguments.items()}
+            if inspect.isasyncgenfunction(func):
+                made[later] = await stack.enter_async_context(_torn_down(asynccontextmanager(func)(**kwargs)))
+            elif inspect.isgeneratorfunction(func):
+                made[later] = await stack.enter_async_context(_torn_down(contextmanager(func)(**kwargs)))
+            else:
+                found = func(**kwargs)
+                made[later] = await found if inspect.isawaitable(found) else found
+        return made[later]
+
+    async with AsyncExitStack() as stack:
+        await test(**{name: await value(argument) for name, argument in arguments.items()})
+        await world._let_hosts_react()  # before the fixtures take down what the hosts use

@@ -1,0 +1,157 @@
+"""The machines of a cluster of real peers, as its operator has them: those in use, and old ones that may boot again.
+
+Every peer gets a host that no other has had, except a new controller that takes the address of an old one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from itertools import count
+from random import Random
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.ctrler.api import ControllerClient
+from shardkv.ctrler.first_change import renewed_incarnation
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.places import peer_name
+from shardkv.raftlog.codec import unpack_log_id
+from shardkv.raftlog.refusals import TOO_FEW
+from shardkv.raftlog.storage import SlotReadTxn, read_slot
+from shardkv.raftlog.types import LEVEL, Member, Membership
+from shardkv.store.engine import CannotOpen
+from shardkv.store.memory_engine import MemoryEngine
+from shardkv.tools.inspect.disk.peer_directory import View
+from shardkv.tools.recovery.copies import Source, survivor
+from shardkv.tools.simulate.phases.members import MembersBroken
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Method
+from shardkv.wire.replies import code_in, reason_in
+
+LOOK_S = 0.05
+
+
+def copy_of(group: SimGroup, peer: int, shards: int, stack: ExitStack) -> Source:
+    """What `shardkv recover` gets from a copy of a peer's disk as it is now. Valid until `stack` is closed."""
+    world, machine, name = group._world, GroupMachine(shards), group.names[peer]
+    log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
+    state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
+    return survivor(stack, group._gid, peer, View(log, meta, state, machine), lambda: world._wall_ms(name))
+
+
+class Site:
+    """A new cluster in the world of `beside`. `cluster` has the controllers of today, and all groups that there have been."""
+
+    def __init__(
+        self, beside: SimCluster, rng: Random, cluster: SimCluster | None = None, first_machine: int = 1
+    ) -> None:
+        self.world = beside._world
+        self._rng = rng
+        self._machines = count(first_machine)
+        self.cluster = cluster or SimCluster(
+            self.world, replicas=rng.choice((1, 3, 3)), shards=rng.choice((2, 4)), service=True
+        )
+        self.cluster._hosts = beside._hosts
+        self.lost: set[int] = set()
+        """The groups that have lost their majority for good."""
+        self.old: list[tuple[SimGroup, list[int]]] = []
+        """Groups that are no longer wanted, each with those of its peers that still have their machines."""
+        self._rpc = self.world.net.rpc(self.cluster._client_host("operator"))
+        self._place(self.controllers).start()
+
+    @property
+    def controllers(self) -> SimGroup:
+        """Those of today."""
+        return self.cluster.group(0)
+
+    def living(self) -> list[int]:
+        """The shard groups that are not lost, members of the configuration or not."""
+        return sorted(self.cluster._groups.keys() - self.lost)
+
+    def control(self) -> ControllerClient:
+        """What a command has that the operator runs now."""
+        return ControllerClient(self._rpc, self.controllers._addresses, self._rng)
+
+    def addresses(self, gids: Sequence[int]) -> dict[int, dict[str, str]]:
+        """As in `cluster.toml`."""
+        groups = map(self.cluster.group, gids)
+        return {g._gid: dict(zip((peer_name(g._gid, n) for n in g.names), g._addresses, strict=True)) for g in groups}
+
+    # --- groups ------------------------------------------------------------------------------------------------------
+
+    def _host(self, gid: int, peer: int) -> str:
+        return f"{peer_name(gid, peer)}-m{next(self._machines)}"
+
+    def _place(self, group: SimGroup) -> SimGroup:
+        group.names = {peer: self._host(group._gid, peer) for peer in group.names}
+        group._watched = False  # the first cluster of the world has had the same numbers
+        group._controllers = self.controllers._addresses
+        return group
+
+    def add_group(self) -> int:
+        """Start a group with the next number, and return that."""
+        gid = len(self.cluster._groups) + 1
+        self._place(self.cluster.group(gid)).start()
+        return gid
+
+    def renew(self, kept: int, least: int = 0) -> None:
+        """The controllers are lost: start new ones, of which so many have old addresses. Their incarnations are `least` or
+        greater. The other peers get their list."""
+        cluster, old = self.cluster, self.controllers
+        old.crash()
+        new = cluster.store = self._place(SimGroup(self.world, 0, 3, KvMachine, service=cluster._serve, level=LEVEL))
+        cluster._renewed = True
+        emptied = self._rng.sample(sorted(old.names), min(kept, len(old.names)))
+        for peer, before in zip(self._rng.sample(sorted(new.names), 3), emptied, strict=False):
+            new.names[peer] = old.names[before]
+            for kind in ("log", "state"):
+                self.world._disks.pop((old.names[before], kind), None)
+        self.old.append((old, sorted(old.names.keys() - emptied)))
+        new._incarnations = {peer: renewed_incarnation(least + self._rng.getrandbits(60)) for peer in new.names}
+        new._membership = Membership(tuple(Member(*one) for one in new._incarnations.items()), level=LEVEL)
+        new._controllers = new._addresses
+        new.start()
+        for group in map(cluster.group, self.living()):
+            if set(group._controllers) != set(new._addresses):
+                group._controllers, up = new._addresses, sorted(group.peers)
+                group.crash()
+                group.start(*up)
+
+    def boot(self, group: SimGroup, peers: Sequence[int]) -> None:
+        """Old machines are switched on, and their service manager starts what they have."""
+        for peer in peers:
+            with suppress(CannotOpen):  # it knows that it was given up
+                group.start(peer)
+
+    # --- members -----------------------------------------------------------------------------------------------------
+
+    async def _ask(self, group: SimGroup, method: Method, *args: int) -> list[object]:
+        while True:
+            caller = GroupCaller(self._rpc, group._gid, group._addresses, rng=self._rng)
+            reply = await caller.call(method, list(args), deadline_s=None, late_s=1.0)
+            if code_in(reply) is Code.OK:
+                return reply
+            if TOO_FEW not in reason_in(reply):
+                raise MembersBroken(f"group {group._gid} refuses {method.name} {args}: {reason_in(reply)}")
+            await trio.sleep(0.1)
+
+    async def exchange_a_peer(self, group: SimGroup, like: int | None = None) -> str:
+        """Add a peer on a new machine, and then remove the oldest. It gets the incarnation of the member `like`, or else of
+        that one. Returns the new address."""
+        oldest, peer = min(group.names), max(group.names) + 1
+        incarnation = group._incarnations[oldest if like is None else like]  # it must be near to that of a member
+        reply = await self._ask(group, Method.PEER_ADD, peer, incarnation)
+        group.names[peer], group._incarnations[peer] = self._host(group._gid, peer), incarnation
+        group._controllers = group._controllers if group._gid else group._addresses
+        group._succeed(peer, unpack_log_id(reply[1]))
+        while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
+            await trio.sleep(LOOK_S)
+        await self._ask(group, Method.PEER_REMOVE, oldest)
+        group.crash(oldest)
+        del group.names[oldest]
+        return group._addresses[-1]

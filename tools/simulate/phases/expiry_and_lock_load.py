@@ -1,0 +1,150 @@
+"""The last phases of some worlds: everyday load without faults of peers. Many keys expire, or many clients want one lock.
+
+Each has a cluster of its own, with healthy disks and a reliable network. So nothing but the load explains a wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import count, pairwise
+from math import inf
+from random import Random
+
+import trio
+
+from shardkv.client.api import Client
+from shardkv.errors import LockHeld
+from shardkv.machine import versioned
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import scope_of
+from shardkv.store.records import u64
+from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import NetConditions
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
+
+FIRST_GID = 75
+BATCH, BATCHES = 2000, 4
+"""A cache is filled by so many calls of `put_many`, with so many keys each."""
+SLOWER_DISK = DiskConditions(commit_s=(0.03, 0.04))
+"""Work takes no virtual time. With fast disks the whole cache would be filled before the second EXPIRE is due."""
+LOST_WAITERS_S = 2.2
+"""All waiters that are gone may delay the others by this much."""
+TURNS = 3
+
+
+class LoadBroken(AssertionError):
+    """Expired rows pile up, or a lock is unfair or stays unused."""
+
+
+def _require(holds: bool, text: str) -> None:
+    if not holds:
+        raise LoadBroken(text)
+
+
+def backlog(group: SimGroup, peer: int) -> int:
+    """How many expired rows a peer stores."""
+    node, machine = group.peers[peer].node, group.peers[peer].machine
+    assert isinstance(machine, VersionedMachine)
+    rows = 0
+    for shard, record in enumerate(machine.records(node.view, slice(None))):
+        scope = scope_of(shard, record)
+        rows += sum(1 for _ in node.view.scan(versioned.EXPIRY, scope, scope + u64(record.time_ms + 1)))
+    return rows
+
+
+async def _mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
+    """One client fills a cache as fast as it can. Meanwhile the lock of a dead holder expires."""
+    cache, leader = cluster.client(), await group.wait_leader(inf)
+    state, name = group.peers[leader].node.core.state, f"job{rng.randrange(100)}"
+    term, ttl_s = state.term, rng.uniform(0.02, 0.2)
+
+    async def stand_by() -> None:
+        with trio.move_on_after(ttl_s + 1) as scope:
+            async with cluster.client().lock(name, ttl=30):
+                pass
+        _require(not scope.cancelled_caught, "a lock expired a second ago, and its first waiter still waits")
+
+    await cache.put(name, b"a dead holder", ttl=ttl_s)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stand_by)
+        for batch in range(BATCHES):
+            await cache.put_many({f"{batch}/{number}": b"" for number in range(BATCH)}, ttl=0.001, check=True)
+            rows = backlog(group, leader)
+            _require(rows <= 2 * BATCH, f"{rows} of {(batch + 1) * BATCH} rows have expired and are still stored")
+    await trio.sleep(2)
+    _require(not any(backlog(group, peer) for peer in group.peers), "expired rows stay although nobody writes")
+    _require(state.term == term, "mass expiry has caused an election")
+
+
+async def _busy_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
+    """Clients at different distances queue for a lock, and ask again after each turn. Some are cut off or cancelled first."""
+    net = cluster._world.net
+    fates = ["stays"] * rng.randint(3, 5) + rng.choices(("is cut off", "is cancelled"), k=rng.randint(0, 4))
+    rng.shuffle(fates)
+    turns: list[tuple[int, float]] = []
+
+    async def work(number: int, kv: Client, scope: trio.CancelScope) -> None:
+        with scope:
+            for _ in range(TURNS):
+                async with kv.lock("busy", ttl=30):
+                    turns.append((number, trio.current_time()))
+                    await trio.sleep(0.05)  # by then the last holder has its new place
+        if len(turns) == TURNS * fates.count("stays"):
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery, cluster.client().lock("busy", ttl=30):
+        for number, fate in enumerate(fates):
+            host, scope, far = cluster._client_host(), trio.CancelScope(), NetConditions(delay_s=(0.005, 0.01))
+            if rng.random() < 0.4:
+                net.links.update({(host.name, peer): far for peer in group.names.values()})
+            kv = cluster.client(host)
+            with suppress(LockHeld):  # such a call goes past the queue, so only the key keeps it out
+                await kv.lock("busy", ttl=30, deadline_s=0).acquire()
+                raise LoadBroken("a client got a lock that another one holds")
+            nursery.start_soon(work, number, kv, scope)
+            await trio.sleep(0.05)
+            if fate == "is cut off":
+                net.isolate(host.name)
+            if fate != "stays":
+                scope.cancel()
+        released = trio.current_time()
+    order, wanted = [number for number, _ in turns], [number for number, fate in enumerate(fates) if fate == "stays"]
+    _require(order == wanted * TURNS, f"waiters came in the order {wanted}, and got the lock in the order {order}")
+    unused_s = sum(max(later - at - 0.2, 0) for at, later in pairwise([released, *(at for _, at in turns)]))
+    allowed_s = LOST_WAITERS_S if "is cut off" in fates else 0  # tidy: a name in a list
+    _require(unused_s <= allowed_s, f"a lock was unused for {unused_s:.1f} s, with the waiters {fates}")
+
+
+MASS_EXPIRY, BUSY_LOCK = "many keys expire", "many clients wait for a lock"
+LOADS: dict[str, tuple[Callable[[SimCluster, SimGroup, Random], Awaitable[None]], float]] = {
+    MASS_EXPIRY: (_mass_expiry, 0.1),
+    BUSY_LOCK: (_busy_lock, 0.4),
+}
+"""Each with the probability that a world has it."""
+
+
+def loads_of(shape: Shape) -> list[str]:
+    """The loads of a world. Worlds over TCP cost enough without one."""
+    drawn = [what for what, (_, share) in LOADS.items() if sub_rng(shape.seed, "trait", what).random() < share]
+    return [] if shape.tcp else drawn
+
+
+async def play_load(world: SimWorld, what: str, hosts: count[int]) -> None:
+    """Play a load, in a world whose network is reliable. `hosts` numbers its clients. Raises `LoadBroken`."""
+    rng, gid = world.rng(what), FIRST_GID + list(LOADS).index(what)
+    world._disk_conditions = SLOWER_DISK if what == MASS_EXPIRY else DiskConditions()
+    cluster = SimCluster(world, store="kvsrv", replicas=rng.choice((1, 3)), shards=rng.choice((1, 4, 12)))
+    cluster._hosts = hosts
+    cluster.store.names = {0: f"{cluster.store.names[0]}-of-{gid}"}
+    cluster.store.start()
+    group = cluster.start_group(gid)
+    await cluster._controller().controller.init_config({gid: cluster._servers(gid)})
+    try:
+        await LOADS[what][0](cluster, group, rng)
+    finally:  # a dead peer is also why a load does not end
+        for _, error in group._died:
+            raise error

@@ -1,0 +1,240 @@
+"""The last phases of some worlds: drills with links and disks that only half work.
+
+Each has a group of its own, with fast disks and a reliable network. So nothing else explains an election, a copy or a wait.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from itertools import permutations
+from random import Random
+
+import trio
+
+from shardkv.client.api import make_group_client
+from shardkv.errors import KvError, Unavailable
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.raftlog.limits import NodeLimits
+from shardkv.raftlog.member_changes import add_member
+from shardkv.raftlog.state import Leader
+from shardkv.raftlog.types import LEVEL, LogId, Member
+from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
+
+FIRST_GID = 90
+MOST_TIMES = 1.3
+"""A slow link may carry so many times the data."""
+SHORT_LOG = NodeLimits(log_bytes=100_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
+LITTLE_PENDING = NodeLimits(flush_bytes=20_000, pending_bytes=60_000)
+
+
+class ProgressBroken(AssertionError):
+    """A group has taken slow for lost or silent for alive, or has not gone on with the peers that were well."""
+
+
+class Stage:
+    """A new group, and a client of it."""
+
+    def __init__(self, world: SimWorld, gid: int, rng: Random, limits: NodeLimits) -> None:
+        self.world, self.rng = world, rng
+        leases = rng.random() < 0.4
+        self.group = SimGroup(
+            world, gid, rng.choice((3, 3, 5)), KvMachine, limits=limits, lease_reads=leases, level=LEVEL
+        )
+        self.client = world._host(f"client-of-{gid}")
+        self.kv = make_group_client(world.net.rpc(self.client), self.group._addresses, rng, gid=gid, deadline_s=None)
+
+    async def roles(self) -> tuple[int, list[int]]:
+        """The leader, and the other peers that are up, in any order. All have a write of this leader."""
+        await self.kv.put("small", b"")
+        await self.caught_up()
+        leader = await self.group.wait_leader(float("inf"))
+        others = sorted(self.group.peers.keys() - {leader})
+        return leader, self.rng.sample(others, len(others))
+
+    async def caught_up(self) -> None:
+        """Wait until all peers that are up have applied the same."""
+        peers = self.group.peers
+        await self.world._until(lambda: len({peer.node.rsm.applied for peer in peers.values()}) == 1, 0.05)
+
+    def term(self) -> int:
+        """The highest of its peers."""
+        return max(peer.node.core.state.term for peer in self.group.peers.values())
+
+    def links(self) -> list[tuple[str, str]]:
+        """All between the peers and the client."""
+        return list(permutations([*self.group.names.values(), self.client.name], 2))
+
+    def tcp(self) -> TcpNetwork:
+        """The network, for a drill that needs TCP."""
+        assert isinstance(self.world.net, TcpNetwork)
+        return self.world.net
+
+    async def add_learner(self) -> int:
+        """Start one more peer, and return its number."""
+        new, leader = len(self.group.names), await self.group.wait_leader(float("inf"))
+        at = await add_member(self.group.peers[leader].node, Member(new, 1))
+        assert isinstance(at, LogId), at
+        self.group._add(new, at)
+        return new
+
+    @asynccontextmanager
+    async def within(self, limit_s: float, what: str) -> AsyncIterator[None]:
+        """The block must end in this time, and no call in it may fail."""
+        try:
+            with trio.fail_after(limit_s):
+                yield
+        except (trio.TooSlowError, KvError) as error:
+            raise ProgressBroken(f"{what} in {limit_s:.0f} s: {error!r}") from None
+
+
+async def _narrow_links(stage: Stage) -> None:
+    """One item takes longer than any time-out, or many small ones do together. The group is busy or idle before."""
+    rng, kv, group, net = stage.rng, stage.kv, stage.group, stage.tcp()
+    bytes_per_s, count = rng.choice((125_000, 250_000)), rng.choice((1, 2, 4, 100))
+    data = {f"k{number}": rng.randbytes(4 * bytes_per_s // count) for number in range(count)}
+
+    async def write() -> None:
+        if count > 4 or rng.random() < 0.3:
+            await kv.put_many(data, check=True)
+        else:
+            for key, value in data.items():
+                await kv.put(key, value)
+        await stage.caught_up()
+
+    async def scan() -> None:
+        assert {row.key.decode(): row.value async for row in kv.scan(prefix="k")} == data
+
+    async def fill() -> None:
+        new = await stage.add_learner()
+        net._bandwidths.update({link: bytes_per_s for link in stage.links() if group.names[new] in link})
+        await stage.world._until(lambda: group.peers[new].node.core.state.membership.is_voter(new), 0.05)
+
+    _, others = await stage.roles()
+    term, size = stage.term(), 4 * bytes_per_s
+    spared = rng.choice(("", "", stage.client.name, group.names[others[0]]))
+    net._bandwidths.update({link: bytes_per_s for link in stage.links() if spared not in link})
+    for what, work in (("writes", write), ("a scan", scan), ("a new peer", fill)):
+        await trio.sleep(rng.choice((0.0, rng.uniform(1, 2))))
+        before: Counter[tuple[str, str]] = net.wire.net._carried.copy()
+        async with stage.within(20, f"no end of {what} of {size} bytes at {bytes_per_s} bytes a second"):
+            await work()
+        await trio.sleep(1)
+        if stage.term() != term:
+            raise ProgressBroken(f"an election for {what} at {bytes_per_s} bytes a second, though nothing was lost")
+        carried = net.wire.net._carried - before
+        if carried[link := max(stage.links(), key=lambda link: carried[link])] > MOST_TIMES * size:
+            raise ProgressBroken(f"{carried[link]} bytes went from {link[0]} to {link[1]} for {what} of {size} bytes")
+
+
+async def _swallowing(stage: Stage) -> None:
+    """All connections, or those to or from the leader. No kernel notices it."""
+    leader, _ = await stage.roles()
+    version = (await stage.kv.get("small")).version
+    end = stage.rng.choice((None, 0, 1))
+    for link in stage.links():
+        if end is None or link[end] == stage.group.names[leader]:
+            stage.tcp().wire.net._swallow(*link)
+    async with stage.within(25, "a write has not reached all peers after connections went silent"):
+        written = await stage.kv.put("small", b"after")
+        await stage.caught_up()
+    assert written == version + 1, f"a write on a silent connection made version {written} of version {version}"
+
+
+async def _two_snapshots(stage: Stage) -> None:
+    """The learner's disk is slow, and no majority can do without the voter."""
+    group = stage.group
+    leader, (away, *others) = await stage.roles()
+    group.crash(away)
+    for number in range(4):
+        await stage.kv.put(f"k{number}", bytes(270_000))
+    await trio.sleep(0.5)
+    learner = await stage.add_learner()
+    group.peers[learner].state.conditions = DiskConditions(commit_s=(3.0, 4.0))
+    role = group.peers[leader].node.core.state.role
+    assert isinstance(role, Leader)
+    await stage.world._until(lambda: role.progress[learner].snapshot_at is not None, 0.05)
+    group.start(away)
+    await stage.world._until(lambda: group.peers[away].node.core.state.leader == leader, 0.01)
+    group.crash(*others[: len(others) // 2 + 1])
+    async with stage.within(5, "a voter has got no snapshot beside that of a learner, so there was no write"):
+        await stage.kv.put("small", b"after")
+
+
+async def _short_of_space(stage: Stage) -> None:
+    """First it leads. Then so many others die that no majority can do without it, and one of them comes back."""
+    group, kv = stage.group, stage.kv
+    short, _ = await stage.roles()
+    group.peers[short].node.no_space = True
+    await trio.sleep(1)
+    async with stage.within(5, "a leader that is short of space has not handed over"):
+        _, others = await stage.roles()
+    dead = [peer for peer in others if peer != short][: len(group.names) // 2]
+    group.crash(*dead)
+    await trio.sleep(2)
+    with suppress(Unavailable):
+        await kv.put("new", b"", deadline_s=2)
+        raise ProgressBroken(f"a put was accepted, though peer {short} is short of space and {dead} are dead")
+    async with stage.within(5, "a group that is short of space has not deleted a key"):
+        await kv.delete("small")
+    group.start(dead[0])
+    await trio.sleep(2)
+    async with stage.within(5, "a majority has room again, but there was no write"):
+        await kv.put("new", b"")
+
+
+async def _slow_state(stage: Stage) -> None:
+    """Its log is as fast as ever. In a group of five, a follower has the same trouble."""
+    leader, others = await stage.roles()
+    for peer in [leader, *others][: len(stage.group.names) // 2]:
+        stage.group.peers[peer].state.conditions = DiskConditions(commit_s=(20.0, 25.0))
+    async with stage.within(12, "a leader with a slow state/ has not handed over to a peer that can write"):
+        for number in range(20):
+            await stage.kv.put(f"k{number}", bytes(10_000))
+
+
+Drill = Callable[[Stage], Awaitable[None]]
+
+ANYWHERE: dict[str, tuple[Drill, NodeLimits]] = {
+    "a voter and a learner need snapshots": (_two_snapshots, SHORT_LOG),
+    "a peer is short of space beside a dead one": (_short_of_space, NodeLimits()),
+    "only the state/ of a leader is slow": (_slow_state, LITTLE_PENDING),
+}
+OVER_TCP: dict[str, tuple[Drill, NodeLimits]] = {
+    "links have little bandwidth": (_narrow_links, SHORT_LOG),
+    "connections swallow their bytes": (_swallowing, NodeLimits()),
+}
+SHARE, TCP_SHARE = 0.3, 0.5
+"""The probability of each, in a world in which it is possible."""
+
+
+def half_working_of(shape: Shape) -> list[str]:
+    """The drills of a world."""
+    shares = dict.fromkeys(ANYWHERE, SHARE) | dict.fromkeys(OVER_TCP if shape.tcp else (), TCP_SHARE)
+    return [what for what, share in shares.items() if sub_rng(shape.seed, "trait", what).random() < share]
+
+
+async def play_half_working(world: SimWorld, what: str) -> None:
+    """Play a drill, in a world whose network is reliable. Raises `ProgressBroken`, and what has ended a peer."""
+    drills = ANYWHERE | OVER_TCP
+    drill, limits = drills[what]
+    await play_on_a_stage(world, FIRST_GID + list(drills).index(what), what, drill, limits)
+
+
+async def play_on_a_stage(world: SimWorld, gid: int, what: str, drill: Drill, limits: NodeLimits) -> None:
+    """Run one scripted fault scenario: start a new group `gid` with fast disks, play `drill` on it, and end the group.
+    `what` is the drill's name, from which its random choices are seeded."""
+    disks, world._disk_conditions = world._disk_conditions, DiskConditions()
+    stage = Stage(world, gid, world.rng(what), limits)
+    stage.group.start()
+    await drill(stage)
+    for _, error in stage.group._died:
+        raise error
+    stage.group.crash()
+    stage.client.alive = False
+    world._disk_conditions = disks

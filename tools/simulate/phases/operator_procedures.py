@@ -1,0 +1,310 @@
+"""The very last phase of some worlds: an operator's procedures meet each other, on a new cluster of real peers.
+
+Programs write all the time. In each round shards move and a group exchanges a peer, and in the middle of that something
+happens: controllers or groups are lost, and are rebuilt and recovered; old machines boot again; a second group gets a number
+that is in use. A recovery is given the copy with the longest log, so no acknowledged write may ever be lost.
+
+A write to old machines is lost only if their peers *and* the client miss the news. So each side has a check of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from itertools import product
+from random import Random
+
+import trio
+
+from shardkv.client.router import FRESH_S, Routing
+from shardkv.ctrler import api
+from shardkv.ctrler.recovery import OtherRecovery
+from shardkv.ctrler.refusals import says_silent
+from shardkv.errors import KvError, Maybe, Refused, Unavailable
+from shardkv.tools.recovery.copies import Source
+from shardkv.tools.recovery.recovery import NoMember, Recovery
+from shardkv.tools.simulate.duplicate_group import TwinAccepted, start_twin, twin_is_refused
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.phases.counter_clients import Program, connect
+from shardkv.tools.simulate.phases.deployment import LOOK_S, Site, copy_of
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE
+from shardkv.tools.testkit.sim_cluster.world import sub_rng
+
+SHARE = 0.5
+"""Of the worlds with real peers."""
+ROUNDS = 3
+PEER_HEARS_S = 10.0
+"""By then a peer of a group that was given up has ended, if it can reach a controller that knows: six seconds, after
+those that a dial needs which began during a cut."""
+CLIENT_HEARS_S = 2 * FRESH_S + 3.0
+"""By then a client that works knows a new peer: the peer reports itself, and the client looks every `FRESH_S`."""
+
+CONTROLLERS, GROUPS, BOTH = "the controllers are lost", "groups are lost", "groups are lost with the controllers"
+TWIN, RETURN, NOTHING = "a second group takes a number", "old machines boot again", "a peer is exchanged in peace"
+
+
+class OperationBroken(AssertionError):
+    """A procedure is refused for no reason, or the cluster has believed somebody that it must not."""
+
+
+def has_operations(shape: Shape) -> bool:
+    """Whether a world ends with them."""
+    return shape.tcp and sub_rng(shape.seed, "trait", "operations").random() < SHARE
+
+
+class Operations:
+    """Plays the phase. It ends the cluster of `nemesis`, and puts its own in that place."""
+
+    def __init__(self, nemesis: Nemesis, rng: Random) -> None:
+        self._nemesis = nemesis
+        self._world = world = nemesis.world
+        self._rng = rng
+        for host in sorted(world.net.hosts):
+            world.net.hosts[host]._crash_peer()
+            world.net.crash(host)
+        world._disk_conditions = DiskConditions()
+        self._site = site = Site(nemesis.cluster, rng)
+        nemesis.cluster, nemesis.gone = site.cluster, site.lost
+        self._rounds = rng.sample((CONTROLLERS, GROUPS, BOTH, BOTH, TWIN, NOTHING), ROUNDS)
+        self._programs: list[Program] = []
+        self._copies: dict[int, Source] = {}
+        self._stack = ExitStack()
+        self._twins: list[SimGroup] = []
+
+    def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
+        """What is to be done in turn, each with what is true afterwards."""
+        with self._stack:
+            yield "a cluster for the operator's procedures is set up", self._set_up
+            for what in self._rounds:
+                yield f"the operator is done after {what}", partial(self._beside_programs, self._round, what)
+                yield f"all programs work after {what}", self._all_work
+                if what in (CONTROLLERS, GROUPS, BOTH):
+                    yield f"{RETURN} and do no harm", partial(self._beside_programs, self._boot_the_old)
+                    yield f"all programs work after {RETURN}", self._all_work
+
+    async def _set_up(self) -> None:
+        site = self._site
+        gids = [site.add_group() for _ in range(2)]
+        await site.control().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
+        for _ in range(2):
+            await self._new_program(site.controllers._addresses).write_all()
+
+    def _new_program(self, controllers: Sequence[str]) -> Program:
+        name = f"program{len(self._programs)}"
+        self._programs.append(Program(name, connect(self._site.cluster, controllers, self._rng), self._world.rng(name)))
+        return self._programs[-1]
+
+    async def _beside_programs(self, work: Callable[..., Awaitable[None]], *args: object) -> None:
+        async with trio.open_nursery() as nursery:
+            for program in self._programs[:2]:
+                nursery.start_soon(program.run)
+            await work(*args)
+            nursery.cancel_scope.cancel()
+
+    # --- a round -----------------------------------------------------------------------------------------------------
+
+    async def _round(self, what: str) -> None:
+        site, rng = self._site, self._rng
+        lost = rng.sample(site.living(), rng.randint(1, len(site.living()))) if what in (GROUPS, BOTH) else []
+        renewed = what in (CONTROLLERS, BOTH)
+        changed = site.cluster.group(rng.choice((0, *site.living())))
+        if what == TWIN:
+            await self._twin()
+        moving, exchanging = trio.CancelScope(), trio.CancelScope()
+        async with trio.open_nursery() as nursery:
+            if what != NOTHING or rng.random() < 0.5:
+                nursery.start_soon(self._move_shards, moving)
+            nursery.start_soon(self._exchange, changed, exchanging, what in (NOTHING, TWIN))
+            await trio.sleep(rng.uniform(0, 1.5))
+            if lost or renewed:
+                moving.cancel()
+                if changed._gid in lost or (renewed and not changed._gid):
+                    exchanging.cancel()
+                await self._accident(lost, renewed)
+            moving.deadline = trio.current_time() + 1.0
+        self._nemesis.happened(f"operations: {what}")
+
+    async def _move_shards(self, scope: trio.CancelScope) -> None:
+        site, rng, control = self._site, self._rng, self._site.control()
+        with scope:
+            while True:
+                with suppress(KvError):
+                    config, gid = await control.query(), rng.choice(site.living())
+                    if gid not in config.groups:
+                        await control.join({gid: site.cluster._servers(gid)})
+                    elif len(config.groups) > 1 and rng.random() < 0.2:
+                        await control.leave([gid])
+                    else:
+                        await control.move(rng.randrange(len(config.shards)), gid)
+                await trio.sleep(rng.uniform(0, 0.3))
+
+    async def _exchange(self, group: SimGroup, scope: trio.CancelScope, peace: bool) -> None:
+        """In `peace` the programs must learn of the new peer, although none of their calls needs to fail."""
+        with scope:
+            await trio.sleep(self._rng.uniform(0, 1))
+            address = await self._site.exchange_a_peer(group)
+            self._nemesis.happened("operations: a peer is exchanged")
+            if not peace:
+                return
+            with trio.move_on_after(CLIENT_HEARS_S):
+                while not all(address in program.known() for program in self._programs[:2]):
+                    await trio.sleep(0.2)
+                return
+            if not group._gid or group._gid in (await self._site.control().query(deadline_s=None)).groups:
+                raise OperationBroken(f"a program that works has not heard of {address} in {CLIENT_HEARS_S:g} s")
+
+    async def _twin(self) -> None:
+        """It goes on running, also through later rounds."""
+        site = self._site
+        while (routing := await site.control().routing(deadline_s=None)).next is not None:
+            await trio.sleep(LOOK_S)
+        twin = start_twin(site.cluster, self._rng.choice(routing.current.shards), f"twin{len(self._twins)}")
+        self._twins.append(twin)
+        await twin_is_refused(site.cluster, twin)
+
+    # --- accidents ---------------------------------------------------------------------------------------------------
+
+    async def _accident(self, lost: Sequence[int], renewed: bool) -> None:
+        site, rng = self._site, self._rng
+        for group in map(site.cluster.group, lost):
+            group.crash()
+            copies = [copy_of(group, peer, site.cluster._shards, self._stack) for peer in self._formed(group)]
+            self._copies[group._gid] = max(copies, key=lambda copy: copy.last)
+            site.lost.add(group._gid)
+        if renewed:
+            self._wipe_the_given_up()
+            site.renew(kept=rng.choice((0, 1, 1, 1, 3)))
+        spare = [site.add_group()] if len(site.living()) < 2 else []
+        self._world.net.conditions = self._nemesis.shape.net
+        if renewed:
+            await self._join_is_refused(rng.choice(spare or site.living()))
+            await self._rebuild()
+        await self._recover()
+        self._world.net.conditions = RELIABLE
+        given_up = (await api.repairs(site.control(), None))[1]
+        site.old += [(group, sorted(group.names)) for group in map(site.cluster.group, lost) if group._gid in given_up]
+        for program in self._programs:
+            if not self._finds_its_way(program):
+                program.kv = connect(site.cluster, site.controllers._addresses, rng)
+
+    def _formed(self, group: SimGroup) -> list[int]:
+        return [peer for peer, name in sorted(group.names.items()) if (name, "state") in self._world._disks]
+
+    def _finds_its_way(self, program: Program) -> bool:
+        """Whether it knows anybody who knows the controllers. Otherwise the operator has to restart it."""
+        site, known = self._site, program.known()
+        return any(known & set(site.cluster.group(gid)._addresses) for gid in (0, *site.living()))
+
+    def _wipe_the_given_up(self) -> None:
+        """As the manual says: a rebuild forgets that they were given up."""
+        for group, _ in self._site.old:
+            if group._gid:
+                group.crash()
+        self._site.old = [(group, peers) for group, peers in self._site.old if not group._gid]
+
+    async def _join_is_refused(self, gid: int) -> None:
+        """The operator forgets the rebuild."""
+        with suppress(Refused):
+            await self._site.control().init({gid: self._site.cluster._servers(gid)}, deadline_s=None)
+            raise OperationBroken(f"renewed controllers let group {gid} join, and all keys look missing")
+
+    async def _rebuild(self) -> None:
+        site = self._site
+        while True:
+            groups, patience_s = site.addresses(sorted(site.cluster._groups)), self._rng.choice((0.3, 60.0, 60.0))
+            try:
+                await api.rebuild(site.control(), groups, sorted(site.lost), patience_s)
+                return
+            except Refused as refusal:
+                if not says_silent(str(refusal)):
+                    raise OperationBroken(f"the rebuild is refused: {refusal}") from refusal
+            except KvError:
+                continue
+
+    async def _recover(self) -> None:
+        """Until the controllers name no lost group. The command is sometimes killed, and run again."""
+        site, rng = self._site, self._rng
+        while True:
+            routing = await site.control().routing(deadline_s=None)
+            if not (lost := self._lost_in(routing)):
+                return
+            others = routing.current.groups.keys() - site.lost
+            to = [gid for gid in site.living() if gid not in routing.current.groups][:1]
+            copies = [self._copies[gid] for gid in lost]
+            recovery = Recovery(
+                site.control(), lost, copies, silence_s=0.1, wall_ms=partial(self._world._wall_ms, "operator")
+            )
+            with trio.move_on_after(rng.choice((rng.uniform(0, 1), 60.0))), suppress(Maybe, Unavailable):
+                try:
+                    if (plan := await recovery.plan()) is not None:
+                        await recovery.carry_out(plan, site.addresses(to if not others or rng.random() < 0.5 else []))
+                        self._nemesis.happened("operations: a group is recovered")
+                except OtherRecovery as other:  # right only if a lost group has joined or left meanwhile
+                    if list(other.first.lost) == lost:
+                        raise OperationBroken(f"the rerun of a recovery is refused: {other}") from other
+                    await site.control().cancel(other.first.id)
+                except Refused as refusal:
+                    if isinstance(refusal, NoMember):  # right only if that group's leave has ended meanwhile
+                        is_right = refusal.gid not in self._lost_in(await site.control().routing())
+                    else:  # an operator has only the message, too
+                        is_right = any(words in str(refusal) for words in ("again", "does not answer"))
+                    if not is_right:
+                        raise OperationBroken(f"the recovery of {lost} is refused: {refusal}") from refusal
+            await trio.sleep(0.1)
+
+    def _lost_in(self, routing: Routing) -> list[int]:
+        return sorted(self._site.lost & {*routing.current.groups, *(routing.next or routing.current).groups})
+
+    # --- old machines ------------------------------------------------------------------------------------------------
+
+    async def _boot_the_old(self) -> None:
+        """They all go on running. At first the old groups hear only the old controllers, so a program must save itself."""
+        site, rng = self._site, self._rng
+        present = site.controllers._addresses
+        given_up = [group for group, _ in site.old if group._gid]
+        names = [name for group in given_up for name in group.names.values()]
+        old = [one for group, _ in site.old if not group._gid for one in group._addresses if one not in present]
+        addresses = rng.sample(old, len(old))
+        addresses.insert(rng.choice((len(old), rng.randint(0, len(old)))), rng.choice(present))
+        with self._world.cut(product(names, site.controllers.names.values())):
+            for group, peers in site.old:
+                site.boot(group, peers)
+            await trio.sleep(2.0)
+            await self._new_program(addresses).write_all()
+        with trio.move_on_after(PEER_HEARS_S):
+            while self._deaf(given_up):
+                await trio.sleep(LOOK_S)
+        if deaf := self._deaf(given_up):
+            raise OperationBroken(f"{deaf} still run, although they were given up, and know a controller of today")
+        self._nemesis.happened(f"operations: {RETURN}")
+
+    def _deaf(self, groups: Sequence[SimGroup]) -> list[str]:
+        present = set(self._site.controllers._addresses)
+        peers = [peer for group in groups for peer in group.peers.values()]
+        return [peer.host.name for peer in peers if peer.replica and present & set(peer.replica.controllers())]
+
+    # --- the checks after each step ----------------------------------------------------------------------------------
+
+    async def _all_work(self) -> None:
+        """Each program writes its keys, and a new client finds them all."""
+        site = self._site
+        await self._recover()  # a join of a group that was then lost may have waited at the controllers
+        for program in self._programs[:2]:
+            await program.write_all()
+        kv = connect(site.cluster, site.controllers._addresses, self._rng)
+        for counter in (counter for program in self._programs for counter in program.counters):
+            while True:
+                with suppress(Unavailable):
+                    await counter.read(kv)
+                    break
+        routing = await site.control().routing(deadline_s=None)
+        for twin in self._twins:
+            if twin._gid in routing.current.groups and set(twin._addresses) & set(routing.addresses[twin._gid]):
+                raise TwinAccepted(f"the controllers send clients to a second group {twin._gid}")
+        for group in self._nemesis.groups():
+            if group._died:
+                raise OperationBroken(f"peers of group {group._gid} have ended: {group._died}")

@@ -1,0 +1,352 @@
+"""Drills in which a usual event comes at the worst moment. Random faults hit these moments once in hundreds of seeds.
+
+A drill has a small cluster of its own, without controller peers: those would finish a change before its moment has come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.ctrler.config_store import NEXT, ConfigStore
+from shardkv.errors import Maybe, Refused, VersionMismatch
+from shardkv.machine.shards import State
+from shardkv.raftlog.limits import NodeLimits
+from shardkv.raftlog.machine import Applied, OperationOutcome, plain
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.types import LEVEL
+from shardkv.tools.common.cuts import between
+from shardkv.tools.simulate.disk_rollback import OldCopy
+from shardkv.tools.simulate.faults import damaged_in_need
+from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, WatchedMachine
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.parameters import Shape, draw
+from shardkv.tools.simulate.phases.drills import (
+    THREE_GROUPS,
+    Scene,
+    cancel_a_waiting_change,
+    copy_wrong_pages,
+    create,
+    has,
+    has_shard,
+)
+from shardkv.tools.testkit.history.watch_and_lock_checks import Watcher, flood, replace_item
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.group import SimGroup
+from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Freeze, Method, Put, encode_command
+from shardkv.wire.replies import Versioned, code_in
+
+GIDS = 71, 72, 73
+"""No other group of a world has these numbers, so its `watch` can check these, too."""
+TTL_S = 1.0
+WAITING = 3
+
+
+async def _a_move(scene: Scene) -> tuple[int, int]:
+    move = await scene.prepare_move()
+    assert move is not None, "the cluster has two groups"
+    return move
+
+
+async def _roles(scene: Scene) -> tuple[SimGroup, int, int]:
+    """The group that has the drill's keys, its leader, and a follower."""
+    config, _ = await scene.controller.current()
+    group = scene.cluster.group(config.shards[config.shard_of("drill")])
+    leader = await group.wait_leader(float("inf"))
+    return group, leader, scene.rng.choice(sorted(group.peers.keys() - {leader}))
+
+
+def _nemesis(scene: Scene) -> Nemesis:
+    world = scene.cluster._world
+    return Nemesis(world, scene.cluster, draw(world.seed), [], [])
+
+
+async def cancel_after_the_install(scene: Scene) -> None:
+    """A controller dies when the target serves a shard, and its change is cancelled. The source must not serve it again."""
+    move = await _a_move(scene)
+    first, target = scene.cluster._controller(), scene.cluster.group(move[1])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(first.controller.move, *move)
+        await target._world._until(partial(has_shard, target, move[0], State.SERVING), 0.001)
+        first.host.alive = False
+        nursery.cancel_scope.cancel()
+    await scene.cluster.client().put("{drill}moved", RIGHT_VALUE)
+    assert await has(scene.cluster, "{drill}moved"), "the source answers a get, while the target takes puts"
+    await scene.controller.cancel()
+    await scene.controller.init_controller()
+    assert await has(scene.cluster, "drill")
+
+
+class _SlowPost:
+    """A `ConfigStore` whose first post of a change lasts until `meanwhile` is done. If the post `arrives`, its reply is
+    late. Otherwise it is lost, and a client without a session sends it again."""
+
+    def __init__(self, store: ConfigStore, meanwhile: Callable[[], Awaitable[None]], *, arrives: bool) -> None:
+        self._store = store
+        self._meanwhile = meanwhile
+        self._arrives = arrives
+        self._posted = False
+
+    async def get(self, key: str, *, newest: bool = True) -> Versioned:
+        """See `ConfigStore`."""
+        return await self._store.get(key, newest=newest)
+
+    async def put(self, key: str, value: bytes, version: int) -> int:
+        """See `ConfigStore`."""
+        if key != NEXT or self._posted:
+            return await self._store.put(key, value, version)
+        self._posted = True
+        if self._arrives:
+            version = await self._store.put(key, value, version)
+            await self._meanwhile()
+            return version
+        await self._meanwhile()
+        try:
+            return await self._store.put(key, value, version)
+        except VersionMismatch as error:
+            raise Maybe("the first attempt may have changed the version") from error
+
+
+async def overtake_a_controller(scene: Scene, *, arrives: bool) -> None:
+    """While a controller posts a move, another one moves the shard there and back. If the post has arrived, the groups
+    must refuse the late steps of the first. If not, it must notice that, and post again."""
+    shard, target = await _a_move(scene)
+    source = (await scene.controller.current())[0].shards[shard]
+
+    async def there_and_back() -> None:
+        if not arrives:
+            await scene.controller.move(shard, target)
+        await scene.controller.move(shard, source)
+
+    slow = scene.cluster._controller().controller
+    slow.records.store = _SlowPost(slow.records.store, there_and_back, arrives=arrives)
+    num = await slow.move(shard, target)
+    config, _ = await scene.controller.current()
+    assert config.shards[shard] == (source if arrives else target), (
+        f"a lost post counts as change {num}, and has moved nothing"
+    )
+    assert await has(scene.cluster, "drill")
+
+
+async def move_before_an_expiry(scene: Scene) -> None:
+    """A key moves, and nobody writes it again. It must expire at its new group."""
+    move, kv = await _a_move(scene), scene.cluster.client()
+    await kv.put("{drill}expires", b"", ttl=TTL_S)
+    await scene.controller.move(*move)
+    await trio.sleep(TTL_S + 0.5)
+    gone = False
+    with trio.move_on_after(1.0):
+        gone = await kv.get("{drill}expires", default=None) is None
+    assert gone, "a key that has moved does not expire"
+
+
+async def flood_behind_a_watcher(scene: Scene) -> None:
+    """While a watcher is away, a key changes, and then more others than a peer remembers. It must learn of that key."""
+    kv, watcher = scene.cluster.client(), Watcher()
+    for flooded in (False, True):
+        await replace_item(kv, scene.rng)
+        if flooded:
+            await flood(kv)
+        watcher.connect(kv)
+        await watcher.catch_up(kv)
+
+
+async def snapshot_before_a_flush(scene: Scene) -> None:
+    """A follower gets a snapshot while its last write is only in memory. Nothing of that may get into the new state."""
+    cluster = scene.cluster
+    group, number, other = await _roles(scene)
+    leader, follower = group.peers[number].node, group.peers[other]
+    node = follower.node
+
+    async def caught_up() -> None:
+        commit = leader.core.state.commit
+        await group._world._until(lambda: node.rsm.applied.index >= commit, 0.01)
+
+    await caught_up()
+    node.limits = replace(node.limits, flush_idle_s=60.0)
+    node.maintenance.due = None
+    await create(cluster, "{drill}before")
+    await caught_up()
+    with group._world.cut(between([follower.host.name], group.names.values())):
+        leader.limits = replace(leader.limits, log_bytes=1, keep_bytes=0)
+        await create(cluster, "{drill}after")
+        while leader.core.state.sendable_after <= node.core.state.log.last.index:
+            await trio.sleep(0.05)
+    await caught_up()
+    for peer in group.peers.values():
+        scene.ledger.hashed(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
+
+
+async def put_back_behind_a_write(scene: Scene) -> None:
+    """A follower starts from a copy of its disks that lacks a write. It must notice that, and be filled again."""
+    group, _, peer = await _roles(scene)
+    copy = OldCopy(_nemesis(scene), group, peer)
+    await create(scene.cluster, "drill")
+    await trio.sleep(group._config.heartbeat_s)
+    assert await copy.put_back(), "the peer was not put back"
+    await group._world._until(lambda: group.peers[peer].node.core.state.electable, 0.05)
+    copy.filled()
+
+
+async def damage_the_only_copy(scene: Scene) -> None:
+    """Only the leader and one follower have a write. The leader crashes, and the follower's entry is damaged."""
+    group, _, peer = await _roles(scene)
+    await create(scene.cluster, "{drill}before")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(damaged_in_need, _nemesis(scene), group, peer, 0.2)
+        await trio.sleep(0.01)
+        await create(scene.cluster, "drill")
+    assert await has(scene.cluster, "drill"), "a write is lost"
+
+
+async def freeze_as_a_write(scene: Scene) -> None:
+    """A client sends the freeze that the next change would send, to the leader that would take it. It must be refused."""
+    shard, target = await _a_move(scene)
+    config, _ = await scene.controller.current()
+    source, host = scene.cluster.group(config.shards[shard]), scene.cluster._client_host()
+    host.role = Role.WRITE
+    freeze = Freeze(shard, config.num + 1, target, scene.cluster._servers(target), level=LEVEL)
+    caller = GroupCaller(source._world.net.rpc(host), source._gid, source._addresses, rng=scene.rng)
+    reply = await caller.call(Method.WRITE, [0, 0, 0, 0, encode_command(freeze)], deadline_s=None)
+    is_refused = "is sent as MOVE" in str(reply)  # tidy: this tests the message
+    assert is_refused, f"group {source._gid} took a freeze as a write: {reply}"
+    assert await has(scene.cluster, "drill")
+
+
+async def write_before_the_last_leave(scene: Scene) -> None:
+    """All groups are empty when they are to leave, but a key is written before the change is posted. It must stay."""
+    slow = scene.cluster._controller().controller
+    slow.records.store = _SlowPost(slow.records.store, partial(create, scene.cluster, "drill"), arrives=False)
+    with suppress(Refused):
+        await slow.leave(scene.alive)
+    assert (await scene.controller.current())[0].groups, "the last group has left with a key"
+    assert await has(scene.cluster, "drill")
+
+
+async def lose_a_reply_before_a_move(scene: Scene) -> None:
+    """The source adds to a counter, and its reply is lost. The client sends it again to the target, which must know it."""
+    shard, target = await _a_move(scene)
+    source = scene.cluster.group((await scene.controller.current())[0].shards[shard])
+    host = scene.cluster._client_host()
+    kv, sums = scene.cluster.client(host), []
+
+    async def add() -> None:
+        sums.append(await kv.add("{drill}sum", 1))
+
+    await add()
+    async with trio.open_nursery() as nursery:
+        with source._world.cut((name, host.name) for name in source.names.values()):
+            nursery.start_soon(add)
+            await trio.sleep(0.1)
+            await scene.controller.move(shard, target)
+    assert sums == [1, 2], f"two additions of 1 gave {sums}"
+
+
+async def overwrite_waiting_writes(scene: Scene) -> None:
+    """Writes wait at a leader that is cut off. The next leader puts others in their place, whose replies are not theirs."""
+    group, old, _ = await _roles(scene)
+    node = group.peers[old].node
+    outcomes: list[OperationOutcome] = []
+    with group._world.cut(between([group.names[old]], group.names.values())):
+        for _ in range(WAITING):
+            node.submit(plain(encode_command(Put(b"{drill}lost", b"", None))), outcomes.append)
+            await trio.sleep(0.01)
+        for number in range(WAITING):
+            await create(scene.cluster, f"{{drill}}{number}")
+    await group._world._until(lambda: len(outcomes) == WAITING, 0.05)
+    assert not any(isinstance(one, Applied) for one in outcomes), (
+        f"writes that were overwritten got replies: {outcomes}"
+    )
+
+
+async def read_at_a_new_leader(scene: Scene) -> None:
+    """A leader is cut off when only it knows that a write is committed. The next one is asked before it knows that, too."""
+    group, old, _ = await _roles(scene)
+    await create(scene.cluster, "{drill}before")
+    world, written = group._world, trio.Event()
+    with ExitStack() as stack:
+
+        def cut(outcome: OperationOutcome) -> None:
+            stack.enter_context(world.cut(between([group.names[old]], group.names.values())))
+            written.set()
+
+        group.peers[old].node.submit(plain(encode_command(Put(b"drill", RIGHT_VALUE, 0))), cut)
+        await written.wait()
+        await world._until(lambda: bool({*group.leaders()} - {old}), 0.001)
+        new = max({*group.leaders()} - {old})
+        for peer in group.peers.values():
+            peer.log.conditions = DiskConditions(commit_s=(0.05, 0.05))
+        rpc = world.net.rpc(scene.cluster._client_host())
+        caller = GroupCaller(rpc, group._gid, [group._addresses[new]], rng=scene.rng)
+        reply = await caller.call(Method.GET, [b"drill"], deadline_s=None)
+    assert code_in(reply) is Code.OK, f"a new leader does not show an acknowledged write: {reply}"
+
+
+Moment = Callable[[Scene], Awaitable[object]]
+
+THREE_PEERS: dict[str, Moment] = {
+    "a snapshot comes before a flush": snapshot_before_a_flush,
+    "a follower is put back behind a write": put_back_behind_a_write,
+    "the only copy of a write is damaged": damage_the_only_copy,
+    "waiting writes are overwritten": overwrite_waiting_writes,
+    "a new leader is asked at once": read_at_a_new_leader,
+}
+"""The drills that need groups of three."""
+
+MOMENTS: dict[str, Moment] = {
+    "a change is cancelled after its install": cancel_after_the_install,
+    "a controller is overtaken after its post": partial(overtake_a_controller, arrives=True),
+    "a controller is overtaken before its post": partial(overtake_a_controller, arrives=False),
+    "a key expires after its move": move_before_an_expiry,
+    "a watcher returns after thousands of writes": flood_behind_a_watcher,
+    "a writer sends a freeze": freeze_as_a_write,
+    "wrong pages are copied without controller peers": copy_wrong_pages,
+    "a waiting change is cancelled without controller peers": cancel_a_waiting_change,
+    "a key is written while the last group leaves": write_before_the_last_leave,
+    "a reply is lost before a move": lose_a_reply_before_a_move,
+    **THREE_PEERS,
+    **THREE_GROUPS,
+}
+
+
+def moment_of(shape: Shape) -> str:
+    """The drill of a world, or "". Worlds over TCP cost enough without one."""
+    return "" if shape.tcp else sub_rng(shape.seed, "trait", "bad moment").choice(list(MOMENTS))
+
+
+async def play_moment(world: SimWorld, what: str, hosts: count[int], *, strict: bool = True) -> None:
+    """Play a drill, in a world whose network is reliable. `hosts` numbers its clients. See `Ledger` for `strict`."""
+    rng, ledger = world.rng("bad moment"), Ledger(exactly_once=True, strict=strict)
+    world._disk_conditions = DiskConditions()
+    cluster = SimCluster(
+        world,
+        store="kvsrv",
+        replicas=3 if what in THREE_PEERS else rng.choice((1, 1, 3)),
+        shards=rng.choice((1, 4)),
+        limits=NodeLimits(behind_bytes=0),
+        machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
+    )
+    cluster._hosts = hosts
+    gids = list(GIDS[: 3 if what in THREE_GROUPS else 2])
+    cluster.store.names = {0: f"{cluster.store.names[0]}-moment"}
+    cluster.store.start()
+    for gid in gids:
+        cluster.start_group(gid)
+    controller = cluster._controller().controller
+    await controller.init_config({gid: cluster._servers(gid) for gid in gids})
+    try:
+        played = await MOMENTS[what](Scene(cluster, controller, ledger, gids, rng))
+    finally:  # a dead peer is also why a drill does not end
+        for group in cluster._raft_groups():
+            for _, error in group._died:
+                raise error
+    assert played is not False, "the drill found nothing to do"

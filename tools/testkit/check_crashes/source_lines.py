@@ -1,0 +1,96 @@
+"""Puts the source lines that made file calls into the trace, so the calls of C libraries and children have a line too.
+
+Each mark stops the program for strace, so a line gets one only if it has made a call. To learn that without a system call,
+the fork maps the trace: the file is filled with zeros at first, and strace writes each call there before the call returns.
+"""
+
+from __future__ import annotations
+
+import mmap
+import re
+import sys
+import threading
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from shardkv.tools.testkit.check_crashes.functions import OUR_FILES
+from shardkv.tools.testkit.check_crashes.strace_parser import ANONYMOUS
+from shardkv.tools.testkit.world.base.user_code import Line, is_installed, is_tool
+
+
+def is_own(space: dict[str, Any], file: str) -> bool:
+    """Whether code with these globals is the user's."""
+    return not (is_tool(space.get("__name__") or "", file) or is_installed(file))
+
+
+@cache
+def _is_traced(module: str, file: str) -> bool:
+    # The hooks on buffered writes make named tuples. Tracing those would keep a hook's frame alive, and its file open.
+    return not (is_tool(module, file) or module.startswith("namedtuple_"))
+
+
+def _calls_the_program(file: str) -> bool:
+    return file.startswith(OUR_FILES) and file != f"{OUR_FILES}buffered.py"  # whose hooks the program calls
+
+
+def source_line(frame: FrameType | None, number: int) -> str:
+    """Return the source line to show for a file call that was made at line `number` of `frame`: the innermost line that
+    belongs neither to Python nor to a test tool. If that is in an installed package, the user's calling line is added."""
+    lines: list[Line] = []
+    while frame is not None and not _calls_the_program(frame.f_code.co_filename):
+        file = frame.f_code.co_filename
+        if is_own(frame.f_globals, file):
+            lines.append(Line(frame.f_code, number))
+            break
+        if not lines and not is_tool(frame.f_globals.get("__name__") or "", file):
+            lines.append(Line(frame.f_code, number))
+        if frame := frame.f_back:
+            number = frame.f_lineno
+    return ", from ".join(map(str, lines))
+
+
+def mark_lines(trace: Path, marks: int, mark: Callable[[str], None]) -> None:
+    """Mark lines from now on, in this thread and in new ones. `mark` writes to the descriptor `marks`.
+
+    A mark is a position in the trace and a line: the thread's calls from that position on were made by that line."""
+    with trace.open("rb") as file:
+        view = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    # A mark is no call, or two threads would mark each other's marks.
+    is_a_call = re.compile(rb"(?m)^\d+ +(?!write\(%d,|mmap\(.*%s)\w+\(" % (marks, ANONYMOUS))
+    by_profile = sys.gettrace() is not None  # coverage or a debugger has the more exact hook
+    install, frontier = sys.setprofile if by_profile else sys.settrace, 0
+
+    def end_of_trace() -> int:
+        nonlocal frontier
+        frontier = view.find(b"\0", frontier) % len(view)
+        return frontier
+
+    def start(*first: Any) -> Any:
+        position, marked, number = end_of_trace(), "", 0
+        latest: FrameType | None = None
+
+        def on_event(frame: FrameType, event: str, _: object) -> Any:
+            nonlocal position, marked, latest, number
+            if view[position]:
+                begin, position = position, end_of_trace()
+                if is_a_call.search(view, begin, position) and (line := source_line(latest, number)) not in (
+                    "",
+                    marked,
+                ):
+                    mark(f"{begin} {line}")
+                    marked = line
+            latest = frame.f_back if event == "return" else frame  # the caller's line goes on
+            number = latest.f_lineno if latest else 0
+            return on_event
+
+        def on_call(frame: FrameType, event: str, _: object) -> Any:
+            return on_event if _is_traced(frame.f_globals.get("__name__") or "", frame.f_code.co_filename) else None
+
+        install(hook := on_event if by_profile else on_call)
+        return hook(*first) if first else None
+
+    (threading.setprofile if by_profile else threading.settrace)(start)
+    start()

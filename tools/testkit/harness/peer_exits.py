@@ -1,0 +1,115 @@
+"""The exits of a real peer that the test has not ordered, and their causes, as the peer's log file shows them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from shardkv.tools.cluster.local import LAST_WORDS_S
+from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _event, last_error
+from shardkv.tools.inspect.cluster.event_log import TRACEBACK
+from shardkv.tools.testkit.harness.crash_points import STOPPED, crashed_at
+
+
+class PeerEnd(NamedTuple):
+    """One exit of a peer: when it happened and why.
+
+    `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test had
+    set.
+    """
+
+    time_ms: int
+    peer: str
+    why: str
+    traceback: str = ""
+    is_planned: bool = False
+
+
+class _Run(NamedTuple):
+    """The part of a peer's log file that one process wrote, from its start until the peer's next start.
+
+    `events` are the structured lines, and `text` the others, such as those of a traceback.
+
+    `after` and `upto` are byte offsets that match this part to a process that the test has started. When that process was
+    started, the file's size was above `after` and at most `upto`.
+    """
+
+    after: int
+    upto: int
+    events: list[dict[str, Any]]
+    text: list[str]
+
+
+def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], str]) -> Iterator[PeerEnd]:
+    """Read the log file of a real peer, and yield each exit that was not simply a kill or stop by the test.
+
+    `ended_by_test` says how the test has ended each process that it killed or stopped. All processes of one peer append
+    to the same log file, so a key identifies a process by the peer's name and the file's size when the process was
+    started.
+    """
+    if not process.log_file.exists():  # as for a peer that was never started
+        return
+    is_running, runs = _settled_runs(process)
+    # The last run of a running peer has no exit yet.
+    for run in runs[:-1] if is_running else runs:
+        orders = (
+            how for (name, at), how in ended_by_test.items() if name == process.name and run.after < at <= run.upto
+        )
+        ordered_end = next(orders, "")
+        last = {event["event"]: event for event in run.events}
+        time_ms = int(run.events[-1].get("time", 0))
+        # A peer logs "failpoint" before a planned crash, "error" before it exits with a message, and "stopped" at a clean
+        # end. It also logs tracebacks of tasks whose failure it survives. So a traceback is not the cause if the peer then
+        # stopped cleanly, or lived until the test killed it. But a stop by the test runs the peer's shutdown, in which a
+        # bug can still strike.
+        if "failpoint" in last:
+            yield PeerEnd(time_ms, process.name, crashed_at(last["failpoint"]["point"]), is_planned=True)
+        elif (text := _traceback(run)) and ordered_end in ("", STOPPED) and "stopped" not in last:
+            if run is runs[-1]:  # a traceback has no time of its own, but this one is the file's last write
+                time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6)
+            why = last_error(text)
+            # SIGINT leaves a traceback too, but is no bug.
+            is_signal = why.startswith("KeyboardInterrupt")  # tidy: Python's words
+            yield PeerEnd(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
+        elif "error" in last:
+            why = str(last["error"].get("text")).removeprefix(f"{process.name}: ")
+            yield PeerEnd(time_ms, process.name, f"it ended with an error: {why}")
+        elif not ordered_end:
+            why = "a command or a signal stopped it" if "stopped" in last else "something killed it after this event"
+            yield PeerEnd(time_ms, process.name, why)
+
+
+def _settled_runs(process: PeerProcess) -> tuple[bool, list[_Run]]:
+    """Return whether the peer runs, and the runs in its log file. After a traceback, give it `LAST_WORDS_S` to exit."""
+    until = time.monotonic() + LAST_WORDS_S
+    while True:
+        is_running = process.is_running()
+        runs = _runs(process.log_file.read_bytes())
+        seems_to_be_dying = is_running and runs and _traceback(runs[-1])
+        if not seems_to_be_dying or time.monotonic() >= until:
+            return is_running, runs
+        time.sleep(POLL_S)
+
+
+def _runs(log: bytes) -> list[_Run]:
+    runs: list[_Run] = []
+    offset = 0
+    for line in log.splitlines(keepends=True):
+        kind = (event := _event(line) or {}).get("event")
+        # This is the first event that each process logs.
+        if kind == "imported":
+            # -1, because the first process was started when the file's size was 0.
+            runs.append(_Run(runs[-1].upto if runs else -1, offset, [], []))
+        # Lines before the first start belong to no run.
+        if runs and kind is None:
+            runs[-1].text.append(line.decode(errors="replace"))
+        elif runs:
+            runs[-1].events.append(event)
+        offset += len(line)
+    return runs
+
+
+def _traceback(run: _Run) -> str:
+    text = "".join(run.text)
+    return text.rstrip() if TRACEBACK in text else ""

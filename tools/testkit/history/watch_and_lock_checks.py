@@ -1,0 +1,140 @@
+"""Clients that check watches and locks, for the simulation and for `shardkv chaos`. They use only the calls that users have.
+
+All their keys are in one shard. The watched ones begin with `PREFIX`.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import trio
+
+from shardkv import txn
+from shardkv.client.api import Client
+from shardkv.client.lock import Lock
+from shardkv.client.watch import Watch
+from shardkv.machine.watches import RECENT_KEYS
+from shardkv.wire.replies import Change
+from shardkv.wire.shard_copy import continues
+
+PREFIX = b"{r}"
+ITEM = PREFIX + b"a-"
+FLOOD_KEYS = 250
+
+
+class RecipeBroken(AssertionError):
+    """Something happened that must never happen. The text says what."""
+
+
+def require(holds: bool, text: str) -> None:
+    """Raise `RecipeBroken` unless this holds."""
+    if not holds:
+        raise RecipeBroken(text)
+
+
+async def replace_item(kv: Client, rng: Random) -> None:
+    """Replace the only key that begins with `ITEM` by one that never existed. So no later write hides a missed delete."""
+    head, new = await kv.get(PREFIX + b"head", default=None), ITEM + b"%d" % rng.getrandbits(60)
+    old = [] if head is None else [txn.delete(head.value)]
+    unchanged = txn.check(PREFIX + b"head", version=0 if head is None else head.version)
+    await kv.txn(txn.put(new, b""), *old, txn.put(PREFIX + b"head", new), when=[unchanged])
+
+
+async def flood(kv: Client) -> None:
+    """Make more changes than a peer remembers, of keys that nobody watches. That takes ten log entries."""
+    keys = [b"f%s%d" % (PREFIX, number) for number in range(FLOOD_KEYS)]
+    for _ in range(RECENT_KEYS // (2 * FLOOD_KEYS) + 1):
+        await kv.txn(*[txn.put(key, b"") for key in keys])
+        await kv.txn(*[txn.delete(key) for key in keys])
+
+
+class Watcher:
+    """A client that keeps a copy of the watched keys, and the position after each change."""
+
+    def __init__(self) -> None:
+        self.copy: dict[bytes, bytes] = {}
+        self.position = ""
+        self.resets = 0
+        self._watch: Watch | None = None
+        self._from_the_start = False
+        self._before_reset: dict[int, int] = {}
+
+    def connect(self, kv: Client) -> None:
+        """Go on at the kept position, as a new process would."""
+        self._watch = kv.watch(prefix=PREFIX, after=self.position)
+        self._from_the_start, self._before_reset = not self.position, {}
+
+    async def step(self) -> None:
+        """Take one change."""
+        assert self._watch is not None
+        change = await anext(self._watch)
+        if change.reset:
+            self.resets += 1
+            if self._from_the_start:
+                self._before_reset = self._before_reset or _numbers(self.position)
+        self._apply(change)
+        self.position = self._watch.position
+        if self._before_reset and (now := _numbers(self.position)):
+            before, self._before_reset = self._before_reset, {}
+            cancelled = not all(continues(before[shard], now[shard]) for shard in now)
+            require(cancelled, f"a watch was reset between {before} and {now}, though no move was cancelled")
+
+    def _apply(self, change: Change) -> None:
+        if change.reset:
+            self.copy.clear()
+        elif change.value is None:
+            self.copy.pop(change.key, None)
+        else:
+            self.copy[change.key] = change.value
+
+    async def catch_up(self, kv: Client) -> None:
+        """Return when the copy is what is stored."""
+        while {row.key: row.value async for row in kv.scan(prefix=PREFIX, deadline_s=None)} != self.copy:
+            with trio.move_on_after(0.5):
+                while True:
+                    await self.step()
+
+    async def follow(self, rng: Random) -> None:
+        """Take changes for ever, now and then slowly."""
+        while True:
+            await self.step()
+            # Within one answer the new item may come before the delete of the old one.
+            items = [key for key in self.copy if key.startswith(ITEM)]
+            require(len(items) <= 2 or not self._from_the_start, f"a watch has missed a delete: it has {items}")
+            if rng.random() < 0.03:
+                await trio.sleep(rng.uniform(0, 3))
+
+
+def _numbers(position: str) -> dict[int, int]:
+    """Return the change number of each shard, or {} while the present state is not complete."""
+    numbers = {int(shard): int(number) for shard, number in (item.split(":") for item in position.split(",") if item)}
+    return {} if (1 << 64) - 1 in numbers.values() else numbers
+
+
+class Holders:
+    """The holders of one lock. With `clocks_agree`, no peer's clock is wrong; only then does the lock never expire early."""
+
+    def __init__(self, clocks_agree: bool) -> None:
+        self._clocks_agree = clocks_agree
+        self._inside: list[Lock] = []
+        self._tokens: dict[int, int] = {}
+        """The version of each write under the lock, and the token of its holder."""
+
+    async def hold(self, kv: Client, lock: Lock, seconds: float) -> None:
+        """Take the lock, wait, and write under it. Raises the errors of these calls."""
+        async with lock:
+            token = lock.token
+            require(token > 0 and not lock.lost, "a block was entered without the lock")
+            require(lock not in self._inside, "two tasks are inside one lock object")
+            require(not (self._inside and self._clocks_agree), "two clients hold the lock")
+            self._inside.append(lock)
+            try:
+                await trio.sleep(seconds)
+                self._tokens[await kv.put(PREFIX + b"guarded", b"%d" % token, lock=lock)] = token
+            finally:
+                self._inside.remove(lock)
+
+    def check(self) -> None:
+        """Raise `RecipeBroken` unless the holders have written in the order of their tokens. Call it at the end."""
+        tokens = [token for _, token in sorted(self._tokens.items())]
+        require(tokens == sorted(tokens), f"an earlier holder of the lock wrote after a later one: {tokens[-20:]}")

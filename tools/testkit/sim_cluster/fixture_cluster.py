@@ -1,0 +1,73 @@
+"""The cluster of the fixture `shardkv_both` for the run on simulated peers."""
+
+from __future__ import annotations
+
+import time
+import traceback
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+from shardkv.store.errors import StoreError
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.testkit.harness.await_checks import WatchedClients
+from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED
+from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.harness.peer_exits import PeerEnd
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.directories import Copies
+from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
+from shardkv.tools.testkit.world import World
+
+
+class SimulatedHalf(WatchedClients, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
+    """A cluster among the hosts of `world`. The copies of its disks go into `folder`."""
+
+    def __init__(self, world: World, layout: Layout, faults: FaultLog, folder: Path) -> None:
+        inner = sim_world_of(world)
+        inner._faults = faults
+        super().__init__(
+            inner,
+            controllers=layout.ctrl_peers,
+            replicas=layout.replicas,
+            shards=layout.shards,
+            service=True,
+            lease_reads=layout.lease_reads,
+        )
+        self._copies = Copies(inner, folder)
+        self._layout = layout
+        self._peer_ends: list[PeerEnd] = []
+
+    @asynccontextmanager
+    async def _started(self) -> AsyncIterator[None]:
+        """Run the peers for the duration of the block."""
+        __tracebackhide__ = True
+        self._world._trace.log = partial(self._note_end, set())
+        try:
+            await self._begin(self._layout.groups, join=self._layout.join)
+            yield
+        finally:
+            self._world._trace.log = None
+            for group in self._raft_groups():
+                for alive in group.peers.values():
+                    alive.host._powered = True
+                group.crash()
+
+    def _note_end(self, seen: set[BaseException], kind: str, _: float, name: str, *rest: object) -> None:
+        """Listen to the trace of the peers, and record each crash that the test has not ordered directly.
+
+        Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer. `seen`
+        are the errors that were recorded before.
+        """
+        if kind != "crash" or (why := self._down().get(name)) in (None, KILLED, STOPPED, POWER_CUT):
+            return
+        died = [error for group in self._raft_groups() for peer, error in group._died if error not in seen]
+        seen.update(died)
+        bugs = (error for error in died if not isinstance(error, StoreError | OSError))
+        text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
+        self._peer_ends.append(PeerEnd(int(time.time() * 1000), name, str(why), text, is_planned=not died))
+
+    def _final_disks(self) -> AbstractContextManager[Path]:
+        """Copy the disks only for the duration of a block: a sweep would otherwise leave a copy for each of its runs."""
+        return self._copies.temporary(self._raft_groups())

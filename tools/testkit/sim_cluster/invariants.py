@@ -1,0 +1,399 @@
+"""Check each step of each simulated peer.
+
+After each call of a Raft core, its state, the change, and its agreement with the other peers of the group are
+checked. Whenever a peer promises something in a message, the promise must already be on its simulated disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from random import Random
+from typing import Any
+
+from shardkv.raftlog.codec import loads, unpack_entry, unpack_hard_state, unpack_log_id
+from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.invariants import (
+    ALL_BYTES,
+    GroupWitness,
+    InvariantBroken,
+    check,
+    check_effects,
+    check_step,
+    core_now,
+)
+from shardkv.raftlog.leadership import ProposalRefusal
+from shardkv.raftlog.messages import (
+    AppendReply,
+    Envelope,
+    HeartbeatReply,
+    Message,
+    RequestVote,
+    SnapshotReply,
+    VoteReply,
+)
+from shardkv.raftlog.state import NOTHING, Effects, Leader
+from shardkv.raftlog.storage import CorruptLog, index_key, read_base, read_entries
+from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, Mode, PeerId
+from shardkv.store.engine import CorruptRecord
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.records import open_record
+from shardkv.tools.testkit.sim_cluster.election_causes import CauseWitness
+
+
+class Watch:
+    """Watches all cores of a world. `steps` counts the calls. `marks` counts rare events in the cores. With
+    `invariants=False` it counts, but checks nothing."""
+
+    def __init__(self, *, invariants: bool = True) -> None:
+        self.invariants = invariants
+        self.groups: dict[int, GroupWitness] = {}
+        self.cores: list[tuple[int, WatchedCore]] = []
+        self.latest: dict[tuple[int, PeerId], WatchedCore] = {}
+        """For each peer, its core that runs, or that ran last."""
+        self.promised: dict[tuple[int, PeerId], int] = {}
+        """For each peer, the latest term in which it promised something. It may not forget that term when it
+        restarts."""
+        self.lost: set[tuple[int, int]] = set()
+        """The groups and terms in which a peer has counted the leader as lost."""
+        self.steps = 0
+        self.on_role: Callable[[int, PeerId, str, int], None] | None = None
+        """Called with (group, peer, role, term) when a role or a term changes."""
+
+    def core_of(
+        self, gid: int, disk: MemoryDisk, clock: Callable[[], float]
+    ) -> Callable[[PeerId, RaftConfig, InitialState, Random, float], RaftCore]:
+        """Returns a function that creates the watched cores of one peer. `clock` is the clock of its node."""
+        witness = self.groups.setdefault(gid, GroupWitness())
+
+        def make(me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> RaftCore:
+            core = WatchedCore(self, gid, witness, disk, clock, me, config, initial, rng, now)
+            self.cores.append((gid, core))
+            self.latest[gid, me] = core
+            return core
+
+        return make
+
+    @property
+    def marks(self) -> dict[str, int]:
+        """How often each rare event happened."""
+        found: dict[str, int] = {}
+        for _, core in self.cores:
+            for name, count in core.state.marks.items():
+                found[name] = found.get(name, 0) + count
+        return found
+
+    def forget(self, gid: int, peer: PeerId) -> None:
+        """The peer has lost its disk, and gets a replacement that knows nothing. What its group has committed still
+        holds."""
+        self.promised.pop((gid, peer), None)
+        self.emptied(gid, peer)
+
+    def put_back(self, gid: int, peer: PeerId, acknowledged: LogId) -> None:
+        """The peer's disk is an old copy now. It has forgotten its promises, and may find that out until `filled`."""
+        self.forget(gid, peer)
+        self.groups[gid].put_back[peer] = acknowledged
+
+    def filled(self, gid: int, peer: PeerId) -> None:
+        """The peer that was put back has everything again."""
+        del self.groups[gid].put_back[peer]
+
+    def emptied(self, gid: int, peer: PeerId) -> None:
+        """The disk of a peer is empty now. Its promises still hold."""
+        if gid in self.groups:
+            self.groups[gid].forget(peer)
+
+    def check_logs(self, gid: int, cores: list[RaftCore]) -> None:
+        """Compare the whole logs of all running peers of a group, with each other and with their disks."""
+        if self.invariants:
+            self.groups[gid].check_logs(cores)
+            for core in cores:
+                if isinstance(core, WatchedCore):
+                    core.check_log_on_disk()
+
+
+# The same few records are read again and again, so each is decoded only once.
+
+
+@lru_cache(maxsize=256)
+def _hard_in(record: bytes) -> HardState:
+    return unpack_hard_state(loads(open_record("meta", b"hard", record)))
+
+
+@lru_cache(maxsize=256)
+def _base_in(record: bytes) -> LogId:
+    return unpack_log_id(loads(open_record("meta", b"base", record))[0])
+
+
+@lru_cache(maxsize=256)
+def _term_in(key: bytes, record: bytes) -> int:
+    """The term of an entry."""
+    return unpack_entry(loads(open_record("entries", key, record))).term
+
+
+class WatchedCore(RaftCore):
+    """A core that is checked after each call."""
+
+    def __init__(
+        self,
+        watch: Watch,
+        gid: int,
+        witness: GroupWitness,
+        disk: MemoryDisk,
+        clock: Callable[[], float],
+        me: PeerId,
+        config: RaftConfig,
+        initial: InitialState,
+        rng: Random,
+        now: float,
+    ) -> None:
+        super().__init__(me, config, initial, rng, now)
+        self._watch = watch
+        self._gid = gid
+        self._told: tuple[str, int] = ("", 0)
+        self._led = 0
+        self._witness = witness
+        self._disk = disk
+        self._clock = clock
+        self._before = core_now(self)
+        self._causes = CauseWitness(self.state)
+        promised = watch.promised.get((gid, me), 0)
+        if watch.invariants and initial.hard.mode is not Mode.FORMING and initial.hard.term < promised:
+            raise InvariantBroken(f"peer {me} starts in term {initial.hard.term}, and has promised in term {promised}")
+
+    def _look(self) -> None:
+        self._watch.steps += 1
+        if (
+            self._watch.on_role is not None
+            and (now := (self.state.role_name.name.lower(), self.state.term)) != self._told
+        ):
+            self._told = now
+            self._watch.on_role(self._gid, self.state.me, *now)
+        if self._watch.invariants:
+            check(self)
+            self._before = check_step(self._before, self)
+            self._witness.observe(self)
+            self._check_lease()
+            if isinstance(self.state.role, Leader) and self._led < self.state.term:
+                self._led = self.state.term
+                self._check_leases_of_others()
+
+    # --- calls that change it --------------------------------------------------------------------------------------
+
+    def on_time(self, now: float) -> None:
+        """See `RaftCore.on_time`."""
+        old_events = len(self.state.events)
+        super().on_time(now)
+        self._look()
+        if self._watch.invariants:
+            self._causes.check(old_events)
+
+    def step(self, envelope: Envelope, now: float) -> None:
+        """See `RaftCore.step`."""
+        old_events = len(self.state.events)
+        super().step(envelope, now)
+        self._look()
+        if self._watch.invariants:
+            self._causes.check(old_events, envelope)
+
+    def unreachable(self, peer: PeerId, now: float) -> None:
+        """See `RaftCore.unreachable`."""
+        super().unreachable(peer, now)
+        self._causes.unreachable(peer)
+        if self.state.loss.lost and self.state.loss.without_lease is not None:
+            self._watch.lost.add((self._gid, self.state.loss.without_lease[0]))
+        self._look()
+
+    def propose_many(self, items: Any, now: float) -> list[LogId | ProposalRefusal]:
+        """See `RaftCore.propose_many`."""
+        outcomes = super().propose_many(items, now)
+        self._look()
+        return outcomes
+
+    def read(self, token: Any, now: float) -> None:
+        """See `RaftCore.read`."""
+        super().read(token, now)
+        self._look()
+
+    def transfer(self, to: PeerId, now: float) -> bool:
+        """See `RaftCore.transfer`."""
+        taken = super().transfer(to, now)
+        self._look()
+        return taken
+
+    def formed(self, now: float) -> None:
+        """See `RaftCore.formed`."""
+        if self._watch.invariants and (self._gid, self.state.me) in self._watch.promised:
+            raise InvariantBroken(
+                f"peer {self.state.me} becomes a voter as a new one, and another disk in its place was one"
+            )
+        super().formed(now)
+        self._look()
+
+    def saved(self, ticket: int, now: float) -> None:
+        """See `RaftCore.saved`."""
+        save = self.state.durability.in_flight
+        if self._watch.invariants and save is not None and save.first is not None:
+            self._check_saved(save.first + len(save.entries) - 1)
+        super().saved(ticket, now)
+        self._look()
+        if self._watch.invariants:
+            self._causes.check(len(self.state.events))  # its own vote may have made it the leader
+
+    def applied(self, index: int) -> None:
+        """See `RaftCore.applied`."""
+        super().applied(index)
+        self._look()
+
+    def compacted(self, to: LogId, first_stored: int | None = None) -> None:
+        """See `RaftCore.compacted`."""
+        super().compacted(to, first_stored)
+        self._look()
+
+    def installed(self, at: LogId, membership: Membership) -> None:
+        """See `RaftCore.installed`."""
+        super().installed(at, membership)
+        self._look()
+        if self._watch.invariants:
+            self.check_log_on_disk()
+
+    def drop_state(self) -> bool:
+        """See `RaftCore.drop_state`. The group may depend on a peer that has all committed entries."""
+        state, committed = self.state, self._witness.committed
+        if self._watch.invariants and committed and not state.needs_snapshot:
+            last = committed[max(committed)]
+            if state.log.term_at(last.index) == last.term:
+                raise InvariantBroken(f"peer {state.me} deletes its state, though it has all committed entries")
+        return super().drop_state()
+
+    def take_effects(self) -> Effects:
+        """See `RaftCore.take_effects`. All promises in the messages are checked. If there are no effects, nothing has
+        changed, and the check after the next call is enough."""
+        effects = super().take_effects()
+        if effects is NOTHING:
+            return effects
+        if self._watch.invariants:
+            check_effects(self, effects)
+            for envelope in effects.send:
+                self._check_promise(envelope)
+        self._look()
+        return effects
+
+    def _lease_left_s(self) -> float:
+        """A leader that reads by no lease is checked as if it did, unless a peer has lost it: nothing else may shorten
+        the wait of its followers."""
+        if not self.state.uses_lease and (self._gid, self.state.term) in self._watch.lost:
+            return 0.0
+        config, left_s = self.state.config, self.lease_until() - self._clock()
+        if self.state.uses_lease:
+            return left_s
+        # Its followers may have shorter time-outs than its own, or have had them before a restart.
+        group = [one.state.config.election_min_s for gid, one in self._watch.cores if gid == self._gid]
+        return left_s - (config.election_min_s - min(group, default=config.election_min_s)) * (1 - config.clock_drift)
+
+    def _check_lease(self) -> None:
+        """While a leader has a lease, nobody else may be elected in a later term, the leader may not have asked
+        anybody to take over, and it must have applied everything that earlier leaders acknowledged."""
+        state, role = self.state, self.state.role
+        if not isinstance(role, Leader):
+            return
+        latest = self._witness.latest
+        wrong = f"term {latest} has a leader" if latest > state.term else ""
+        if role.transfer_sent:
+            wrong = "it has asked another peer to lead"
+        if state.applied < role.term_start:
+            wrong = f"it has applied {state.applied}, and its term starts at {role.term_start}"
+        if wrong and self._lease_left_s() > 0:
+            raise InvariantBroken(f"peer {state.me} (term {state.term}) has a lease, but {wrong}")
+
+    def _check_leases_of_others(self) -> None:
+        """When a leader is elected, no older leader may still have a lease by its own clock. This also holds for a
+        dead one: the peers that voted did not know that it was dead."""
+        for (gid, peer), other in self._watch.latest.items():
+            left_s = other._lease_left_s()
+            if gid == self._gid and other.state.term < self.state.term and left_s > 0:
+                elected = f"peer {self.state.me} is elected in term {self.state.term}"
+                raise InvariantBroken(
+                    f"{elected} while peer {peer} (term {other.state.term}) has a lease for {left_s:g} s"
+                )
+
+    # --- promises against the disk ---------------------------------------------------------------------------------
+
+    def _check_promise(self, envelope: Envelope) -> None:
+        """A promise in a message must still be true after a power cut at this moment, so it must be on the disk."""
+        message, term = envelope.message, self.state.term
+        if message.term != term:
+            return
+        match message:
+            case RequestVote(pre=False):
+                self._promised()
+                hard = self._hard()
+                self._require(hard.term == term and hard.vote == self.state.me, message)
+            case VoteReply(granted=True, pre=False):
+                self._promised()
+                hard = self._hard()
+                self._require(hard.term == term and hard.vote == envelope.to, message)
+            case AppendReply(match=int(index)) | HeartbeatReply(match=index) if index > 0:
+                self._check_durable(index, message)
+            case SnapshotReply(snapshot=(_, at), installed=True):
+                self._check_durable(at.index, message)
+            case _:
+                pass
+
+    def _check_saved(self, end: int) -> None:
+        """A save up to `end` may leave no later entry on the disk."""
+        entries = self._disk.tables["entries"]
+        if not entries.keys:
+            return
+        last = entries.keys[-1]
+        _term_in(last, entries.records[last])  # ends the peer here if the entry is damaged
+        if (left := int.from_bytes(last, "big")) > end:
+            raise InvariantBroken(f"peer {self.state.me}: entry {left} is on the disk behind a save up to {end}")
+
+    def _check_durable(self, index: int, message: Message) -> None:
+        """The term, and the entry at `index`, must be on the disk as the core has them. The entries before it were
+        checked when they were promised, and `check_step` makes sure that they stay."""
+        self._promised()
+        self._require(self._hard().term >= self.state.term, message)
+        log = self.state.log
+        if index <= log.base.index:
+            return
+        if index <= _base_in(self._disk.tables["meta"].records[b"base"]).index:
+            return
+        key = index_key(index)
+        record = self._disk.tables["entries"].records.get(key)
+        self._require(record is not None and _term_in(key, record) == log.term_at(index), message)
+
+    def check_log_on_disk(self) -> None:
+        """All entries that the core counts as durable must be on the disk."""
+        log, stable = self.state.log, self.state.durability.stable
+        if self.state.installing is not None:
+            return  # the disk is already ahead of the core
+        try:
+            with MemoryEngine(self._disk).read() as txn:
+                base, _ = read_base(txn)
+                first = max(base.index, log.base.index) + 1
+                found = {entry.id for entry in read_entries(txn, first, stable)}
+        except CorruptRecord:
+            return  # a record was damaged on purpose: the peer that reads it will notice
+        except CorruptLog as wrong:
+            raise InvariantBroken(f"peer {self.state.me}: {wrong}") from wrong
+        wanted = [entry.id for entry in log.slice(first, stable, ALL_BYTES)]
+        for at in wanted:
+            if at not in found:
+                raise InvariantBroken(f"peer {self.state.me} counts {at} as durable, its disk has no such entry")
+
+    def _promised(self) -> None:
+        if self.state.mode is not Mode.FORMING:  # the messages of a peer that forms say that they do not count
+            self._watch.promised[self._gid, self.state.me] = self.state.term
+
+    def _hard(self) -> HardState:
+        return _hard_in(self._disk.tables["meta"].records[b"hard"])
+
+    def _require(self, holds: bool, message: Message) -> None:
+        if not holds:
+            state = self.state
+            raise InvariantBroken(
+                f"peer {state.me} (term {state.term}) sent {message}, which its disk does not bear out"
+            )

@@ -1,0 +1,127 @@
+"""A simulated cluster among the hosts of a `World`, so that people can test their own service together with it.
+
+The peers are on its hosts as in any world with TCP (`shardkv.tools.testkit.sim_cluster.tcp`). But cuts, conditions and
+clocks are the world's, and clients are on its hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from random import Random
+from typing import Literal
+
+from shardkv.places import split_name
+from shardkv.raftlog.net.access import Role
+from shardkv.tools.common.cuts import between
+from shardkv.tools.testkit.audit.results import Results
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE
+from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, Machine, TcpHost, TcpNetwork
+from shardkv.tools.testkit.sim_cluster.world import SimWorld
+from shardkv.tools.testkit.world import Host, LinkConditions, World
+from shardkv.tools.testkit.world.base.current import host_or_none, this_host
+
+LOSS = 0.1
+"""The share of packets that the fault `loss` of a cluster loses, like that of a world."""
+
+
+class JoinedNetwork(TcpNetwork):
+    """See `TcpNetwork`. Only peers have hosts of their own: a client is on the host that makes it. Cuts go through the
+    world, which reports them and knows all hosts."""
+
+    def __init__(self, wire: World, rng: Random) -> None:
+        super().__init__(wire, rng)
+        self._token = TOKENS[Role.ADMIN].text
+
+    def _adjusted(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
+        return usual if self.conditions is RELIABLE else replace(usual, loss=max(usual.loss, LOSS))
+
+    def _everybody(self) -> tuple[list[str], list[str]]:
+        hosts = self.wire.net.hosts
+        return sorted(hosts), sorted(name for name, host in hosts.items() if not isinstance(host, Machine))
+
+    def host(self, name: str) -> TcpHost:
+        """See `SimNetwork.host`."""
+        if split_name(name) is not None:
+            return super().host(name)
+        host = self.hosts[name] = TcpHost(name, self.wire.net.hosts[this_host().name], self.rng)
+        return host
+
+    def block(self, source: str, target: str) -> None:
+        """See `SimNetwork.block`."""
+        self.wire.net.block(source, target)
+
+    def unblock(self, source: str, target: str) -> None:
+        """See `SimNetwork.unblock`."""
+        self.wire.net.unblock(source, target)
+
+    def partition(self, *sides: Iterable[str], others: Literal["connected", "cut"] = "cut") -> None:
+        """See `SimNetwork.partition`."""
+        self.wire.net.partition(*sides, others=others)
+
+    def isolate(self, name: str, others: Iterable[str] | None = None) -> None:
+        """See `SimNetwork.isolate`."""
+        self.wire.net.cut(between([name], self.wire.net.hosts if others is None else others))
+
+    def rejoin(self, name: str) -> None:
+        """See `SimNetwork.rejoin`."""
+        self.wire.net.rejoin(name)
+
+    def heal(self) -> None:
+        """See `SimNetwork.heal`."""
+        self.wire.net.heal()
+
+
+class JoinedWorld(SimWorld):
+    """What the groups of a cluster see of a `World`."""
+
+    def __init__(self, wire: World) -> None:
+        assert wire._simulation.nursery is not None
+        super().__init__(
+            wire.seed, wire._simulation.nursery, JoinedNetwork(wire, wire.rng("cluster")), DiskConditions()
+        )
+        self._wire = wire
+        self._watch, self._audit = Watch(), Results()
+        self.now = wire.now
+
+    def note(self, text: str) -> None:
+        """See `SimWorld.note`."""
+        self._wire.note(text)
+
+    @contextmanager
+    def cut(self, links: Iterable[tuple[str, str]]) -> Iterator[None]:
+        """See `SimWorld.cut`. The world's report has one line for all links."""
+        new = self._wire.net.cut(links)
+        try:
+            yield
+        finally:
+            self._wire.net.mend(new)
+
+    def _machine(self, name: str) -> Host:
+        host = self.net.hosts[name]
+        assert isinstance(host, TcpHost)
+        return host.machine
+
+    def _clock(self, name: str) -> Callable[[], float]:
+        return self._machine(name)._system.monotonic_s
+
+    def _wall_ms(self, name: str) -> int:
+        return max(0, int(self._machine(name)._system.wall_s() * 1000))
+
+
+def sim_world_of(world: SimWorld | World) -> SimWorld:
+    """The world in which groups are started. Call it while it runs."""
+    if not isinstance(world, World):
+        return world
+    if (host := host_or_none()) is None or host.simulation is not world._simulation:
+        raise RuntimeError(
+            "this world does not run: start peers in the test, which must get `world` as its own or a fixture's argument, "
+            "or in the function that `world.run` gets. For real and simulated peers in one test, use shardkv_both"
+        )
+    if world._guest is None:
+        world._guest = JoinedWorld(world)
+    assert isinstance(world._guest, JoinedWorld)
+    return world._guest

@@ -1,0 +1,188 @@
+"""What a world changes for asyncio programs outside of their loop: hashes, signals, logging, and a few libraries."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import inspect
+import logging
+import signal
+import traceback
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
+from typing import Any, NoReturn
+
+import trio
+
+from shardkv.tools.testkit.world.base.current import host_or_none, playing, refuse
+from shardkv.tools.testkit.world.base.import_hooks import Change, Changes
+from shardkv.tools.testkit.world.base.patches import refused, replaces, stands_for
+
+OWN_LOOP = 'give the async function to world.host(..., backend="asyncio"), which has its own loop'
+NEEDS_ASYNCIO = (
+    'This code ran on Trio. Run it on a host with an asyncio loop: world.host(name, ..., backend="asyncio").'
+)
+NO_LOOP = ("no running event loop", "There is no current event loop", "trio.run received unrecognized yield")
+NEEDS_TRIO = 'This code needs Trio, but ran on a host with backend="asyncio". Call it from the test, or on a Trio host.'
+
+
+def add_hint(error: BaseException) -> None:
+    """If an error that ends a world comes from using the wrong backend, add a note that says so."""
+    for inner in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
+        add_hint(inner)
+    if type(error) not in (RuntimeError, OSError, TypeError):
+        return
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if any(module.endswith("world.asyncio.process") for module in modules):
+        if str(error).startswith(("must be called from async context", "Task got bad yield")):
+            error.add_note(NEEDS_TRIO)
+    elif str(error).startswith(NO_LOOP) or "asyncio.events" in modules:
+        error.add_note(NEEDS_ASYNCIO)
+
+
+_hashes: dict[int, tuple[int, object]] = {}
+"""By the id of an object: its hash, and the weak reference that removes the entry."""
+
+
+def seeded_hash(self: object) -> int:
+    """A hash that is no address. So sets of tasks and connections have the same order in each process."""
+    if (key := id(self)) not in _hashes:
+        if host_or_none() is None or not type(self).__weakrefoffset__:
+            return object.__hash__(self)
+        loop: Any = self.get_loop() if isinstance(self, asyncio.Future) else playing.loop
+        number = object.__hash__(self) if loop is None else loop.hashes.getrandbits(60)
+        _hashes[key] = number, weakref.ref(self, partial(_hashes.pop, key))
+    return _hashes[key][0]
+
+
+for _class in (asyncio.StreamWriter, asyncio.Queue, asyncio.Event, asyncio.BaseProtocol, asyncio.BaseTransport):
+    replaces(_class, "__hash__", seeded_hash)
+
+
+def _on_asyncio(real: Callable[..., Any], stand_in: Callable[..., Any]) -> Callable[..., Any]:
+    """A function that is `stand_in` on asyncio hosts, and `real` everywhere else."""
+
+    def either(*args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        host = host_or_none()
+        return (stand_in if host is not None and host.on_asyncio else real)(*args, **options)
+
+    return either
+
+
+def _replace(real: Callable[..., Any], stand_in: Callable[..., Any]) -> None:
+    stands_for(real)(lambda host, *args, **options: (stand_in if host.on_asyncio else real)(*args, **options))
+
+
+def _no_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
+    __tracebackhide__ = True
+    for coroutine in filter(inspect.iscoroutine, args):
+        coroutine.close()  # or Python would add a warning
+    if (host := host_or_none()) is not None and not host.on_asyncio:
+        error = OSError(errno.EBADF, f"{what} is not simulated: {OWN_LOOP}")  # programs of 0.6.0 may catch this
+        error.add_note(NEEDS_ASYNCIO)
+        raise error
+    raise refuse(what, OWN_LOOP)
+
+
+def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.as_completed) -> Any:
+    """asyncio starts the coroutines in the order of their addresses. Here the seed chooses the order."""
+    loop: Any = playing.loop
+    if loop is not None and not asyncio.isfuture(fs) and not asyncio.iscoroutine(fs):
+        loop.rng.shuffle(awaitables := list(dict.fromkeys(fs)))
+        fs = map(asyncio.ensure_future, awaitables)
+    return real(fs, timeout=timeout)
+
+
+def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
+    """Keep logged exceptions for the report. asyncio's own are there already."""
+    if (host := host_or_none()) is not None and host.on_asyncio:
+        if playing.dying or host.simulation.is_ending:
+            return  # servers such as uvicorn also log the exceptions with which a world ends their tasks
+        error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
+        if error is not None and record.levelno >= logging.WARNING and logger.name != "asyncio":
+            host.doubts.note_error(error, host.simulation.clock.now, is_handled=True)
+    real(logger, record)
+
+
+loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+"""Those of the hosts, oldest first."""
+_real_shutdown = ThreadPoolExecutor.shutdown
+
+
+def _shutdown(executor: ThreadPoolExecutor, wait: bool = True, *, cancel_futures: bool = False) -> None:
+    """Its jobs are in a `Pool` of the caller's host. The test reaches those of all hosts."""
+    __tracebackhide__ = True
+    _real_shutdown(executor, wait, cancel_futures=cancel_futures)
+    for loop in [] if playing.dying else list(loops):
+        host, pool = loop.host, loop.pools.get(executor)
+        if pool is not None and host.loop is loop and host_or_none() in (host, host.simulation.here):
+            if cancel_futures:
+                pool.cancel_queued()
+            if wait:
+                pool.join(host)
+
+
+replaces(ThreadPoolExecutor, "shutdown", _shutdown)
+stands_for(asyncio.run)(partial(_no_other_loop, "asyncio.run()"))
+replaces(
+    asyncio.Runner,
+    "__init__",
+    _on_asyncio(asyncio.Runner.__init__, partial(_no_other_loop, "asyncio.run() or a Runner")),
+)
+replaces(logging.Logger, "handle", _log)
+_replace(asyncio.as_completed, _as_completed)
+_replace(asyncio.new_event_loop, partial(_no_other_loop, "a second event loop"))
+_replace(asyncio.get_event_loop, asyncio.get_running_loop)  # a simulated thread is not the main one
+_replace(signal.signal, lambda number, handler: signal.getsignal(number))  # uvicorn would take Ctrl-C from pytest
+_replace(trio.lowlevel.in_trio_run, lambda: playing.loop is None)
+
+
+# --- libraries -----------------------------------------------------------------------------------------------------------
+
+
+def _anyio(module: Any) -> Iterator[Change]:
+    """It has threads of its own, in which FastAPI runs handlers without `async`."""
+    if (backend := getattr(module, "AsyncIOBackend", None)) is None:  # before anyio 4; its threads are refused
+        return
+    threads = ThreadPoolExecutor(1_000_000)  # only anyio's limiter counts
+
+    def in_thread(loop: Any, function: Any, *args: Any) -> Any:
+        __tracebackhide__ = True
+        with module.claim_worker_thread(backend, loop):
+            return function(*args)
+
+    async def to_thread(func: Any, args: Any, abandon_on_cancel: bool = False, limiter: Any = None) -> Any:
+        __tracebackhide__ = True
+        await backend.checkpoint()
+        async with limiter or backend.current_default_thread_limiter():
+            with module.CancelScope(shield=not abandon_on_cancel):
+                loop = asyncio.get_running_loop()
+                return await loop.run_in_executor(threads, copy_context().run, in_thread, loop, func, *args)
+
+    for name, stand_in in (("run_sync_in_worker_thread", to_thread), ("check_cancelled", lambda: None)):
+        if hasattr(backend, name):
+            yield backend, name, staticmethod(_on_asyncio(getattr(backend, name), stand_in))
+    yield module.CancelScope, "__hash__", seeded_hash
+
+
+def _grpc(module: Any) -> Iterator[Change]:
+    instead = "its C code opens real sockets; use a transport in Python, such as asyncio's streams or HTTP"
+    for cls in (*module.Channel.__subclasses__(), *module.Server.__subclasses__()):
+        if cls.__module__.startswith("grpc."):
+            yield cls, "__init__", refused(cls.__init__, "grpc.aio", instead)
+    if hasattr(module, "init_grpc_aio"):
+        yield module, "init_grpc_aio", refused(module.init_grpc_aio, "grpc.aio", instead)
+
+
+def _uvloop(module: Any) -> Iterator[Change]:
+    refusal = partial(_no_other_loop, "uvloop")
+    yield module.Loop, "__new__", staticmethod(_on_asyncio(module.Loop.__new__, refusal))
+    if hasattr(module, "run"):
+        yield module, "run", _on_asyncio(module.run, refusal)
+
+
+LIBRARIES: Changes = {"anyio._backends._asyncio": _anyio, "grpc.aio": _grpc, "uvloop": _uvloop}

@@ -1,0 +1,98 @@
+"""Why a simulated crash may lose less than a real one. Each reason is a warning, and in a strict world a failure."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from shardkv.tools.testkit.world.base.module_state import ModuleState
+from shardkv.tools.testkit.world.base.user_code import own_line
+
+MOST_NAMED = 3
+
+
+class Doubt(NamedTuple):
+    """One reason."""
+
+    text: str
+    is_about_memory: bool = False
+
+
+@dataclass
+class Doubts:
+    """About one host. The dictionaries without values are sets that keep their order."""
+
+    modules: ModuleState = field(default_factory=ModuleState)
+    written: dict[str, None] = field(default_factory=dict)
+    """The files outside of its folder that its programs have changed."""
+    not_told: dict[str, None] = field(default_factory=dict)
+    """Those of them that no warning has named yet."""
+    read: dict[str, None] = field(default_factory=dict)
+    shared: dict[str, str] = field(default_factory=dict)
+    """Files outside that it has used, each with another host that has written it."""
+    unsynced: dict[str, None] = field(default_factory=dict)
+    """Databases that do not sync each commit."""
+    unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
+    """The exceptions that asyncio only logs, by class and line: the time and text of the first, and their number."""
+    logged: dict[str, tuple[float, str, int]] = field(default_factory=dict)
+    """The exceptions that a program on asyncio has caught and logged as errors. For each class and source line: the time
+    and the message of the first one, and their count."""
+    was_not_awaited: bool = False
+    """Whether the test has shut down an executor in which this host still had jobs."""
+
+    def note_error(self, error: BaseException, at_s: float, *, is_handled: bool = False) -> None:
+        """Record for the test's summary that a callback, or a task that nobody awaits, has raised `error` at the time
+        `at_s`. If `is_handled`, the program has caught and logged the error itself."""
+        line = own_line(reversed(list(traceback.walk_tb(error.__traceback__))))
+        kind = type(error).__name__ + (f" at {line}" if line else "")
+        known, new = self.logged if is_handled else self.unhandled, (at_s, str(error).partition("\n")[0][:200], 0)
+        old = known.get(kind, new)
+        known[kind] = *min(old, new)[:2], old[2] + 1
+
+    def at_kill(self, host: str) -> Iterator[Doubt]:
+        """What is wrong when its programs end."""
+        if names := self.modules.outlived():
+            yield Doubt(
+                f"{host} has gone down, but what its program keeps in {_some(names)} is still there: a real restart "
+                "would lose it, so keep it in an object that the program makes when it starts",
+                is_about_memory=True,
+            )
+
+    def at_crash(self, host: str) -> Iterator[Doubt]:
+        """What is wrong when its power fails."""
+        files, databases = sorted(self.not_told), list(self.unsynced)
+        self.not_told.clear()
+        self.unsynced.clear()
+        if files:
+            yield Doubt(f"{host} has written to {_some(files)}, outside of its folder: a crash loses nothing there")
+        if databases:
+            yield Doubt(
+                f"{host} has used the database {_some(databases)}: a real crash may lose commits, and this one does not"
+            )
+        yield from self.at_kill(host)
+
+    def at_end(self, host: str) -> Iterator[Doubt]:
+        """What is wrong when the world ends."""
+        for path, other in list(self.shared.items())[:1]:
+            yield Doubt(
+                f"{host} has used {path}, which {other} has written, outside of its folder: real hosts share no files"
+            )
+
+    def report(self, host: str) -> Iterator[str]:
+        """Lines for the report of a failure."""
+        for what, errors in (("had an unhandled", self.unhandled), ("logged the exception", self.logged)):
+            for kind, (at_s, text, count) in sorted(errors.items(), key=lambda item: item[1]):
+                when = f"{f'{count} times, first ' if count > 1 else ''}after {at_s:.4f} s"
+                yield f"{host} {what} {kind}, {when}{text and ': '}{text}"
+        if self.was_not_awaited:
+            yield f"the test did not wait for the jobs in an executor of {host}: use `await host.run(executor.shutdown)`"
+        for did, files in (("read", self.read), ("written", self.written)):
+            if files:
+                yield f"{host} has {did} real files outside of its folder: {_some(sorted(files))}"
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
+    return ", ".join(names[:MOST_NAMED]) + more

@@ -1,0 +1,281 @@
+"""What programs get inside of a world instead of the real clocks, chance, sockets, threads and processes.
+
+Each stand-in looks who calls: programs on a simulated host get simulated things, everybody else (another thread, or code
+that has kept a name after the world has ended) gets the real ones. While a world is played, the stand-ins replace the real
+functions in all loaded modules, also where a module has imported one by name (`from os import read`). Clocks
+(`time_calls`), name resolution and `os.urandom` are changed in place instead, and no class is replaced.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextvars
+import functools
+import operator
+import os
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from types import BuiltinFunctionType, ModuleType
+from typing import Any
+
+import sniffio
+import trio
+import trio.testing
+
+from shardkv.tools.testkit.world.base.cpython_patching import Redirect, copy_of
+from shardkv.tools.testkit.world.base.current import host_or_none, refuse
+from shardkv.tools.testkit.world.base.latency import function_name
+from shardkv.tools.testkit.world.base.system import System
+from shardkv.tools.testkit.world.base.user_code import SIMULATOR
+
+OnHost = Callable[..., Any]
+
+REPLACED: dict[int, tuple[Any, Any]] = {}
+"""By the real thing's id: the real thing, and its stand-in."""
+
+
+def stands_for(real: Any, part: type = System) -> Callable[[OnHost], OnHost]:
+    """The function below replaces `real` for programs on a host. Its first argument is this part of the host."""
+
+    def decorate(on_host: OnHost) -> OnHost:
+        @functools.wraps(real)
+        def stand_in(*args: Any, **kwargs: Any) -> Any:
+            __tracebackhide__ = True  # an error in a program should be shown where the program is
+            host = host_or_none()
+            return real(*args, **kwargs) if host is None else on_host(host.parts[part], *args, **kwargs)
+
+        REPLACED[id(real)] = (real, stand_in)
+        return on_host
+
+    return decorate
+
+
+REDIRECTS: list[Redirect] = []
+
+
+def answers_for(function: Any, on_host: OnHost, part: type = System) -> None:
+    """A built-in function calls `on_host(host, real, ...)` for programs on a host, whatever name they have for it. `real`
+    does what the function does elsewhere."""
+    if not isinstance(function, BuiltinFunctionType):  # somebody has replaced it before us
+        stands_for(function, part)(lambda host, *args, **kwargs: on_host(host, function, *args, **kwargs))
+        return
+    real = copy_of(function)
+
+    def stand_in(*args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
+        host = host_or_none()
+        return real(*args, **kwargs) if host is None else on_host(host.parts[part], real, *args, **kwargs)
+
+    REDIRECTS.append(Redirect(function, stand_in))
+
+
+_REPLACED_IN_CLASSES: list[tuple[type, str, Any]] = []
+
+
+def replaces(cls: type, name: str, stand_in: Any) -> None:
+    """A class of Python code has this attribute while a world is played, and stays the class that it is."""
+    _REPLACED_IN_CLASSES.append((cls, name, stand_in))
+
+
+# --- chance --------------------------------------------------------------------------------------------------------------
+
+answers_for(os.urandom, lambda host, real, size: host.rng.randbytes(size))
+if hasattr(os, "getrandom"):  # not in a Python that was built for old systems
+    answers_for(os.getrandom, lambda host, real, size, flags=0: host.rng.randbytes(size))
+stands_for(uuid.getnode)(lambda host: host.number | 0x0200_0000_0000)
+
+_real_seed = random.Random.seed
+
+
+@functools.wraps(_real_seed)
+def _seed(self: random.Random, a: Any = None, version: int = 2) -> None:
+    host = host_or_none()
+    if a is None and host is not None:
+        a = host.rng.getrandbits(256)
+    _real_seed(self, a, version)
+
+
+stands_for(random.seed)(lambda host, a=None, version=2: _seed(random._inst, a, version))
+
+
+# --- threads and processes -----------------------------------------------------------------------------------------------
+
+
+@stands_for(trio.to_thread.run_sync)
+async def _run_sync(
+    host: System,
+    sync_fn: Callable[..., Any],
+    *args: Any,
+    thread_name: str | None = None,
+    abandon_on_cancel: bool = False,
+    limiter: trio.CapacityLimiter | None = None,
+) -> Any:
+    """Run the function at once. It takes the time that it sleeps."""
+    await trio.lowlevel.checkpoint_if_cancelled()
+    limiter = limiter or trio.to_thread.current_default_thread_limiter()
+    thread = object()
+    await limiter.acquire_on_behalf_of(thread)
+    try:
+        if waits_s := host.pace.thread_waits_s(sync_fn):
+            with trio.CancelScope(shield=True):
+                await trio.sleep(waits_s)
+        if (watcher := host.simulation.threads) is not None:
+            await watcher.before_call(host, function_name(sync_fn), can_be_abandoned=abandon_on_cancel)
+        host.pace.thread_begins(sync_fn)
+        context = contextvars.copy_context()
+        context.run(sniffio.current_async_library_cvar.set, None)
+        library, sniffio.thread_local.name = sniffio.thread_local.name, None
+        host.pace.in_thread = True
+        try:
+            return context.run(sync_fn, *args)
+        finally:
+            host.pace.in_thread = False
+            if watcher is not None:
+                watcher.after_call(host)
+            sniffio.thread_local.name = library
+            slept_s, host.pace.asleep_s = host.pace.asleep_s, 0.0
+            with trio.CancelScope(shield=not abandon_on_cancel):
+                await trio.sleep(slept_s)
+    finally:
+        limiter.release_on_behalf_of(thread)
+
+
+@stands_for(trio.from_thread.run_sync)
+def _back_in_trio(host: System, fn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+    return fn(*args)
+
+
+@stands_for(trio.from_thread.run)
+def _await_from_thread(host: System, afn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+    raise refuse("trio.from_thread.run()", "threads do not run beside Trio here; call only functions without async")
+
+
+stands_for(trio.from_thread.check_cancelled)(lambda host: None)
+
+
+@stands_for(trio.testing.wait_all_tasks_blocked)
+async def _rest(host: System, cushion: float = 0.0) -> None:
+    await host.simulation.clock.rest()
+    if cushion:
+        await trio.sleep(cushion)
+
+
+def refused(real: Callable[..., Any], what: str, instead: str) -> Callable[..., Any]:
+    """A stand-in that raises `NotSimulated` on a host."""
+
+    @functools.wraps(real)
+    def stand_in(*args: Any, **kwargs: Any) -> Any:
+        if host_or_none() is not None:
+            raise refuse(what, instead)
+        return real(*args, **kwargs)
+
+    return stand_in
+
+
+_NO_THREADS = "use trio.to_thread.run_sync, or start the thread before the world"
+NO_PROCESSES = "run the other program as a host of its own, or start it before the world"
+_start: Any
+for _start in (_thread.start_new_thread, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
+    _instead = _NO_THREADS if _start is _thread.start_new_thread else NO_PROCESSES
+    REPLACED[id(_start)] = (_start, refused(_start, f"{_start.__name__}()", _instead))
+_start = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
+REPLACED[id(_start)] = (_start, refused(_start, "a real thread", "write trio.to_thread.run_sync where it is called"))
+
+ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
+    (random.Random, "seed", _seed),
+    (threading.Thread, "start", refused(threading.Thread.start, "a real thread", _NO_THREADS)),
+    (subprocess.Popen, "__init__", refused(subprocess.Popen.__init__, "a real process", NO_PROCESSES)),
+    *((shutil, name, False) for name in vars(shutil) if name.startswith("_USE_CP_")),  # it hides errors of these
+    (shutil, "_HAS_FCOPYFILE", False),  # macOS would copy in C, unseen
+    (tempfile, "_name_sequence", None),
+    (uuid, "_generate_time_safe", None),
+    *((uuid, name, None) for name in vars(uuid) if name.startswith("_last_")),
+)
+"""What is replaced in one place: the owner, the attribute's name, the stand-in."""
+
+
+# --- replacing -----------------------------------------------------------------------------------------------------------
+
+_names: dict[str, tuple[ModuleType, list[str]]] = {}
+"""For each module that was looked at: which of its names mean something that is replaced."""
+_modules: list[object] = []
+"""The values of `sys.modules` for which `_places` was made."""
+_places: list[tuple[ModuleType, str]] = []
+"""The names of `_names` in those modules."""
+
+
+def _exchange(table: dict[int, Any]) -> None:
+    """In all modules. Each world does this twice, and most modules have nothing to replace."""
+    modules = list(sys.modules.values())
+    # A sweep plays thousands of worlds with the same modules, and this comparison needs no loop in Python.
+    if len(modules) != len(_modules) or any(map(operator.is_not, modules, _modules)):
+        _places[:] = _places_to_exchange(table)
+        _modules[:] = modules
+    for module, key in _places:
+        if (found := table.get(id(vars(module).get(key)))) is not None:
+            vars(module)[key] = found
+
+
+def _places_to_exchange(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str]]:
+    for name, module in list(sys.modules.items()):
+        known = _names.get(name)
+        if known is None or known[0] is not module:
+            if not isinstance(module, ModuleType) or name.startswith(SIMULATOR):  # which keeps the real things
+                continue
+            known = _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in table])
+        for key in known[1]:
+            yield module, key
+
+
+def _hash_again() -> None:
+    """A function that is changed in place has another hash, and a stand-in is another object. Programs look for both in
+    these sets, and take other ways if they are missing."""
+    stand_ins = {id(stand_in) for _, stand_in in REPLACED.values()}
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+        real = [function for function in functions if id(function) not in stand_ins]
+        functions.clear()
+        functions.update(real, (vars(os)[function.__name__] for function in real if id(function) in REPLACED))
+
+
+def set_until(undo: ExitStack, owner: Any, name: str, stand_in: Any) -> None:
+    """Set an attribute of a class or module until `undo` is closed."""
+    before = vars(owner).get(name)
+    setattr(owner, name, stand_in)
+    undo.callback(delattr, owner, name) if before is None else undo.callback(setattr, owner, name, before)
+
+
+@contextmanager
+def _objects_changed() -> Iterator[None]:
+    with ExitStack() as undo:
+        for cls, name, stand_in in _REPLACED_IN_CLASSES:
+            set_until(undo, cls, name, stand_in)
+        for redirect in REDIRECTS:
+            undo.enter_context(redirect)
+        yield
+
+
+@contextmanager
+def in_place() -> Iterator[None]:
+    """All stand-ins are in place, until the block ends."""
+    there = {key: stand_in for key, (_, stand_in) in REPLACED.items()}
+    back = {id(stand_in): real for real, stand_in in REPLACED.values()}
+    kept = [(owner, name, getattr(owner, name)) for owner, name, _ in ATTRIBUTES]
+    _exchange(there)
+    for owner, attribute, stand_in in ATTRIBUTES:
+        setattr(owner, attribute, stand_in)
+    try:
+        with _objects_changed():
+            _hash_again()
+            yield
+    finally:
+        for owner, attribute, real in kept:
+            setattr(owner, attribute, real)
+        _exchange(back)  # also in those that were loaded meanwhile
+        _hash_again()

@@ -1,0 +1,152 @@
+"""What a check has looked at in its folder. Memory outlives a simulated crash, so a cache may have answered it instead."""
+
+from __future__ import annotations
+
+import dis
+import gc
+import json
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from types import CodeType, FrameType, FunctionType
+from typing import Any
+
+from shardkv.tools.testkit.world.base.current import for_real
+from shardkv.tools.testkit.world.base.module_state import ATOMS, MOST_COMPARED, ModuleState
+from shardkv.tools.testkit.world.base.user_code import TOOLS, Line, is_installed, is_tool
+
+READS = frozenset({"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"})
+STORES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
+
+
+def can_cache(*codes: CodeType) -> bool:
+    """Whether this code can read a file and store something. A check of existence cannot."""
+    reads = any(READS.intersection(code.co_names) for code in codes)
+    return reads and any(step.opname in STORES for code in codes for step in dis.get_instructions(code))
+
+
+class Snapshot(ModuleState):
+    """The objects that the user's check can reach at one moment, so that later changes to them can be found.
+
+    It keeps only their hashes, so that their files still close when they are dropped.
+    """
+
+    def __init__(self, check: Callable[..., object]) -> None:
+        super().__init__()
+        self._unchanged: set[int] = set()
+        """The ids of the objects that are known to be unchanged, so that `has_changed` need not walk them again."""
+        with for_real():
+            found = ModuleState().watch(partial(check))
+            self._functions = [thing for thing in found if type(thing) is FunctionType]
+            self._hashes = dict(self._walk(found))
+
+    def _is_own(self, module: Any) -> bool:
+        """Return whether the objects of this module are recorded. All are, except those of the standard library and of test
+        tools: a cache is often a library's object."""
+        package = str(module).partition(".")[0]
+        return package not in sys.stdlib_module_names and package not in TOOLS
+
+    def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:
+        """Return a summary of an object, and the objects that it holds. A proxy, such as Flask's `request`, is not asked
+        for attributes, because that would run its code."""
+        return (type(thing), gc.get_referents(thing)) if hasattr(type(thing), "__getattr__") else super()._parts(thing)
+
+    def _walk(self, roots: Iterable[Any]) -> Iterator[tuple[int, int]]:
+        """Yield the id of each object that can be reached from `roots`, with a hash of what it holds directly."""
+        waiting = list(roots)
+        seen: dict[int, Any] = {}
+        while waiting and len(seen) < MOST_COMPARED:
+            if id(thing := waiting.pop()) not in seen and id(thing) not in self._unchanged:
+                seen[id(thing)] = thing
+                mark, inside = self._parts(thing)
+                parts = list(islice(inside, MOST_COMPARED))
+                waiting += [part for part in parts if type(part) not in ATOMS]
+                yield id(thing), hash((mark, *(part if type(part) in ATOMS else id(part) for part in parts)))
+                yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
+
+    def has_changed(self, before: Snapshot, frame: FrameType, result: object) -> bool:
+        """Return whether the function of `frame`, which is returning `result`, uses an object that was created or changed
+        between the snapshot `before` and this one."""
+        code = frame.f_code
+        named = [frame.f_globals.get(name) for name in code.co_names]
+        if is_installed(code.co_filename) and any(issubclass(type(thing), dict) for thing in named):
+            return True  # the variables of a library's modules are in no snapshot
+        closures = [function for function in self._functions if function.__code__ is code]
+        with for_real():
+            roots = [thing for thing in (*frame.f_locals.values(), *named, *closures) if type(thing) not in ATOMS]
+            used = [key for key, _ in self._walk([*roots, result]) if key in self._hashes]
+        if any(self._hashes[key] != before._hashes.get(key) for key in used):
+            return True
+        self._unchanged.update(used)
+        return False
+
+
+@dataclass
+class Looks:
+    """Of one run."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    opened: set[str] = field(default_factory=set)
+    asked: set[str] = field(default_factory=set)
+    """The files with contents that had a `stat`."""
+    opens_elsewhere: bool = False
+    loaders: dict[Line, object] = field(default_factory=dict)
+    """The functions that can read a file, but returned before any was opened, with their results."""
+    suspects: set[Line] = field(default_factory=set)
+    """The source lines of the check's loading functions that use an object which `setup` or the action has changed. Only
+    they can answer from the action's memory instead of the disk."""
+
+    def add(self, path: str, *, opens: bool, has_contents: bool) -> None:
+        """The check looks at this path."""
+        self.counts[path] += 1
+        if opens or has_contents:
+            (self.opened if opens else self.asked).add(path)
+
+    def unread(self) -> set[str]:
+        """The files with a `stat` that were not opened."""
+        return self.asked - self.opened
+
+    @contextmanager
+    def noting_loaders(self, before: Snapshot, now: Snapshot) -> Iterator[None]:
+        """Fill `loaders` and `suspects`, unless a profiler is at work. `before` is from before `setup`."""
+
+        def note(frame: FrameType, event: str, result: object) -> None:
+            if self.opened or self.opens_elsewhere:
+                sys.setprofile(None)
+            elif (
+                event == "return"
+                and READS.intersection(frame.f_code.co_names)
+                and not is_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename)
+            ):
+                line = Line(frame.f_code, frame.f_lineno)
+                if line not in self.suspects and now.has_changed(before, frame, result):
+                    self.suspects.add(line)
+                self.loaders[line] = result
+
+        if sys.getprofile() is None:
+            sys.setprofile(note)
+        try:
+            yield
+        finally:
+            if sys.getprofile() is note:
+                sys.setprofile(None)
+
+    def suspect_results(self) -> dict[Line, object]:
+        """Return what each loading function has returned that may have answered from memory instead of the disk
+        (`suspects`), by source line."""
+        return {line: result for line, result in self.loaders.items() if line in self.suspects}
+
+    def cache(self, folder: Path) -> str:
+        """Names a suspect that has returned the contents of a file which nobody opened."""
+        for line, result in self.suspect_results().items():
+            for path in sorted(self.unread()) if isinstance(result, bytes | str | dict | list) and result else ():
+                with for_real(), suppress(OSError, ValueError):
+                    data = (folder / path).read_bytes()
+                    if result == (data if isinstance(result, bytes) else data.decode()) or result == json.loads(data):
+                        return f"the check never opened {path!r}, and {line} answers from a cache"
+        return ""

@@ -1,0 +1,72 @@
+"""What a dead program has open without our knowledge: maps of its files, raw files, and views of a database's memory.
+
+C code makes these objects, so they are looked for among all that were made since the world began.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import gc
+import io
+import mmap
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from shardkv.tools.testkit.world.base.cpython_patching import address_of
+from shardkv.tools.testkit.world.base.current import refuse
+from shardkv.tools.testkit.world.files.descriptors import path_of
+
+_MS_ASYNC = 1
+
+
+def close_leftovers(folder: Path) -> None:
+    """The databases of the host with this folder are closed. Through what is left, its `finally` blocks could change a file,
+    or read memory that is gone: that would end the interpreter."""
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if kind in (memoryview, io.FileIO) or issubclass(kind, mmap.mmap)}
+    found = [each for each in objects if type(each) in kinds]
+    del objects
+    regions: list[tuple[range, str]] = []
+
+    def is_of_the_dead(buffer: Any) -> bool:
+        """Its memory is a file of the folder, or is gone."""
+        if sys.platform == "darwin":
+            return _is_gone(buffer)
+        regions[:] = regions or _regions()
+        address = address_of(buffer)
+        return all(file.startswith(f"{folder}/") for addresses, file in regions if address in addresses)
+
+    for each in sorted(found, key=lambda each: type(each) is not memoryview):  # a map with a view cannot be closed
+        with suppress(OSError, ValueError, BufferError):  # it is closed already, or C code holds it
+            if type(each) is io.FileIO:
+                if each.writable() and Path(path_of(each.fileno())).is_relative_to(folder):
+                    each.close()
+            elif type(each) is not memoryview:
+                if is_of_the_dead(each):
+                    each.close()
+            elif (each.obj is None or isinstance(each.obj, mmap.mmap)) and each.nbytes and is_of_the_dead(each):
+                each.release()
+
+
+def _is_gone(buffer: Any) -> bool:
+    """Return whether a view's memory was unmapped, without a list of the maps. Raises `NotSimulated` for a map."""
+    address = address_of(buffer)  # first, because it raises for a closed map
+    if type(buffer) is not memoryview or buffer.obj is not None:
+        raise refuse("a crash beside an open memory map on macOS", "close the map first, or run this test on Linux")
+    page = ctypes.c_void_p(address - address % mmap.PAGESIZE)
+    failed = ctypes.CDLL(None, use_errno=True).msync(page, ctypes.c_size_t(mmap.PAGESIZE), _MS_ASYNC)
+    return bool(failed) and ctypes.get_errno() == errno.ENOMEM
+
+
+def _regions() -> list[tuple[range, str]]:
+    """The memory of this process, and the files that it shows."""
+    regions = []
+    for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
+        addresses, *others = line.split(maxsplit=5)
+        begin, end = addresses.split("-")
+        regions.append((range(int(begin, 16), int(end, 16)), "".join(others[4:])))
+    return regions

@@ -1,0 +1,361 @@
+"""`check_crashes` without a folder: a sweep of one function, without a marker, a fixture or a host."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import shutil
+import sys
+import traceback
+import unittest
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import trio
+
+from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO
+from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, for_real, playing
+from shardkv.tools.testkit.world.base.module_state import ModuleState
+from shardkv.tools.testkit.world.base.user_code import is_tool, own_line
+from shardkv.tools.testkit.world.files.cache_detection import Looks, Snapshot
+from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for
+from shardkv.tools.testkit.world.host import Host
+from shardkv.tools.testkit.world.sweeps.sweep import Ending, Sweep, is_timeout
+from shardkv.tools.testkit.world.sweeps.sweep_run import Play
+from shardkv.tools.testkit.world.world import World
+
+SHOWN = 3
+"""How many causes of failures are explained."""
+NO_CHANGE = (
+    "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
+    "Give it relative paths, or pass the folder of its files as `folder=`."
+)
+USE_FOLDER = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
+BEGAN_EMPTY = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
+ONLY_A_KILL = 'test a kill alone, with `folder=` and kinds="kill".'
+MOST_WORK = 5000
+"""If watching the variables of modules takes more objects than this, only the run without a cut does it."""
+NOT_STRICT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
+FROM_MEMORY = (
+    "Let it read from the disk each time, with relative paths, and not from a cache or an object made earlier."
+)
+LATER_TIMES = (
+    "check_crashes: all files were given a later modification time first, because the check may have a cache that "
+    "compares times. If the check tests the times themselves, pass `folder=`."
+)
+
+_kept: dict[tuple[str, str], str] = {}
+"""The folder that was kept for each test and cause. Hypothesis makes a test fail many times, and shows the last."""
+
+
+def check_in_process(
+    action: Callable[..., object],
+    check: Callable[..., object],
+    setup: Callable[[], object] | None,
+    runs: int,
+    strict: bool,
+) -> str:
+    """See `check_crashes`."""
+    __tracebackhide__ = True
+    test, sweep = _Test(action, check, setup, strict), Sweep(most=None, runs=runs)
+    functions = ModuleState()
+    functions.watch(partial(_call, action, check, setup))
+    test.caches = functions.caches
+    sweep = test.swept(sweep)
+    if test.doubt and not sweep.failures and not sweep.problem:
+        if strict:
+            raise NotSimulated(f"check_crashes: {test.doubt}. {FROM_MEMORY} {NOT_STRICT} {USE_FOLDER}")
+        warnings.warn(f"check_crashes: {test.doubt}", stacklevel=3)
+    playing.summaries.append((sweep.summary(), sweep.is_whole and not sweep.failures))
+    if sweep.problem:
+        raise AssertionError(sweep.problem)
+    if not sweep.failures:
+        return sweep.summary()
+    causes, lines, errors = sweep.causes(), [], []
+    for cause in causes[:SHOWN]:
+        cause.play.copies = True
+        test.run(cause.play)
+        errors.append(test.error)
+        lines += [*cause.lines(), ""]
+    lines += [f"also: {cause.error}" for cause in causes[SHOWN:]]
+    failure = AssertionError("the check fails after a power cut: " + "\n".join([*lines, sweep.summary()]))
+    if all(any(crash.result for crash in cause.play.crashes) for cause in causes):
+        failure.add_note(f"A kill was not tried. If the program promises no more than to survive that, {ONLY_A_KILL}")
+    else:
+        failure.add_note(
+            f"The program does not survive a kill either, since it fails with no write lost. So {ONLY_A_KILL}"
+        )
+    raise failure from errors[0]
+
+
+@dataclass
+class _Test:
+    action: Callable[[], object]
+    check: Callable[..., object]
+    setup: Callable[[], object] | None
+    strict: bool
+    returned: bool = False
+    error: BaseException | None = None
+    """What the check of the latest run has raised."""
+    caches: list[Any] = field(default_factory=list)
+    first_looks: Looks = field(default_factory=Looks)
+    """What the check has looked at in the run without a cut."""
+    has_looked: bool = False
+    has_opened: bool = False
+    cached: str = ""
+    cache: str = ""
+    """See `Looks.cache`."""
+    touches: bool = False
+    """Before the check, all files get a later time. Then a cache that compares times reads them again."""
+    began_empty: bool = False
+    is_large: bool = False
+    exits: set[str] = field(default_factory=set)
+    """The summary's remarks about checks that have ended with `sys.exit(0)`."""
+
+    @property
+    def doubt(self) -> str:
+        """Why the check may pass whatever is on the disk."""
+        if not self.has_looked:
+            return "the check never looked at a file in its current folder"
+        if not self.has_opened and self.cache:
+            return self.cache
+        return self.cached and f"the check read {self.cached!r} in its first run, and less often in an equal later one"
+
+    def _clear_caches(self) -> None:
+        """As in a new process."""
+        for function in self.caches:
+            function.cache_clear()
+
+    def swept(self, sweep: Sweep) -> Sweep:
+        """Run the sweep. If it has passed because of the files' times, another one replaces it."""
+        __tracebackhide__ = True
+        sweep.run(self.run)
+        if not sweep.failures and not sweep.problem and self.first_looks.unread() and self._reads_newer_files():
+            self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
+            sweep.run(self.run)
+        sweep.remarks += (["the folder began empty"] if self.began_empty else []) + sorted(self.exits)
+        if self.first_looks.unread() and not self.has_opened:
+            sweep.remarks.append("the check opened no file")
+            for line in list(self.first_looks.loaders)[:1]:
+                sweep.gaps.add(f"the files' contents, for which {line} may have a cache (use `folder=`)")
+        return sweep
+
+    def _reads_newer_files(self) -> bool:
+        """Return whether the user's check seems to have a cache that reads a file again only if its modification time has
+        changed."""
+        if self.first_looks.loaders and not self.first_looks.suspects:
+            return False
+        probe = replace(self, touches=True)
+        try:
+            probe.run(Play(()))
+        except BaseException as error:  # tidy: a check of the times themselves fails here
+            if not is_failure(error):
+                raise
+            if all(isinstance(result, bool | None) for result in self.first_looks.suspect_results().values()):
+                return False
+        return len(probe.first_looks.opened) > len(self.first_looks.opened)
+
+    def run(self, play: Play) -> Ending:
+        __tracebackhide__ = True
+        world = World()
+        world._attach(play)
+        world.strict, self.returned, self.error = self.strict, False, None
+        self._clear_caches()
+        try:
+            world.run(self._main, world.host("program"), play)
+            ending = Ending() if self.error is None else Ending.of(self.error)
+            if play.copies:
+                keep_only(world._keep_folder(), ending.cause)
+        except NotSimulated as error:
+            if error._is_doubt:
+                if error._is_about_memory:
+                    error.add_note("To tell the check what was acknowledged, use a list that is local to the test.")
+                error.add_note(NOT_STRICT)
+            error.add_note(USE_FOLDER)
+            raise
+        except Exception as error:  # tidy: it only adds advice
+            if NEEDS_ASYNCIO in (notes := getattr(error, "__notes__", [])):
+                notes[notes.index(NEEDS_ASYNCIO)] = f"asyncio needs `folder=`: {USE_FOLDER}"
+            elif self.began_empty or isinstance(error, FileNotFoundError):
+                error.add_note(BEGAN_EMPTY)
+            raise
+        finally:
+            world.close()
+        return ending
+
+    async def _main(self, host: Host, play: Play) -> None:
+        __tracebackhide__ = True
+
+        async def act(action: Callable[[], object]) -> None:
+            __tracebackhide__ = True
+            await _call(action)
+            if not playing.dying:  # it may have caught what ends it
+                self.returned = True
+                host._moments.point("after it has returned")
+
+        assert host._files.disk is not None
+        play.paused = play.owns_last_cut = True
+        modules = host._system.doubts.modules
+        modules.is_on = not self.is_large
+        before = None if play.cuts else Snapshot(self.check)
+        if self.setup is not None:
+            await host.run(_call, self.setup)
+            host._files.disk.sync_all()
+            host._files.disk.log = None
+        play.paused, self.began_empty = False, not any(host.folder.iterdir())
+        with suppress(HostCrashed):
+            await host.run(act, self.action)
+        play.paused = True
+        if not play.struck:
+            if not play.cuts and host._files.disk.log is None:
+                host._files.disk.before_a_crash(host.name, swept=True)  # C code may have written
+                raise AssertionError(NO_CHANGE)
+            host.crash()
+            host.start()
+            await host._world._clock.rest()
+        self.is_large |= modules.work > MOST_WORK
+        modules.is_on = False  # no crash follows the check
+        if self.touches:
+            _touch(host.folder)
+        await self._check(host, play, before)
+
+    async def _check(self, host: Host, play: Play, before: Snapshot | None) -> None:
+        __tracebackhide__ = True
+        arguments = [self.returned] if takes_returned(self.check) else []
+        result, looks = None, Looks()
+        play.relative_paths.looks = looks
+        if not play.cuts:
+            self.first_looks = looks
+        self._clear_caches()
+        try:
+            noting = nullcontext() if before is None else looks.noting_loaders(before, Snapshot(self.check))
+            with raising_subtests(failed_subtests := list[BaseException]()), noting:
+                result = await host.run(_call, self.check, *arguments)
+            if failed_subtests:  # the check has caught what a real subtest would never have raised
+                raise failed_subtests[0]
+            if result is False:
+                raise AssertionError("the check returned False")
+        except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
+            if not is_failure(error):
+                raise
+            if self.touches:
+                error.add_note(LATER_TIMES)
+            if not play.cuts:
+                error.add_note("check_crashes: the check fails although the function returned and no write was lost.")
+                raise
+            self.error = error
+        finally:
+            host._files.handles.close_databases()
+        if isinstance(result, Exited):
+            self.exits.add(result.remark)
+        elif not isinstance(result, bool | None):
+            raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
+        self.has_looked |= bool(looks.counts)
+        self.cache = self.cache or looks.cache(host.folder)
+        self.has_opened |= bool(looks.opened)
+        del looks.counts[""]  # an import may look at the folder itself
+        first_counts, has_lost = self.first_looks.counts, any(crash.result for crash in play.crashes)
+        if self.returned and not has_lost and looks.counts.total() < first_counts.total():  # the names may differ
+            self.cached = next(iter(first_counts - looks.counts))
+
+
+def _getpid(host: HostFiles, real: Callable[[], int]) -> int:
+    """A check may compare it with a pid file."""
+    if (play := host.disks.sweep) is not None and play.relative_paths.looks is not None:
+        caller = sys._getframe(2)
+        if not is_tool(caller.f_globals.get("__name__") or "", caller.f_code.co_filename):
+            play.gaps.add("a new process id after the crash (use `folder=`)")
+    return real()
+
+
+answers_for(os.getpid, _getpid)
+
+
+def _touch(folder: Path) -> None:
+    with for_real():
+        for path in folder.rglob("*"):
+            found = path.lstat()
+            os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns + 10**9), follow_symlinks=False)
+
+
+class Exited(NamedTuple):
+    """A stand-in for the result of a function that has ended with `sys.exit(0)` at the source `line`."""
+
+    line: str
+
+    @property
+    def remark(self) -> str:
+        """Return the remark for the summary if the user's check has exited, since its later assertions did not run."""
+        return f"the check ended with sys.exit(0) at {self.line}"
+
+
+def exited(error: SystemExit) -> Exited:
+    """Turn a `SystemExit` that means success into an `Exited` result. Any other `SystemExit` is raised again."""
+    __tracebackhide__ = True
+    if not isinstance(error.code, int | None) or error.code:
+        raise error
+    return Exited(str(own_line(reversed(list(traceback.walk_tb(error.__traceback__)))) or "an unknown line"))
+
+
+async def _call(function: Callable[..., Any], *args: Any) -> Any:
+    """As if in a thread, so that it may sleep."""
+    __tracebackhide__ = True
+    try:
+        (result,) = await trio.to_thread.run_sync(lambda: [function(*args)])
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError(f"check_crashes: {function!r} returns a generator, whose code would never run")
+        return await result if inspect.isawaitable(result) else result
+    except SystemExit as error:
+        return exited(error)
+
+
+def takes_returned(check: Callable[..., object]) -> bool:
+    """Whether its first argument is for that, and does not only hold a default."""
+    first = list(inspect.signature(check).parameters.values())[:1]
+    return any(one.default is one.empty or isinstance(one.default, bool | None) for one in first)
+
+
+def is_failure(error: BaseException) -> bool:
+    """Not what ends the whole test: a skip, a timeout, an interrupt, or Hypothesis' `assume`."""
+    if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`
+        return not is_timeout(error)
+    return isinstance(error, Exception | SystemExit) and not type(error).__module__.startswith("hypothesis.")
+
+
+@contextmanager
+def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
+    """While the block runs, make subtests raise their failures, and add these to `failures`. Otherwise subtests would
+    report a failure past `check_crashes`, and in a forked process to a copy of the test run, where nobody looks."""
+
+    @contextmanager
+    def subtest(*_: object, **__: object) -> Iterator[None]:
+        __tracebackhide__ = True
+        try:
+            yield
+        except BaseException as error:  # tidy: `pytest.fail` and `pytest.skip` raise no `Exception`
+            if isinstance(error, unittest.SkipTest) or type(error).__name__ in ("Skipped", "XFailed"):
+                return
+            if is_failure(error) and not isinstance(error, SystemExit):
+                failures.append(error)
+            raise
+
+    places = [("unittest", "TestCase", "subTest"), ("pytest", "Subtests", "test")]
+    with ExitStack() as undo:
+        for module, owner, method in (*places, ("pytest_subtests.plugin", "SubTests", "test")):
+            if found := getattr(sys.modules.get(module), owner, None):
+                undo.callback(setattr, found, method, getattr(found, method))
+                setattr(found, method, subtest)
+        yield
+
+
+def keep_only(folder: str, cause: str) -> None:
+    """Remove the folder that this test has kept earlier for the same cause."""
+    if test := os.environ.get("PYTEST_CURRENT_TEST"):
+        if earlier := _kept.get((test, cause)):
+            shutil.rmtree(earlier, ignore_errors=True)
+        _kept[test, cause] = folder
