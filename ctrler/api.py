@@ -53,7 +53,7 @@ from typing import Any, NamedTuple, get_args
 import trio
 
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.group_caller import ATTEMPT_S, LongWaits
+from shardkv.client.group_caller import ATTEMPT_S, LongWaitWarnings
 from shardkv.client.router import MEMBERS as MEMBERS_METHOD
 from shardkv.client.router import QUERY as QUERY_METHOD
 from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
@@ -100,7 +100,16 @@ from shardkv.shell import command
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import checked_int, checked_level, checked_shard
 from shardkv.wire.methods import METHODS as GROUP_METHODS
-from shardkv.wire.methods import Arguments, Methods, Row, Way, each, ignored, list_of, typed
+from shardkv.wire.methods import (
+    Arguments,
+    Dispatch,
+    Methods,
+    MethodSpec,
+    ignore_args,
+    list_of,
+    of_type,
+    positional_args,
+)
 from shardkv.wire.protocol import Method, number, optional
 from shardkv.wire.replies import Reply, decode_reply, level_in, number_of, reason_of
 
@@ -317,7 +326,7 @@ def _standing_fields(args: list[Any]) -> list[Any]:
         raise Refused(str(problem)) from problem
 
 
-def _to_cancel(value: Any) -> int | bytes:
+def _checked_cancel_target(value: Any) -> int | bytes:
     return value if type(value) is int else checked_request(value)
 
 
@@ -327,13 +336,13 @@ def _token_name(value: Any) -> str:
     return value
 
 
-def _row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: Arguments) -> Row:
+def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: Arguments) -> MethodSpec:
     """Make a row of `METHODS` for callers with at least this `role`.
 
     `fields` checks the arguments from the network. Its values become a tuple of type `kind`, the handler's only argument.
     """
-    way = Way.CHANGE if kind in get_args(ChangeRequest) else Way.CONTROL
-    return Row(role, way, lambda args: [kind(*fields(args))])
+    way = Dispatch.CHANGE if kind in get_args(ChangeRequest) else Dispatch.CONTROL
+    return MethodSpec(role, way, lambda args: [kind(*fields(args))])
 
 
 _CONFIG = number(0, 1 << 48, "a configuration")
@@ -342,32 +351,38 @@ _PEER = number(0, MAX_GID, "a peer")
 METHODS: Methods = {
     # The records of the controllers contain the verifiers of tokens. So only peers may make the calls of a shard group.
     **{
-        method: row if row.way in (Way.PEER, Way.MEMBERS) else row._replace(role=Role.PEER)
+        method: row if row.way in (Dispatch.PEER, Dispatch.MEMBERS) else row._replace(role=Role.PEER)
         for method, row in GROUP_METHODS.items()
     },
-    Control.QUERY: _row(Role.READ, Query, each(optional(_CONFIG))),
-    Control.STATUS: _row(Role.READ, GetStatus, each()),
-    Control.HISTORY: _row(Role.READ, GetHistory, each(_CONFIG, optional(_CONFIG))),
-    Control.REQUEST: _row(Role.READ, GetRequestState, each(checked_request)),
-    Control.REPAIRS: _row(Role.READ, ListRepairs, ignored),
-    Control.OVERVIEW: _row(Role.READ, GetOverview, each()),
-    Control.CANCEL: _row(Role.ADMIN, CancelChange, each(_to_cancel, lambda accept_loss: accept_loss is True)),
-    Control.FORGET: _row(Role.ADMIN, ForgetGroup, each(checked_gid)),
-    Control.TOKENS: _row(Role.ADMIN, ListTokens, ignored),
-    Control.GRANT: _row(Role.ADMIN, GrantToken, lambda args: [checked_grant([*array(args, 3), 0])]),
-    Control.WITHDRAW: _row(Role.ADMIN, WithdrawToken, each(_token_name)),
-    Control.RETIRE: _row(Role.ADMIN, RetireGroups, _retire_fields),
-    Control.PASS_ON: _row(Role.ADMIN, PassOn, each(checked_gid, typed(bytes, "a command"))),
-    Control.REPORT: _row(Role.PEER, ReportAddresses, each(checked_gid, checked_names)),
-    Control.MEMBERS: _row(Role.PEER, ReportMembers, each(checked_gid, checked_names, list_of(_PEER), _PEER)),
-    Control.STANDING: _row(Role.PEER, GetStanding, _standing_fields),
-    Control.INIT: _row(Role.ADMIN, Init, each(checked_request, checked_groups)),
-    Control.JOIN: _row(Role.ADMIN, Join, each(checked_request, checked_groups)),
-    Control.LEAVE: _row(Role.ADMIN, Leave, each(checked_request, checked_gids)),
-    Control.MOVE: _row(Role.ADMIN, MoveShard, each(checked_request, checked_shard, checked_gid)),
-    Control.UPGRADE: _row(Role.ADMIN, Upgrade, each(checked_request, checked_level)),
-    Control.REBUILD: _row(Role.ADMIN, RebuildConfig, each(checked_request, checked_peers, list_of(checked_gid))),
-    Control.RECOVER: _row(Role.ADMIN, Recover, _recover_fields),
+    Control.QUERY: _method_row(Role.READ, Query, positional_args(optional(_CONFIG))),
+    Control.STATUS: _method_row(Role.READ, GetStatus, positional_args()),
+    Control.HISTORY: _method_row(Role.READ, GetHistory, positional_args(_CONFIG, optional(_CONFIG))),
+    Control.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request)),
+    Control.REPAIRS: _method_row(Role.READ, ListRepairs, ignore_args),
+    Control.OVERVIEW: _method_row(Role.READ, GetOverview, positional_args()),
+    Control.CANCEL: _method_row(
+        Role.ADMIN, CancelChange, positional_args(_checked_cancel_target, lambda accept_loss: accept_loss is True)
+    ),
+    Control.FORGET: _method_row(Role.ADMIN, ForgetGroup, positional_args(checked_gid)),
+    Control.TOKENS: _method_row(Role.ADMIN, ListTokens, ignore_args),
+    Control.GRANT: _method_row(Role.ADMIN, GrantToken, lambda args: [checked_grant([*array(args, 3), 0])]),
+    Control.WITHDRAW: _method_row(Role.ADMIN, WithdrawToken, positional_args(_token_name)),
+    Control.RETIRE: _method_row(Role.ADMIN, RetireGroups, _retire_fields),
+    Control.PASS_ON: _method_row(Role.ADMIN, PassOn, positional_args(checked_gid, of_type(bytes, "a command"))),
+    Control.REPORT: _method_row(Role.PEER, ReportAddresses, positional_args(checked_gid, checked_names)),
+    Control.MEMBERS: _method_row(
+        Role.PEER, ReportMembers, positional_args(checked_gid, checked_names, list_of(_PEER), _PEER)
+    ),
+    Control.STANDING: _method_row(Role.PEER, GetStanding, _standing_fields),
+    Control.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request, checked_groups)),
+    Control.JOIN: _method_row(Role.ADMIN, Join, positional_args(checked_request, checked_groups)),
+    Control.LEAVE: _method_row(Role.ADMIN, Leave, positional_args(checked_request, checked_gids)),
+    Control.MOVE: _method_row(Role.ADMIN, MoveShard, positional_args(checked_request, checked_shard, checked_gid)),
+    Control.UPGRADE: _method_row(Role.ADMIN, Upgrade, positional_args(checked_request, checked_level)),
+    Control.REBUILD: _method_row(
+        Role.ADMIN, RebuildConfig, positional_args(checked_request, checked_peers, list_of(checked_gid))
+    ),
+    Control.RECOVER: _method_row(Role.ADMIN, Recover, _recover_fields),
 }
 """The methods of a controller peer: the role that each needs, how it is served, and its checks (`shardkv.wire.methods`)."""
 
@@ -399,7 +414,7 @@ class PastConfig(NamedTuple):
     """The time at which the configuration came into force, in milliseconds since 1970."""
 
 
-def _history_of(reply: Reply) -> list[PastConfig]:
+def _decode_history(reply: Reply) -> list[PastConfig]:
     """Decode an OK reply to HISTORY. Raises `CodecError` if it is malformed."""
     history = []
     for row in array(reply.fields[0]):
@@ -414,7 +429,7 @@ def _history_of(reply: Reply) -> list[PastConfig]:
     return history
 
 
-def _request_state_of(reply: Reply) -> tuple[RequestState, int, str]:
+def _decode_request_state(reply: Reply) -> tuple[RequestState, int, str]:
     """Decode an OK reply to REQUEST. Raises `CodecError` if it is malformed."""
     state, num, why = reply.fields
     if state not in tuple(RequestState) or type(num) is not int or type(why) is not str:
@@ -425,7 +440,7 @@ def _request_state_of(reply: Reply) -> tuple[RequestState, int, str]:
 _STATUS_TYPES = {"current": int, "next": int, "cleaned": int, "left": dict, "steps": list, "waiting": list}
 
 
-def _status_of(reply: Reply) -> dict[str, Any]:
+def _decode_status(reply: Reply) -> dict[str, Any]:
     """Decode an OK reply to STATUS. Keep unknown keys, because a later release may add some.
 
     Raises `CodecError` if a required key is missing or has the wrong type.
@@ -468,7 +483,7 @@ class ControllerClient:
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:
         self._rng = rng or SystemRandom()
         self._group = ControllerCaller(rpc, addresses, rng=self._rng)
-        self._group.waits = LongWaits()
+        self._group.waits = LongWaitWarnings()
 
     @property
     def requests_sent(self) -> int:
@@ -513,7 +528,7 @@ class ControllerClient:
         `deadline_s` limits the whole call, `attempt_s` limits the wait for one controller, and after `late_s` without a
         reply the request is sent again.
         """
-        effect = METHODS[method].way is Way.CHANGE or method is Control.CANCEL
+        effect = METHODS[method].way is Dispatch.CHANGE or method is Control.CANCEL
         began = trio.current_time()
         await self._group.choose(deadline_s)
         if deadline_s is not None:
@@ -546,7 +561,7 @@ class ControllerClient:
 
         If a configuration exists already, nothing changes. Returns the number of the current configuration.
         """
-        return await self._change(Control.INIT, [_listed(groups)], request, deadline_s)
+        return await self._change(Control.INIT, [_encode_groups(groups)], request, deadline_s)
 
     async def join(
         self,
@@ -558,7 +573,7 @@ class ControllerClient:
         """Add groups to the cluster, and wait until they have received their share of the shards. `groups` maps each group
         number to the addresses of its peers. Returns the number of the new configuration. Raises `Refused`, for example if
         a group is a member already."""
-        return await self._change(Control.JOIN, [_listed(groups)], request, deadline_s)
+        return await self._change(Control.JOIN, [_encode_groups(groups)], request, deadline_s)
 
     async def leave(
         self, gids: Sequence[int], *, request: bytes | None = None, deadline_s: float | None = CHANGE_DEADLINE_S
@@ -606,7 +621,7 @@ class ControllerClient:
         self, request: bytes, *, deadline_s: float | None = DEADLINE_S
     ) -> tuple[RequestState, int, str]:
         """Return the state of a requested change, its number (0 if it has none), and the reason if it was cancelled."""
-        return _request_state_of(await self._call(Control.REQUEST, [request], 3, deadline_s))
+        return _decode_request_state(await self._call(Control.REQUEST, [request], 3, deadline_s))
 
     async def forget(self, gid: int, *, deadline_s: float | None = DEADLINE_S) -> None:
         """Stop the cleanup at a group that has left and is gone forever. Raises `Refused` if it is still a member."""
@@ -635,7 +650,7 @@ class ControllerClient:
 
     async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
         """Return the progress of the changes and of the cleanup. The module's docstring lists the keys, under STATUS."""
-        return _status_of(await self._call(Control.STATUS, [], 1, deadline_s))
+        return _decode_status(await self._call(Control.STATUS, [], 1, deadline_s))
 
     async def history(
         self, first: int = 1, last: int | None = None, *, deadline_s: float | None = DEADLINE_S
@@ -645,7 +660,7 @@ class ControllerClient:
         history: list[PastConfig] = []
         for start in range(first, end + 1, HISTORY_PAGE):
             args = [start, min(start + HISTORY_PAGE - 1, end)]
-            history += _history_of(await self._call(Control.HISTORY, args, 1, deadline_s))
+            history += _decode_history(await self._call(Control.HISTORY, args, 1, deadline_s))
         return history
 
     async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = DEADLINE_S) -> None:
@@ -670,7 +685,7 @@ async def rebuild(
     The controllers ask `groups` and any others that they learn of, but do not wait for those in `lost`. Raises `Refused`,
     `Maybe` or `Unavailable`, and may be called again after each.
     """
-    args = [client.request_id(), _peers(groups), sorted(lost)]
+    args = [client.request_id(), _encode_peers(groups), sorted(lost)]
     return number_of(await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
 
 
@@ -719,7 +734,7 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
     meanwhile. It may be repeated with the same `request`.
     """
     held = [list(item) for item in sorted(order.held.items())]
-    args = [request, list(order.lost), _peers(order.new_groups), order.highest, held, order.text]
+    args = [request, list(order.lost), _encode_peers(order.new_groups), order.highest, held, order.text]
     return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
 
 
@@ -747,9 +762,9 @@ async def cluster_id(client: ControllerClient) -> bytes:
     raise CodecError("a controller does not name its cluster")
 
 
-def _peers(groups: Addresses) -> list[list[Any]]:
+def _encode_peers(groups: Addresses) -> list[list[Any]]:
     return [[gid, dict(names)] for gid, names in sorted(groups.items())]
 
 
-def _listed(groups: Mapping[int, Sequence[str]]) -> list[list[Any]]:
+def _encode_groups(groups: Mapping[int, Sequence[str]]) -> list[list[Any]]:
     return [[gid, list(addresses)] for gid, addresses in sorted(groups.items())]

@@ -63,8 +63,9 @@ class ChangeProgress:
 class Attempt:
     """One attempt to move all shards of a change.
 
-    First call the method that fits the change: `usual`, `first`, `repair` or `cancelled`. It returns the shards that stay
-    at their sources. Then store the resulting configuration in the history, and call `give_back`.
+    First call the method that fits the change: `move_shards`, `create_first_shards`, `wait_for_repair` or `undo_moves`.
+    It returns the shards that stay at their sources. Then store the resulting configuration in the history, and call
+    `keep_at_sources`.
 
     All methods may raise `MOVE_ERRORS`, for example if the change is cancelled meanwhile. `now` is a clock in seconds.
     """
@@ -94,18 +95,18 @@ class Attempt:
 
     # --- the usual change --------------------------------------------------------------------------------------------
 
-    async def usual(self) -> set[int]:
+    async def move_shards(self) -> set[int]:
         """Move the shards of a join, leave or move. Return those that stay at their sources, usually none.
 
         Shards stay only when the last group leaves: if any shard that would have no owner still holds keys, all such shards
         stay.
         """
         if len(self._moves) > MOVES_AT_ONCE:
-            await self._prepare_many()
+            await self._prepare_large_change()
         stay = await self._for_each(self._moves, self._mover.move)
         return {move.shard for move in self._moves if move.target is None} if stay else set()
 
-    async def _prepare_many(self) -> None:
+    async def _prepare_large_change(self) -> None:
         """Prepare a change that has more shards than can move at the same time.
 
         Shards that an earlier attempt has frozen go first, because their clients are waiting. If all shards are created
@@ -120,7 +121,7 @@ class Attempt:
         await self._for_each(self._moves, self._mover.probe)
         self._stored.expect_installs(move.shard for move in self._moves)
 
-    async def give_back(self, old: ShardConfig, decided: ShardConfig) -> set[CleanupTask]:
+    async def keep_at_sources(self, old: ShardConfig, decided: ShardConfig) -> set[CleanupTask]:
         """Tell the sources to keep the shards that have the same owner in `old` and in `decided`, the change's result.
 
         Returns the tasks left for the cleanup: partial copies at the targets, and sources that did not answer.
@@ -137,7 +138,7 @@ class Attempt:
 
         The first error stops all other calls, and is raised.
         """
-        room = trio.CapacityLimiter(_at_once(moves))
+        room = trio.CapacityLimiter(_max_parallel_moves(moves))
         stay: set[int] = set()
         in_order = iter(moves)
 
@@ -160,7 +161,7 @@ class Attempt:
 
     # --- the other kinds ---------------------------------------------------------------------------------------------
 
-    async def first(self, directory: GroupDirectory) -> set[int]:
+    async def create_first_shards(self, directory: GroupDirectory) -> set[int]:
         """Create the empty shards of the first configuration. Return an empty set, since no shard has a source.
 
         Before that, each group must show that it holds no earlier shards (`shardkv.ctrler.first_change`).
@@ -173,9 +174,9 @@ class Attempt:
         except UnexpectedReply as error:
             self._progress.trouble = str(error)
             raise
-        return await self.usual()
+        return await self.move_shards()
 
-    async def repair(self) -> set[int]:
+    async def wait_for_repair(self) -> set[int]:
         """Wait until the targets serve the shards that `shardkv recover` sends them. A rebuild has no such shards.
 
         Returns an empty set, since no shard stays at its source. Raises `CodecError` if a group's reply is malformed.
@@ -196,16 +197,16 @@ class Attempt:
         finally:
             for shard in waiting:
                 self._progress.note_step(None, shard)
-        self._moves = []  # the sources are lost, so `give_back` has nobody to call
-        return await self.usual()  # without moves, this only clears the steps and the trouble of earlier attempts
+        self._moves = []  # the sources are lost, so `keep_at_sources` has nobody to call
+        return await self.move_shards()  # without moves, this only clears the steps and the trouble of earlier attempts
 
     def _copied_by_repair(self) -> list[Move]:
         """Return the moves that `shardkv recover` must copy. A repair's other shards are in place before it begins."""
         return [move for move in self._moves if move.shard in self._change.installs]
 
-    async def cancelled(self, repairs: Repairs) -> set[int]:
+    async def undo_moves(self, repairs: Repairs) -> set[int]:
         """Take each shard back to its source, unless its target serves it already. Return the shards that stay."""
-        if repairs.of(self._num) is not None:
+        if repairs.repair_for_config(self._num) is not None:
             self._moves = self._copied_by_repair()
         await self._skip_lost_versions(repairs)
         return await self._for_each(self._moves, self._mover.take_back)
@@ -233,7 +234,7 @@ class Attempt:
                     self._progress.note_step(None, shard)
 
 
-def _at_once(moves: Sequence[Move]) -> int:
+def _max_parallel_moves(moves: Sequence[Move]) -> int:
     """Return how many of these moves may run at the same time.
 
     Shards that are created empty need no memory and make no client wait. If all are, allow at least one per target.

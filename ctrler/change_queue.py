@@ -28,7 +28,7 @@ class QueueFull(Exception):
     """The queue cannot take a new change, because `QUEUE_MAX` changes wait already."""
 
 
-class _Asked(NamedTuple, Generic[CallT]):
+class _WaitingCall(NamedTuple, Generic[CallT]):
     request: ChangeRequest
     call: CallT
 
@@ -37,7 +37,7 @@ class QueuedChange(Generic[CallT]):
     """A requested change, with all calls that wait for its reply."""
 
     def __init__(self, request: ChangeRequest, call: CallT, now: float) -> None:
-        self._asked = [_Asked(request, call)]
+        self._asked = [_WaitingCall(request, call)]
         self.last_asked_at = now
         """The arrival time of the latest call, in seconds."""
 
@@ -65,12 +65,12 @@ class QueuedChange(Generic[CallT]):
         If more than `REPEATS_MAX` calls then wait, the oldest is removed and returned, and the caller must reply to it.
         Otherwise the result is None.
         """
-        self._asked.append(_Asked(request, call))
+        self._asked.append(_WaitingCall(request, call))
         self.last_asked_at = now
         return self._asked.pop(0).call if len(self._asked) > REPEATS_MAX else None
 
 
-class Added(NamedTuple, Generic[CallT]):
+class AddResult(NamedTuple, Generic[CallT]):
     """The result of `ChangeQueue.add`."""
 
     is_new: bool
@@ -95,18 +95,18 @@ class ChangeQueue(Generic[CallT]):
 
     # --- transitions -------------------------------------------------------------------------------------------------
 
-    def add(self, request: ChangeRequest, call: CallT, now: float) -> Added[CallT]:
+    def add(self, request: ChangeRequest, call: CallT, now: float) -> AddResult[CallT]:
         """Queue a new change at the end, or add `call` to the change that it repeats.
 
         Raises `QueueFull` if there is no room for a new change. A repeat is always taken.
         """
         for change in self._unanswered():
             if change.is_repeated_by(request):
-                return Added(is_new=False, displaced=change.add_repeat(request, call, now))
+                return AddResult(is_new=False, displaced=change.add_repeat(request, call, now))
         if len(self._waiting) >= QUEUE_MAX:
             raise QueueFull
         self._waiting.append(QueuedChange(request, call, now))
-        return Added(is_new=True, displaced=None)
+        return AddResult(is_new=True, displaced=None)
 
     def start_next(self) -> QueuedChange[CallT] | None:
         """Mark the change that has waited longest as running, and return it. Returns None if no change waits."""

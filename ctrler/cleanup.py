@@ -65,9 +65,10 @@ class Cleaner:
         while True:
             cleanup, version = await self.read_cleanup()
             tasks = cleanup.tasks
-            for num in self._repairs().numbers(cleanup.num + 1, current, current):
-                if self._repairs().of(num) is None:  # a repair takes shards only from groups that are not called
-                    tasks |= await self._cleanup_of(num)
+            for num in self._repairs().config_numbers(cleanup.num + 1, current, current):
+                # A repair takes shards only from groups that are not called.
+                if self._repairs().repair_for_config(num) is None:
+                    tasks |= await self._tasks_for_change(num)
             tasks -= await self._do_tasks(tasks)
             now = Cleanup(max(cleanup.num, current), tasks)
             if now == cleanup or await self._put_cleanup(now, version):
@@ -80,7 +81,7 @@ class Cleaner:
         CLEAN.done.reach()
         return True
 
-    async def _cleanup_of(self, num: int) -> set[CleanupTask]:
+    async def _tasks_for_change(self, num: int) -> set[CleanupTask]:
         """Return a task for each shard that change `num` took from a group, which tells that group to delete its copy."""
         old, new = await self._config(num - 1), await self._config(num)
         pairs = enumerate(zip(old.shards, new.shards, strict=True))
@@ -91,7 +92,7 @@ class Cleaner:
     async def _config(self, num: int) -> ShardConfig:
         return self.configs.get(num) or (await self._records.past(num)).config
 
-    async def add_missing_keeps(self, current: ShardConfig, gids: Collection[int]) -> None:
+    async def add_unfreeze_tasks(self, current: ShardConfig, gids: Collection[int]) -> None:
         """Add a task for each shard that a cancelled change has left frozen at its owner, one of the groups `gids`.
 
         Controllers before 0.10.0 dropped that task if a group on empty disks refused it.
@@ -104,13 +105,13 @@ class Cleaner:
                 continue
             for status in statuses:
                 # The peer may lag. That is harmless, because a group ignores a keep with an old number.
-                if status.state == "frozen" and await self._has_stayed(status.shard, gid, status.num, current):
+                if status.state == "frozen" and await self._shard_has_stayed(status.shard, gid, status.num, current):
                     tasks.add(CleanupTask(gid, status.shard, status.num, keep=True))
         await self.add_tasks(tasks)
 
-    async def _has_stayed(self, shard: int, gid: int, since: int, current: ShardConfig) -> bool:
+    async def _shard_has_stayed(self, shard: int, gid: int, since: int, current: ShardConfig) -> bool:
         """Return whether change `since` and all later ones have left the shard with this group."""
-        numbers = list(self._repairs().numbers(since, current.num, current.num))
+        numbers = list(self._repairs().config_numbers(since, current.num, current.num))
         if not numbers or len(numbers) != current.num - since + 1:
             return False  # the change still runs, or the history has a gap and so proves nothing
         for num in reversed(numbers):

@@ -41,7 +41,7 @@ from shardkv.ctrler.api import PastConfig
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.raftlog.authors import own
+from shardkv.raftlog.authors import leader_operation
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, OperationOutcome, ReplicatedStateMachine, Unknown
 from shardkv.wire.limits import checked_int, checked_num, checked_shard
@@ -141,14 +141,14 @@ def unpack_record(value: bytes, fields: int) -> list[Any]:
 
 
 @lru_cache(maxsize=4)
-def _parsed(text: str) -> ShardConfig:
+def _parse_config_cached(text: str) -> ShardConfig:
     """Parse a configuration, with a cache: the same one is read for each calling peer, and each group of a change."""
     return ShardConfig.from_json(text)
 
 
-def _config(text: Any) -> ShardConfig:
+def _decode_config(text: Any) -> ShardConfig:
     try:
-        return _parsed(text)
+        return _parse_config_cached(text)
     except (ValueError, TypeError, AttributeError) as error:  # the last two are raised if the value is not a text
         raise CodecError(f"not a configuration: {error}") from error
 
@@ -165,7 +165,12 @@ def unpack_change(value: bytes) -> Change:
     text, request, nonce, time_ms, installs, cancelled = unpack_record(value, 6)
     shards = frozenset(checked_shard(shard) for shard in array(installs))
     return Change(
-        _config(text), request, nonce, time_ms, shards, Cancel(checked_int(cancelled, 0, max(Cancel), "a cancel"))
+        _decode_config(text),
+        request,
+        nonce,
+        time_ms,
+        shards,
+        Cancel(checked_int(cancelled, 0, max(Cancel), "a cancel")),
     )
 
 
@@ -176,7 +181,7 @@ def pack_config(config: ShardConfig) -> bytes:
 
 def unpack_config(value: bytes) -> ShardConfig:
     """Decode the record `current`. Raises `CodecError` if it is malformed."""
-    return _config(unpack_record(value, 1)[0])
+    return _decode_config(unpack_record(value, 1)[0])
 
 
 def pack_past(past: PastConfig) -> bytes:
@@ -187,7 +192,7 @@ def pack_past(past: PastConfig) -> bytes:
 def unpack_past(value: bytes) -> PastConfig:
     """Decode a record `config/<num>`. Raises `CodecError` if it is malformed."""
     text, request, time_ms, end_ms = unpack_record(value, 4)
-    return PastConfig(_config(text), request, time_ms, end_ms)
+    return PastConfig(_decode_config(text), request, time_ms, end_ms)
 
 
 def pack_outcome(outcome: ChangeOutcome) -> bytes:
@@ -309,7 +314,7 @@ class LocalStore:
         """Read as `ConfigStore.get` does. With `newest`, first confirm that this peer still leads."""
         args = [key.encode()]
         while True:
-            answer = _Answer()
+            answer = _ResultFuture()
             if newest:
                 self._group.when_readable(lambda view: self._machine.read(view, Method.GET, args), answer.set)
             else:
@@ -327,8 +332,8 @@ class LocalStore:
 
     async def put(self, key: str, value: bytes, version: int) -> int:
         """Write as `ConfigStore.put` does. The write is proposed only once, so it needs no session."""
-        operation = own(encode_command(Put(key.encode(), value, version)))
-        answer = _Answer()
+        operation = leader_operation(encode_command(Put(key.encode(), value, version)))
+        answer = _ResultFuture()
         self._group.submit(operation, answer.set)
         outcome: OperationOutcome = await answer.wait()
         match outcome:
@@ -342,7 +347,7 @@ class LocalStore:
                 assert_never(outcome)
 
 
-class _Answer:
+class _ResultFuture:
     """One result, which a callback sets and a task waits for."""
 
     def __init__(self) -> None:

@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, another_format
+from shardkv.client.group_caller import ATTEMPT_S, undecodable_reply_error
 from shardkv.client.router import Routing
 from shardkv.config import NOBODY, NSHARDS, ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
@@ -313,7 +313,7 @@ class Controller:
                         await self._cancel_because(num, f"group {error.gid} has lost its data; run `{recover}`")
                 except UnexpectedReply:
                     # The reason may be that a group was not yet told to delete an old copy, or to serve a shard again.
-                    await self.cleaner.add_missing_keeps(state.current, self.cleaner.groups.keys())
+                    await self.cleaner.add_unfreeze_tasks(state.current, self.cleaner.groups.keys())
                     await self.cleaner.clean()
                     previous_cleanup = cleanup
                     cleanup, _ = await self.cleaner.read_cleanup()
@@ -336,10 +336,10 @@ class Controller:
         attempt = Attempt(change, moves, stored, self._progress, self._now, self._page_bytes, self._level())
         stay = await self._move_shards(attempt, old, change)
         decided = await self._record(change, change.config.keeping(old, stay))
-        await self.cleaner.add_tasks(await attempt.give_back(old, decided))
+        await self.cleaner.add_tasks(await attempt.keep_at_sources(old, decided))
         self.cleaner.configs = {old.num: old, num: decided}
         # If a later configuration is in force already, the cleanup of that one covers this change too.
-        if await self._put_in_force(state, decided) and self._cleans:
+        if await self._make_current(state, decided) and self._cleans:
             await self.cleaner.clean(num, after_change=True)
         return _outcome(change, decided, self._causes)
 
@@ -353,14 +353,14 @@ class Controller:
     async def _move_shards(self, attempt: Attempt, old: ShardConfig, change: Change) -> set[int]:
         """Call the method of `attempt` for this kind of change. Return the shards that stay at their sources."""
         if change.cancelled:
-            return await attempt.cancelled(self.repairs())
-        if self.repairs().of(change.config.num) is not None:
-            return await attempt.repair()
+            return await attempt.undo_moves(self.repairs())
+        if self.repairs().repair_for_config(change.config.num) is not None:
+            return await attempt.wait_for_repair()
         # A first configuration must not hide shards that the groups hold from earlier. Once an install may have been sent,
         # that check has passed, and would now find this change's own shards.
         if not old.num and self._used_groups is not None and not change.installs:
-            return await attempt.first(self.directory)
-        return await attempt.usual()
+            return await attempt.create_first_shards(self.directory)
+        return await attempt.move_shards()
 
     async def _record(self, change: Change, wanted: ShardConfig) -> ShardConfig:
         """Store the configuration `wanted` in the history, and the outcome for the client.
@@ -380,7 +380,7 @@ class Controller:
         RECORD.done.reach()
         return decided
 
-    async def _put_in_force(self, state: ConfigState, config: ShardConfig) -> bool:
+    async def _make_current(self, state: ConfigState, config: ShardConfig) -> bool:
         """Make `config` current, unless another controller has. Return False if a later configuration is in force."""
         current, version = state.current, state.current_version
         while current.num < config.num:
@@ -419,7 +419,7 @@ class Controller:
                 reply = await held_shards(group, DELETE_S, ATTEMPT_S)
                 is_empty = reply.code is Code.OK and not any(status.rows for status in statuses_of(reply))
             except CodecError as error:
-                raise another_format(error) from error
+                raise undecodable_reply_error(error) from error
             if not is_empty:
                 raise Refused(f"group {gid} cannot leave: it is the last one, and holds keys")
 
@@ -431,8 +431,8 @@ class Controller:
         """
         if not old.num and self._used_groups is not None:
             await require_unused_groups(new, await self.directory.groups(new), self._used_groups)
-        if self.repairs().until(old.num) != self.repairs():
-            await self.change_repairs(lambda repairs: repairs.until(old.num))
+        if self.repairs().up_to_config(old.num) != self.repairs():
+            await self.change_repairs(lambda repairs: repairs.up_to_config(old.num))
 
     async def _admit(self, gid: int) -> None:
         """Raise `Refused` if a joining group cannot run at the cluster's level, or only others answer at its addresses.
@@ -479,7 +479,7 @@ class Controller:
         end = current.num if last is None else last
         return [
             await self.records.past(num, newest=False)
-            for num in self.repairs().numbers(max(first, 1), end, current.num)
+            for num in self.repairs().config_numbers(max(first, 1), end, current.num)
         ]
 
     async def status(self) -> Status:
@@ -528,14 +528,14 @@ class Controller:
         self._causes = {num: why}
         await self.cancel(Cancel.SILENCE, num=num)
 
-    async def cancel_if_it_needs(self, state: ConfigState, gids: Collection[int]) -> bool:
+    async def cancel_if_involves(self, state: ConfigState, gids: Collection[int]) -> bool:
         """Cancel the change that runs in `state` if one of `gids` joins, or gets or gives a shard. Return whether so."""
         if (change := state.running) is None:
             return False
         old, new = state.current, change.config
         moves = [(source, target) for source, target in zip(old.shards, new.shards, strict=True) if source != target]
         needed = {target for _, target in moves} | (new.groups.keys() - old.groups.keys())
-        if self.repairs().of(new.num) is None:  # a repair does not call its sources
+        if self.repairs().repair_for_config(new.num) is None:  # a repair does not call its sources
             needed |= {source for source, _ in moves}
         if needed.isdisjoint(gids):
             return False
@@ -590,10 +590,10 @@ class Controller:
         waits for no group, and may assign shards to a lost one.
         """
         repairs = self.repairs()
-        repair = repairs.of(change.config.num)
+        repair = repairs.repair_for_config(change.config.num)
         if change.cancelled or (repair is not None and repair.kind == REBUILD):
             return
-        if await self.cancel_if_it_needs(state, repairs.retired):
+        if await self.cancel_if_involves(state, repairs.retired):
             raise ChangeOutdated(f"change {change.config.num} was cancelled")
 
 

@@ -14,13 +14,13 @@ from typing import assert_never
 import trio
 
 from shardkv.client.throttle import Throttle
-from shardkv.ctrler.copy_progress import Action, CopyProgress, bytes_of
+from shardkv.ctrler.copy_progress import Action, CopyProgress, page_size_bytes
 from shardkv.ctrler.fan_out import until_error
 from shardkv.ctrler.freeze_limit import FreezeLimit
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import MOVE_ERRORS
-from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window, noting_slow_bytes
+from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window, track_slow_bytes
 from shardkv.wire.replies import ShardPage, ShardStatus
 from shardkv.wire.shard_copy import is_live_position
 
@@ -47,33 +47,33 @@ class Copier:
         """Copy one shard, and return when its target serves it. Errors of `calls` pass through."""
         with ExitStack() as room:
             while copy.action is not Action.DONE:
-                await self._act(copy, calls, room)
+                await self._run_next_action(copy, calls, room)
                 if not copy.holds_room:
                     room.close()
 
-    async def _act(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
+    async def _run_next_action(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
         """Do the next action of `copy`, and report the result to it. `room` holds its share of the freeze limit."""
         match copy.action:
             # RECHECK comes just before the freeze: the target may have gone down while the copy waited.
             case Action.PROBE | Action.RECHECK:
-                _target_is_at(copy, await calls.probe())
+                _record_target_position(copy, await calls.probe())
             case Action.MEASURE:
                 # The shard's size decides whether a live copy is worthwhile.
                 assert self._status_of is not None, "a source without clients is not measured"
-                calls.waits_for(calls.source, "freeze")
+                calls.report_waiting(calls.source, "freeze")
                 copy.measured(await self._status_of(calls.source, calls.shard), trio.current_time())
             case Action.NOTE:
                 # The source tracks which keys change, for the patches of a live copy.
-                copy.noted(*await calls.note(), trio.current_time())
+                copy.tracking_started(*await calls.track_changes(), trio.current_time())
             case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
                 await self._copy_pages(copy, calls)
             case Action.RESERVE:
-                await self._reserve(copy, calls, room)
+                await self._reserve_freeze_room(copy, calls, room)
             case Action.FREEZE:
                 copy.frozen(await calls.freeze())
             case Action.INSTALL:
                 try:
-                    _target_is_at(copy, await calls.install(copy.summary))
+                    _record_target_position(copy, await calls.install(copy.summary))
                 except CopyRefused as refusal:
                     # The target's copy does not match the source's summary, so the shard must be copied again.
                     copy.refused(str(refusal))
@@ -83,15 +83,15 @@ class Copier:
                 if copy.pause_s:
                     trouble = f"shard {calls.shard} was copied {copy.refusals} times and not installed: {copy.trouble}"
                     await calls.pause(copy.pause_s, trouble)
-                _target_is_at(copy, await calls.probe())
+                _record_target_position(copy, await calls.probe())
             case Action.DONE:
                 raise AssertionError("the copy has ended")
             case _:
                 assert_never(copy.action)
 
-    async def _reserve(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
+    async def _reserve_freeze_room(self, copy: CopyProgress, calls: MoveCalls, room: ExitStack) -> None:
         """Wait for the shard's share of the freeze limit, and hold it until `room` closes. Tell `copy` the result."""
-        calls.waits_for_no_group()
+        calls.clear_waiting()
         gids, size = (calls.source.gid, calls.target.gid), copy.room_bytes
         # A shard that is frozen already does not wait: that would only delay its clients.
         waits = copy.waits_for_room and not self._limit.has_room(gids, size)
@@ -122,19 +122,19 @@ class Copier:
                         page = await calls.read_live(after, self._page, copy.rows_first)
                     copy.page_read(page)
                     await pages.send((page, trio.current_time() - began))
-                    if not copy.reads_on(page, number, began):
+                    if not copy.should_read_more(page, number, began):
                         return
                     after = page.last
 
         async def send() -> None:
-            calls.waits_for(calls.source, "read")
+            calls.report_waiting(calls.source, "read")
             async for page, read_s in taken:
                 await self._send(copy, calls, page, read_s)
                 # The target decides where the copy continues, and another controller may be sending pages too.
                 if copy.action is Action.DONE or copy.position != page.last:
                     both.cancel()  # the page that is being read is of no use
                     return
-                calls.waits_for(calls.source, "read")
+                calls.report_waiting(calls.source, "read")
 
         await until_error([read, send], MOVE_ERRORS, both)
         if copy.action is not Action.DONE:
@@ -142,12 +142,12 @@ class Copier:
 
     async def _send(self, copy: CopyProgress, calls: MoveCalls, page: ShardPage, read_s: float) -> None:
         rest = await self._throttle(copy, calls)
-        size, began = bytes_of(page), trio.current_time()
-        with noting_slow_bytes() as slow_at:
+        size, began = page_size_bytes(page), trio.current_time()
+        with track_slow_bytes() as slow_at:
             reply = await calls.send(copy.position, page)
         # Reading and sending overlap, so the slower one counts. Sending counts only while its bytes waited for a slow
         # link (`slow_at`). The rest is the target's commit, which a smaller page would not speed up.
-        self._page.took(size, max(read_s, max(slow_at, default=began) - began))
+        self._page.record_round_trip(size, max(read_s, max(slow_at, default=began) - began))
         if rest is not None and (page.busy or reply.busy):
             rest.after(size, began)
         if reply.position is None:
@@ -162,13 +162,13 @@ class Copier:
         busy, the caller reports the sent page to that throttle, which delays the next one.
         """
         if copy.action is Action.COPY_LIVE:
-            calls.waits_for_no_group()
+            calls.clear_waiting()
             # A copy stops pausing once it has sent the shard's initial size or has started again: it must then catch up.
             if copy.is_throttled:
                 await self._live_rest.wait()
             # Frozen shards go first, but only for a limited time. So long a wait is not this copy's fault, and must not
             # make it fall back.
-            if not await self._limit.give_way((calls.source.gid, calls.target.gid)):
+            if not await self._limit.yield_to_frozen_shards((calls.source.gid, calls.target.gid)):
                 copy.page_waited()
             return self._live_rest if copy.is_throttled else None
         if copy.began_live:
@@ -177,7 +177,7 @@ class Copier:
         return self._rest
 
 
-def _target_is_at(copy: CopyProgress, position: bytes | None) -> None:
+def _record_target_position(copy: CopyProgress, position: bytes | None) -> None:
     """Tell `copy` the target's position. None means that the target serves the shard, which ends the copy."""
     if position is None:
         copy.installed()

@@ -10,38 +10,38 @@ page first gets a live copy (`shardkv.machine.live_pages`).
 These are all transitions. For each event, the first row that fits counts. A test compares the first three columns with
 the code.
 
-    action       event        next action  when
-    PROBE        probed       FREEZE       no client uses the source, as in a restore
-    PROBE        probed       MEASURE
-    MEASURE      measured     NOTE         the shard is large and served, and the level has live copies
-    MEASURE      measured     RESERVE
-    NOTE         noted        RESERVE      the shard is small after all, and nothing is copied yet
-    NOTE         noted        COPY_LIVE
-    COPY_LIVE    pages_ended  RESERVE      the copy has caught up or fallen back, or its position is frozen
-    COPY_LIVE    pages_ended  NOTE         it is due
-    COPY_LIVE    pages_ended  COPY_LIVE
-    RESERVE      no_room      RESERVE      the copy has fallen back
-    RESERVE      no_room      NOTE         it is due after such a wait
-    RESERVE      reserved     CATCH_UP     a live copy had caught up
-    RESERVE      reserved     RECHECK      it had to wait
-    RESERVE      reserved     FREEZE
-    CATCH_UP     pages_ended  FREEZE       the copy has caught up again
-    CATCH_UP     pages_ended  RESERVE      it has fallen back, or its position is frozen
-    CATCH_UP     pages_ended  NOTE         it is due
-    CATCH_UP     pages_ended  COPY_LIVE
-    RECHECK      probed       FREEZE
-    FREEZE       frozen       COPY_FROZEN  the target lacks something
-    FREEZE       frozen       INSTALL
-    COPY_FROZEN  pages_ended  COPY_FROZEN  the target lacks something
-    COPY_FROZEN  pages_ended  INSTALL
-    INSTALL      probed       COPY_FROZEN  the target lacks something
-    INSTALL      refused      RESTART
-    RESTART      probed       COPY_FROZEN  the target lacks something
-    RESTART      probed       INSTALL
-    any          installed    DONE
+    action       event             next action  when
+    PROBE        probed            FREEZE       no client uses the source, as in a restore
+    PROBE        probed            MEASURE
+    MEASURE      measured          NOTE         the shard is large and served, and the level has live copies
+    MEASURE      measured          RESERVE
+    NOTE         tracking_started  RESERVE      the shard is small after all, and nothing is copied yet
+    NOTE         tracking_started  COPY_LIVE
+    COPY_LIVE    pages_ended       RESERVE      the copy has caught up or fallen back, or its position is frozen
+    COPY_LIVE    pages_ended       NOTE         it is due
+    COPY_LIVE    pages_ended       COPY_LIVE
+    RESERVE      no_room           RESERVE      the copy has fallen back
+    RESERVE      no_room           NOTE         it is due after such a wait
+    RESERVE      reserved          CATCH_UP     a live copy had caught up
+    RESERVE      reserved          RECHECK      it had to wait
+    RESERVE      reserved          FREEZE
+    CATCH_UP     pages_ended       FREEZE       the copy has caught up again
+    CATCH_UP     pages_ended       RESERVE      it has fallen back, or its position is frozen
+    CATCH_UP     pages_ended       NOTE         it is due
+    CATCH_UP     pages_ended       COPY_LIVE
+    RECHECK      probed            FREEZE
+    FREEZE       frozen            COPY_FROZEN  the target lacks something
+    FREEZE       frozen            INSTALL
+    COPY_FROZEN  pages_ended       COPY_FROZEN  the target lacks something
+    COPY_FROZEN  pages_ended       INSTALL
+    INSTALL      probed            COPY_FROZEN  the target lacks something
+    INSTALL      refused           RESTART
+    RESTART      probed            COPY_FROZEN  the target lacks something
+    RESTART      probed            INSTALL
+    any          installed         DONE
 
 The three actions that send pages also report each one, by the events `page_...`. These leave the action as it is, and
-`reads_on` says when it ends.
+`should_read_more` says when it ends.
 
 The rules behind the table:
 
@@ -181,45 +181,45 @@ class CopyProgress:
 
     def probed(self, position: bytes) -> None:
         """Record the target's position, which is empty if nothing has arrived."""
-        self._ends(Action.PROBE, Action.RECHECK, Action.INSTALL, Action.RESTART)
+        self._assert_action(Action.PROBE, Action.RECHECK, Action.INSTALL, Action.RESTART)
         self.position = position
         if self.action is Action.PROBE and self._has_clients:
             self.action = Action.MEASURE
         elif self.action in (Action.PROBE, Action.RECHECK):
             self.action = Action.FREEZE
         else:
-            self.action = self._next_frozen()
+            self.action = self._next_frozen_action()
 
     def measured(self, status: ShardStatus | None, now: float) -> None:
         """Record the shard's size and state at the source, and decide on a live copy. None counts as a large shard."""
-        self._ends(Action.MEASURE)
+        self._assert_action(Action.MEASURE)
         self.phase, self.size = Phase.WAITING, FROZEN_BYTES if status is None else status.size
         self._found_frozen = status is not None and status.state == "frozen"
         small = status is not None and fits_a_page(status.rows, status.size, self._page_bytes)
         live = self._can_be_live and not self._found_frozen and not small
-        self.action = self._next_live(now) if live else Action.RESERVE
+        self.action = self._next_live_action(now) if live else Action.RESERVE
 
-    def noted(self, rows: int, size: int, now: float) -> None:
+    def tracking_started(self, rows: int, size: int, now: float) -> None:
         """Record that the source tracks the changed keys, and that the shard has `rows` keys and `size` bytes."""
-        self._ends(Action.NOTE)
+        self._assert_action(Action.NOTE)
         self.size, self._note_at = size, now + NOTE_EVERY_S
         if not self.position and fits_a_page(rows, size, self._page_bytes):
             self.action = Action.RESERVE
             return
         if not self._sent:
             self.phase = Phase.COPYING
-        self._planned = self._planned or max(page_bytes_of(rows, size), self._page_bytes)
+        self._planned = self._planned or max(estimate_transfer_bytes(rows, size), self._page_bytes)
         self.action = Action.COPY_LIVE
 
     def pages_ended(self, now: float) -> None:
         """Record that the caller has sent all pages that it read, or that the target is at an unexpected position."""
-        self._ends(Action.COPY_LIVE, Action.CATCH_UP, Action.COPY_FROZEN)
+        self._assert_action(Action.COPY_LIVE, Action.CATCH_UP, Action.COPY_FROZEN)
         if self.action is Action.COPY_FROZEN:
-            self.action = self._next_frozen()
+            self.action = self._next_frozen_action()
         elif self.action is Action.CATCH_UP and self._caught_up:
             self.action = Action.FREEZE
         else:
-            self.action = self._next_live(now)
+            self.action = self._next_live_action(now)
 
     def no_room(self, now: float) -> None:
         """Record that the freeze limit had no room within `room_timeout_s`.
@@ -227,13 +227,13 @@ class CopyProgress:
         The copy goes back to sending what clients wrote meanwhile. Its count of sent bytes is lowered, so that these extra
         writes do not make it fall back.
         """
-        self._ends(Action.RESERVE)
+        self._assert_action(Action.RESERVE)
         self._sent, self._caught_up = min(self._sent, self._planned), False
-        self.action = self._next_live(now)
+        self.action = self._next_live_action(now)
 
     def reserved(self, *, waited: bool) -> None:
         """Record that the shard has its share of the freeze limit, and whether it `waited` for other shards."""
-        self._ends(Action.RESERVE)
+        self._assert_action(Action.RESERVE)
         if self._caught_up and is_live_position(self.position):
             self.action, self._caught_up = Action.CATCH_UP, False
         else:
@@ -241,15 +241,15 @@ class CopyProgress:
 
     def frozen(self, summary: Summary) -> None:
         """Record that the source has frozen the shard."""
-        self._ends(Action.FREEZE)
+        self._assert_action(Action.FREEZE)
         if not self.position and summary.size > FROZEN_BYTES and self._can_be_live:
             self._fall_back("it was frozen before its copy began")
         self.phase, self.size, self.summary = Phase.FROZEN, summary.size, summary
-        self.action = self._next_frozen()
+        self.action = self._next_frozen_action()
 
     def refused(self, why: str) -> None:
         """Record that the target has refused to install its copy, which then starts again."""
-        self._ends(Action.INSTALL)
+        self._assert_action(Action.INSTALL)
         if self._can_be_live:
             self._fall_back("its first copy differs from the source")
         self.refusals += 1
@@ -259,15 +259,15 @@ class CopyProgress:
         """Record that the target serves the shard. Also call this for a shard without a target, to count it as moved."""
         self.action, self.phase, self.copied = Action.DONE, Phase.MOVED, self.size
 
-    def _ends(self, *actions: Action) -> None:
+    def _assert_action(self, *actions: Action) -> None:
         assert self.action in actions, f"this event does not end {self.action}"
 
-    def _next_live(self, now: float) -> Action:
+    def _next_live_action(self, now: float) -> Action:
         if self._caught_up or self.fallback or is_frozen_position(self.position):
             return Action.RESERVE
         return Action.NOTE if now >= self._note_at else Action.COPY_LIVE
 
-    def _next_frozen(self) -> Action:
+    def _next_frozen_action(self) -> Action:
         lacks_something = is_live_position(self.position) or self.position < self.summary.last
         return Action.COPY_FROZEN if lacks_something else Action.INSTALL
 
@@ -304,7 +304,7 @@ class CopyProgress:
         if taken and page is START_AGAIN:
             self._start_again()
         elif taken and page.patches is not None:
-            self._count_live(page, full_bytes)
+            self._count_live_page(page, full_bytes)
         self._held_up = False
 
     def _start_again(self) -> None:
@@ -313,10 +313,10 @@ class CopyProgress:
         if self._losses >= LOSSES_MAX or self.action is Action.COPY_FROZEN:
             self._fall_back("its source has lost track of the changed keys")
 
-    def _count_live(self, page: ShardPage, full_bytes: int) -> None:
+    def _count_live_page(self, page: ShardPage, full_bytes: int) -> None:
         if self.action is Action.COPY_FROZEN:
             return
-        size = bytes_of(page)
+        size = page_size_bytes(page)
         if page.more and not page.entries:  # the page was full, perhaps of short patches for large rows
             size = max(size, full_bytes // 2)
         self._sent += 1 if self._held_up else size
@@ -327,7 +327,7 @@ class CopyProgress:
 
     # --- how to do an action -----------------------------------------------------------------------------------------
 
-    def reads_on(self, page: ShardPage, count: int, asked_at: float) -> bool:
+    def should_read_more(self, page: ShardPage, count: int, asked_at: float) -> bool:
         """Return whether the action goes on after `page`, its `count`th, which was requested at the time `asked_at`."""
         if self.action is Action.COPY_FROZEN:
             return page.more
@@ -381,16 +381,16 @@ class CopyProgress:
         return min(longest, first * 2.0 ** min(self.refusals - COPIES_AT_ONCE, 10))
 
 
-def bytes_of(page: ShardPage) -> int:
+def page_size_bytes(page: ShardPage) -> int:
     """Return the size of a page's entries and patches."""
     return len(page.entries) + len(page.patches or b"")
 
 
-def page_bytes_of(rows: int, size: int) -> int:
+def estimate_transfer_bytes(rows: int, size: int) -> int:
     """Estimate how many bytes it takes to send a whole shard that has `rows` keys, and `size` bytes of keys and values."""
     return size + rows * _ROW_BYTES
 
 
 def fits_a_page(rows: int, size: int, page_bytes: int) -> bool:
     """Return whether a shard fits into one page, so that a live copy would not shorten its clients' wait."""
-    return rows <= MAX_COPY_ROWS and page_bytes_of(rows, size) <= page_bytes
+    return rows <= MAX_COPY_ROWS and estimate_transfer_bytes(rows, size) <= page_bytes

@@ -44,7 +44,9 @@ def server_names(gid: int, count: int) -> tuple[str, ...]:
     return tuple(peer_name(gid, i) for i in range(count))
 
 
-def _merged(known: Mapping[str, str], reported: Mapping[str, str], removed: Callable[[int], bool]) -> dict[str, str]:
+def _merge_addresses(
+    known: Mapping[str, str], reported: Mapping[str, str], removed: Callable[[int], bool]
+) -> dict[str, str]:
     """Add the `reported` addresses to the `known` ones. Drop a known peer if `removed(its number)` is true.
 
     The result has at most `MAX_SERVERS` entries, because the command that moves a shard to this group cannot carry more
@@ -220,7 +222,7 @@ class GroupDirectory:
         """Do the work of `report`, for a caller that holds the lock. Start again if the conditional write fails."""
         while True:
             known, identity, version = await self._read_group(gid, newest=newest)
-            if (merged := _merged(known, addresses, removed)) == known:
+            if (merged := _merge_addresses(known, addresses, removed)) == known:
                 return
             # The report may come from a second group with this number. So a member without an identity, as just after its
             # join, first gets one at the known addresses. If that fails, nothing tells the two apart, and the report counts.

@@ -84,7 +84,7 @@ def pending_work(renewed: bool, epoch: int, restoring: bytes | None) -> str:
     return "rebuild" if renewed or epoch else ""
 
 
-def _held(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:
+def _held_shard_states(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:
     return {(row.shard, row.state, row.num) for row in rows if row.state not in ("absent", "staging")}
 
 
@@ -95,11 +95,11 @@ def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], n
     under that number, because `shardkv up --from`, which fills a new cluster with existing data, installs them
     beforehand.
     """
-    held = _held(rows)
+    held = _held_shard_states(rows)
     return bool(held) and held != {(shard, "serving", num) for shard in given}
 
 
-async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
+async def _fetch_shard_states(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
     """Return the states from `held_shards`, or none after an error reply. Raises `Unavailable` if no peer answers."""
     reply = await held_shards(group, deadline_s, deadline_s / 4)
     return statuses_of(reply) if reply.code is Code.OK else []
@@ -124,9 +124,9 @@ async def _is_unused(
         return True
     wanted = {(shard, "serving", config.num) for shard in given}
     with trio.move_on_after(CATCH_UP_S), suppress(Unavailable):
-        while _held(rows) < wanted:
+        while _held_shard_states(rows) < wanted:
             await trio.sleep(CATCH_UP_S / 20)
-            if _held(rows := await _shards_of(group, deadline_s)) == wanted:
+            if _held_shard_states(rows := await _fetch_shard_states(group, deadline_s)) == wanted:
                 return True
     return False
 
@@ -144,7 +144,11 @@ async def require_unused_groups(
     async def ask(group: ShardGroup) -> None:
         with suppress(Unavailable):
             if not await _is_unused(
-                group, config, await _shards_of(group, ANSWER_S), ANSWER_S, reported_used=group.gid in used_groups
+                group,
+                config,
+                await _fetch_shard_states(group, ANSWER_S),
+                ANSWER_S,
+                reported_used=group.gid in used_groups,
             ):
                 old.add(group.gid)
 
@@ -165,7 +169,7 @@ async def wait_for_groups(config: ShardConfig, groups: Sequence[ShardGroup], rep
     async def wait_for(group: ShardGroup) -> None:
         for shard in config.shards_of(group.gid)[:1]:
             report(MoveStep(shard, "probe", group.gid, trio.current_time()), shard)
-            rows = await _shards_of(group, 4 * ANSWER_S)
+            rows = await _fetch_shard_states(group, 4 * ANSWER_S)
             fits = await _is_unused(group, config, rows, 4 * ANSWER_S)
             report(None, shard)
             if fits and any(row.state == "staging" and row.rows for row in rows):

@@ -44,7 +44,7 @@ class FreezeLimit:
             self._bytes.subtract(dict.fromkeys(gids, size))
             self._released.unpark_all()
 
-    async def give_way(self, gids: Sequence[int]) -> bool:
+    async def yield_to_frozen_shards(self, gids: Sequence[int]) -> bool:
         """Wait until the groups send or receive no frozen shard. Return False if they still do after `GIVE_WAY_S`.
 
         Call this before each page of a live copy, or the calls for a frozen shard would queue behind it.

@@ -25,9 +25,9 @@ from shardkv.wire.protocol import (
     Method,
     Revoke,
     decode_command,
-    for_group,
-    in_epoch,
-    prefixes,
+    encoded_prefixes,
+    wrap_with_epoch,
+    wrap_with_identity,
 )
 from shardkv.wire.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
 
@@ -36,8 +36,8 @@ ANSWER_S = 1.0
 ANSWER_MAX_S = 8.0
 """The limit up to which that timeout doubles, so that a slow group can finish its work."""
 
-_BRING_SHARDS = prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
-_DELETE = prefixes(lambda kind: kind.cls is DeleteShard)
+_BRING_SHARDS = encoded_prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
+_DELETE = encoded_prefixes(lambda kind: kind.cls is DeleteShard)
 
 
 class ShardGroup(Protocol):
@@ -114,7 +114,9 @@ class GroupInEpoch:
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
         """Commit a command with the epoch added, and return the reply."""
-        return await self._group.command(in_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s)
+        return await self._group.command(
+            wrap_with_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s
+        )
 
 
 class NoIdentity(Refused):
@@ -146,11 +148,13 @@ class GroupWithIdentity(GroupInEpoch):
         """
         if command.startswith(_BRING_SHARDS):
             try:
-                command = for_group(self._identity or await self._obtain_identity(deadline_s, attempt_s), command)
+                command = wrap_with_identity(
+                    self._identity or await self._obtain_identity(deadline_s, attempt_s), command
+                )
             except NoIdentity as refusal:
                 return refusal.body
         elif self._identity and command.startswith(_DELETE):
-            command = for_group(self._identity, command)
+            command = wrap_with_identity(self._identity, command)
         return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def _obtain_identity(self, deadline_s: float | None, attempt_s: float) -> int:

@@ -36,7 +36,7 @@ from shardkv.ctrler.move_types import (
 )
 from shardkv.ctrler.upgrade import upgrade_refusal
 from shardkv.errors import Unavailable
-from shardkv.machine.move_refusals import has_lost_it
+from shardkv.machine.move_refusals import is_data_lost_reply
 from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
@@ -137,7 +137,7 @@ class MoveCalls:
         self._report_step = report_step
         self._now = now
         self._frozen_at: tuple[Callable[[], float], float] | None = None
-        """A clock and its reading at the freeze, if the shard has keys that expire. See `_as_of_now`."""
+        """A clock and its reading at the freeze, if the shard has keys that expire. See `_with_time_since_freeze`."""
 
     @property
     def source(self) -> ShardGroup:
@@ -156,11 +156,13 @@ class MoveCalls:
     async def probe(self) -> bytes | None:
         """Return the target's position, which is empty if nothing is copied, or None if it already serves the shard."""
         reply = await self.command(self.target, "probe", InstallChunk(self.shard, self._num, b"", b""))
-        return self._position_in(reply, "probe")
+        return self._decode_position(reply, "probe")
 
-    async def note(self) -> tuple[int, int]:
+    async def track_changes(self) -> tuple[int, int]:
         """Tell the source to track which keys change. Return the shard's number of keys and its bytes."""
-        return self._from_source(size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note")
+        return self._decode_source_reply(
+            size_of, await self.command(self.source, "note", Note(self.shard, self._num)), "note"
+        )
 
     async def read_live(self, after: bytes, window: Window, rows_first: bool) -> ShardPage:
         """Read the page of a live copy that follows the position `after`. With `rows_first`, rows go before patches.
@@ -168,12 +170,12 @@ class MoveCalls:
         Returns `START_AGAIN` if the source has lost track of the changed keys.
         """
         reply = await self._read(Method.READ_LIVE, after, window.size_bytes, rows_first)
-        return START_AGAIN if reply.code is Code.BEHIND else self._from_source(live_page_of, reply, "read")
+        return START_AGAIN if reply.code is Code.BEHIND else self._decode_source_reply(live_page_of, reply, "read")
 
     async def freeze(self) -> Summary:
         """Freeze the shard at its source, and return its summary."""
         command = Freeze(self.shard, self._num, self.target.gid, self.target.addresses)
-        summary = self._from_source(summary_of, await self.command(self.source, "freeze", command), "freeze")
+        summary = self._decode_source_reply(summary_of, await self.command(self.source, "freeze", command), "freeze")
         if summary.time_ms:
             clock = clock_with_suspends()
             self._frozen_at = clock, clock()
@@ -183,7 +185,7 @@ class MoveCalls:
         """Read the page that follows the position `after`, from any peer of the source that has applied the freeze."""
         while (reply := await self._read(Method.READ_SHARD, after, window.size_bytes)).code is Code.NOT_YET:
             await trio.sleep(NOT_YET_S)  # the next call goes to another peer
-        return self._from_source(partial(shard_page_of, after), reply, "read")
+        return self._decode_source_reply(partial(shard_page_of, after), reply, "read")
 
     async def send(self, after: bytes, page: ShardPage) -> PageReply:
         """Send the target the page that follows the position `after`."""
@@ -193,7 +195,7 @@ class MoveCalls:
         reply = await self.command(self.target, "copy", chunk)
         if reply.code is Code.OK and page.patches is not None:
             return PageReply(page.last, self._decode(size_of, reply, self.target, "copy")[1], bool(reply.tick))
-        return PageReply(self._position_in(reply, "copy"), None, bool(reply.tick))
+        return PageReply(self._decode_position(reply, "copy"), None, bool(reply.tick))
 
     async def install(self, summary: Summary) -> bytes | None:
         """Tell the target to install the shard. Return None if it serves it, or its position if the copy is incomplete.
@@ -204,11 +206,11 @@ class MoveCalls:
         reply = await self.command(self.target, "install", Install(self.shard, self._num, summary))
         if reply.code is Code.REFUSED:
             raise CopyRefused(reason_of(reply))
-        return None if reply.code is Code.OK else self._position_in(reply, "install")
+        return None if reply.code is Code.OK else self._decode_position(reply, "install")
 
     async def pause(self, seconds: float, trouble: str) -> None:
         """Wait before the next try to install, while the status shows `trouble`. Then check that the change still runs."""
-        self.waits_for(self.target, "install", trouble)
+        self.report_waiting(self.target, "install", trouble)
         await trio.sleep(seconds)
         await self._stored.check(self.target)
 
@@ -217,7 +219,7 @@ class MoveCalls:
         reply = await self.command(self.source, "freeze", Freeze(self.shard, self._num, NOBODY, ()))
         if reply.code is Code.REFUSED:
             return False
-        self._from_source(summary_of, reply, "freeze")
+        self._decode_source_reply(summary_of, reply, "freeze")
         return True
 
     # --- the steps of a cancelled change -----------------------------------------------------------------------------
@@ -234,9 +236,9 @@ class MoveCalls:
             if reply.code in (Code.OK, Code.INSTALLED):
                 return reply.code is Code.OK
             # Below level 6, a group knows no identities, and replies BAD_REQUEST.
-            is_stand_in = has_lost_it(reply) or reply.code is Code.BAD_REQUEST
+            is_stand_in = is_data_lost_reply(reply) or reply.code is Code.BAD_REQUEST
             if not is_stand_in:
-                raise self._unexpected(self.target, "withdraw", reply)
+                raise self._unexpected_reply_error(self.target, "withdraw", reply)
             await self._check_progress(self.target, "withdraw", began)
             await trio.sleep(ANSWER_S)
 
@@ -246,20 +248,20 @@ class MoveCalls:
         Raises `UnexpectedReply` if the real group refuses, unless `may_refuse` is set.
         """
         reply = await self.command(self.source, "keep", Keep(self.shard, self._num))
-        if has_lost_it(reply):
+        if is_data_lost_reply(reply):
             return False  # a stand-in on empty disks counts as silence: the real group must still be told
         kept = reply.code is Code.OK
         if not kept and not may_refuse:
-            raise self._unexpected(self.source, "keep", reply)
+            raise self._unexpected_reply_error(self.source, "keep", reply)
         return kept
 
     # --- what `status` shows -----------------------------------------------------------------------------------------
 
-    def waits_for(self, group: ShardGroup, step: str, trouble: str = "") -> None:
+    def report_waiting(self, group: ShardGroup, step: str, trouble: str = "") -> None:
         """Show in the status that the shard waits for `group` to do `step`, and any `trouble`."""
         self._report_step(MoveStep(self.shard, step, group.gid, self._now(), trouble), self.shard)
 
-    def waits_for_no_group(self) -> None:
+    def clear_waiting(self) -> None:
         """Remove the shard's step from the status."""
         self._report_step(None, self.shard)
 
@@ -276,20 +278,22 @@ class MoveCalls:
         reply = await self._commit(group, step, command)
         if reply.code is not Code.BAD_REQUEST or self._level < features.MOVES_NAME_LEVEL:
             return reply
-        self.waits_for(group, "upgrade")
-        reply = await self._until_answered(group, "upgrade", partial(group.call, Method.PEER_UPGRADE, [self._level]), 0)
+        self.report_waiting(group, "upgrade")
+        reply = await self._retry_until_answered(
+            group, "upgrade", partial(group.call, Method.PEER_UPGRADE, [self._level]), 0
+        )
         if why := upgrade_refusal(reply, group, self._level):
             raise UnexpectedReply(f"change {self._num}, shard {self.shard}: {why}")
         return await self._commit(group, step, command)
 
     async def _commit(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
         def ask(**timeouts: float) -> Awaitable[list[Any]]:
-            return group.command(encode_command(self._as_of_now(command)), **timeouts)
+            return group.command(encode_command(self._with_time_since_freeze(command)), **timeouts)
 
-        self.waits_for(group, step)
-        return await self._until_answered(group, step, ask, ok_fields(command))
+        self.report_waiting(group, step)
+        return await self._retry_until_answered(group, step, ask, ok_fields(command))
 
-    def _as_of_now(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
+    def _with_time_since_freeze(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
         """Add the time since the freeze to an INSTALL, so that keys keep ageing. Return other commands unchanged."""
         if not isinstance(command, Install) or self._frozen_at is None:
             return command
@@ -299,9 +303,9 @@ class MoveCalls:
 
     async def _read(self, method: Method, *args: object) -> Reply:
         ask = partial(self.source.call, method, [self.shard, self._num, *args])
-        return await self._until_answered(self.source, "read", ask, OK_FIELDS[method])
+        return await self._retry_until_answered(self.source, "read", ask, OK_FIELDS[method])
 
-    async def _until_answered(
+    async def _retry_until_answered(
         self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
     ) -> Reply:
         """Repeat `ask` with growing timeouts until `group` answers and has space. An OK reply must have `fields` values.
@@ -357,18 +361,18 @@ class MoveCalls:
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
-    def _position_in(self, reply: Reply, step: str) -> bytes | None:
+    def _decode_position(self, reply: Reply, step: str) -> bytes | None:
         if reply.code is Code.INSTALLED:
             return None
         if reply.code not in (Code.OK, Code.RESUME):
-            raise self._unexpected(self.target, step, reply)
+            raise self._unexpected_reply_error(self.target, step, reply)
         return self._decode(position_of, reply, self.target, step)
 
-    def _from_source(self, decode: Callable[[Reply], T], reply: Reply, step: str) -> T:
+    def _decode_source_reply(self, decode: Callable[[Reply], T], reply: Reply, step: str) -> T:
         if reply.code is Code.GONE:
             raise ChangeOver(f"another controller has moved shard {self.shard} and deleted it at its source")
         if reply.code is not Code.OK:
-            raise self._unexpected(self.source, step, reply)
+            raise self._unexpected_reply_error(self.source, step, reply)
         return self._decode(decode, reply, self.source, step)
 
     def _decode(self, decode: Callable[[Any], T], value: Any, group: ShardGroup, step: str) -> T:
@@ -379,9 +383,9 @@ class MoveCalls:
                 f"shard {self.shard}, {step}: group {group.gid} replied in another format: {error}"
             ) from error
 
-    def _unexpected(self, group: ShardGroup, step: str, reply: Reply) -> UnexpectedReply:
+    def _unexpected_reply_error(self, group: ShardGroup, step: str, reply: Reply) -> UnexpectedReply:
         text = f"change {self._num}, shard {self.shard}, {step}: group {group.gid} answered {reply.why}"
-        if has_lost_it(reply):
+        if is_data_lost_reply(reply):
             return SourceEmptied(text, group.gid)
         return UnexpectedReply(
             text + ("; `shardkv ctrl cancel` ends the change" if reply.code is Code.BAD_REQUEST else "")

@@ -77,7 +77,7 @@ class Mover:
 
     async def move(self, move: Move) -> bool:
         """Move or create one shard. Return False only if it stays, because it holds keys and would get no owner."""
-        return await self._work_on(move, self._hand_over)
+        return await self._run_with_progress(move, self._hand_over)
 
     async def _hand_over(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
         if move.target is None:
@@ -88,7 +88,9 @@ class Mover:
             await self._copier.run(copy, calls)
         return True
 
-    async def _work_on(self, move: Move, work: Callable[[Move, CopyProgress, MoveCalls], Awaitable[bool]]) -> bool:
+    async def _run_with_progress(
+        self, move: Move, work: Callable[[Move, CopyProgress, MoveCalls], Awaitable[bool]]
+    ) -> bool:
         copy = self._new_copy(partial(self._fell_back, move.shard))
         calls = self._new_calls(move, lambda: copy.began_live)
         if move.source is not None:
@@ -103,13 +105,13 @@ class Mover:
                     await self._stored.check(group)  # has another controller finished or cancelled the change?
             raise
         finally:
-            calls.waits_for_no_group()
+            calls.clear_waiting()
 
     # --- a shard without a source ------------------------------------------------------------------------------------
 
     async def probe(self, move: Move) -> bool:
         """Probe a shard that is created empty, ahead of `move`. Return whether its target already serves it."""
-        return await self._work_on(move, self._probe)
+        return await self._run_with_progress(move, self._probe)
 
     async def _probe(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
         self._probed[move.shard] = await calls.probe()
@@ -139,7 +141,7 @@ class Mover:
         If an INSTALL may have been sent, wait for the target's answer, unless the operator has accepted the loss of
         writes.
         """
-        return await self._work_on(move, self._take_back)
+        return await self._run_with_progress(move, self._take_back)
 
     async def _take_back(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
         if move.target is None:
@@ -171,4 +173,4 @@ class Mover:
                 return await calls.keep(may_refuse=self._change.cancelled is Cancel.ACCEPT_LOSS)
             return False
         finally:
-            calls.waits_for_no_group()
+            calls.clear_waiting()

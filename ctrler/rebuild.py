@@ -4,7 +4,7 @@
    stops, and nothing has changed.
 2. **Begin an epoch**: ask again, with an epoch above all that were seen. From then on the groups refuse older controllers,
    so these answers stay true.
-3. **Decide** who owns each shard (`decide`). A move that was under way is undone unless its target serves the shard.
+3. **Decide** who owns each shard (`decide_owners`). A move that was under way is undone unless its target serves the shard.
 4. **Post** the result as a change that moves nothing. The cleanup tells the groups what to keep and to delete.
 
 **The rule**: nothing is guessed, and no rows are deleted unless a group has later ones. A rebuild can stop anywhere,
@@ -28,7 +28,7 @@ from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.fan_out import for_all, in_batches, with_each
 from shardkv.ctrler.first_change import PENDING_WORK_TEXT
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
-from shardkv.ctrler.refusals import silent_text
+from shardkv.ctrler.refusals import format_no_answer
 from shardkv.ctrler.repairs import GAP, REBUILD
 from shardkv.ctrler.request_types import Addresses
 from shardkv.ctrler.upgrade import raise_cluster, raise_group
@@ -61,7 +61,7 @@ class OwnerUnknown(Refused):
         self.hints = hints
 
 
-def listed(word: str, numbers: Collection[int]) -> str:
+def format_numbers(word: str, numbers: Collection[int]) -> str:
     """Name things for a message, as in "group 1" or "shards 0, 4, 5". After the lowest 20, only count the rest."""
     ordered = sorted(numbers)
     more = f" and {len(ordered) - 20} more" if len(ordered) > 20 else ""
@@ -75,7 +75,7 @@ def require_repair_level(level: int, what: str) -> None:
         raise Refused(f"{what} needs level {features.REPAIRS}, and the cluster is at {level}: run `shardkv upgrade`")
 
 
-async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
+async def fetch_holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
     """Ask a group for its shards and their states, through its log, so that the answer is up to date.
 
     Raises `Unavailable` if it does not answer, `Refused` if it refuses, and `CodecError` if its reply is malformed.
@@ -90,7 +90,7 @@ async def holdings(group: ShardGroup, deadline_s: float = GROUP_S) -> Holdings:
 async def has_shards(group: ShardGroup, deadline_s: float = LOST_S) -> bool:
     """Return whether the group answers in time with a served or frozen copy of any shard, and so is not lost."""
     try:
-        held = await holdings(group, deadline_s)
+        held = await fetch_holdings(group, deadline_s)
     except (Unavailable, Refused):
         return False
     return any(_has_copy(held, shard) for shard in held.shards)
@@ -113,7 +113,7 @@ class Decision:
     """The shards that were frozen for a move that did not finish. Their sources keep them."""
 
 
-def decide(
+def decide_owners(
     shards: int, answers: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
 ) -> Decision:
     """Work out the owner of each of the cluster's `shards` from the groups' `answers`.
@@ -155,9 +155,9 @@ def decide(
         else:
             unclear.append(shard)
     if unclear:
-        asked = f"none of {listed('group', answers)} has" if len(answers) > 1 else "no group that was found has"
+        asked = f"none of {format_numbers('group', answers)} has" if len(answers) > 1 else "no group that was found has"
         way = "start the group that has them, or name it with --lost GID"
-        raise OwnerUnknown(f"{asked} {listed('shard', unclear)}: {way}", hints)
+        raise OwnerUnknown(f"{asked} {format_numbers('shard', unclear)}: {way}", hints)
     return decision
 
 
@@ -290,7 +290,7 @@ class Rebuild:
                 raise Refused(PENDING_WORK_TEXT["restore"])
             self._require_rebuild_allowed(current)
             survey = await self._survey_in_new_epoch(request, now_ms)
-        return await self._put_in_force(survey, current, request)
+        return await self._make_current(survey, current, request)
 
     async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _Survey:
         """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
@@ -307,7 +307,7 @@ class Rebuild:
         await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
         return survey
 
-    async def _put_in_force(self, survey: _Survey, current: ShardConfig, request: bytes) -> int:
+    async def _make_current(self, survey: _Survey, current: ShardConfig, request: bytes) -> int:
         """Store the addresses, cleanup tasks and configuration that follow from the survey. Return the new number."""
         controller = self._controller
         answers, decision = survey
@@ -319,7 +319,7 @@ class Rebuild:
             gid for gid, held in answers.items() for shard in held.shards.keys() & orphans if _has_copy(held, shard)
         }
         members = sorted({*decision.owners, *left_out, *holders} - {NOBODY})
-        await in_batches(list(self._groups().items()), lambda known: self._report(*known))
+        await in_batches(list(self._groups().items()), lambda known: self._store_addresses(*known))
         # A configuration needs a peer's name for each member, even for a lost one whose addresses nobody knows.
         names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(record.num for held in answers.values() for record in held.shards.values())])
@@ -333,7 +333,7 @@ class Rebuild:
         await controller.change_repairs(lambda repairs: repairs._replace(retired=retired))
         return await controller.repair(repair, config, request)
 
-    async def _report(self, gid: int, addresses: Mapping[str, str]) -> None:
+    async def _store_addresses(self, gid: int, addresses: Mapping[str, str]) -> None:
         with suppress(Refused):  # the group is a member, and its stored addresses are the right ones
             await self._controller.directory.report(gid, addresses)
 
@@ -343,7 +343,7 @@ class Rebuild:
         Also add the retired groups of `current` to those that this rebuild treats as lost.
         """
         repairs = self._controller.repairs()
-        last = repairs.of(current.num)
+        last = repairs.repair_for_config(current.num)
         # A rebuild may be repeated, above all when a group that was left out has come back with its shards.
         again = (last is not None and last.kind == REBUILD) or (repairs.lost - repairs.retired) & current.groups.keys()
         if current.num and not again:
@@ -377,11 +377,11 @@ class Rebuild:
         until = trio.current_time() + HEAR_S
         while True:
             unasked = {gid: at for gid, at in self._groups().items() if gid not in answers and gid not in self._lost}
-            answers |= await self._ask(unasked, epoch)
+            answers |= await self._ask_for_holdings(unasked, epoch)
             if self._groups().keys() - answers.keys() - self._lost:
                 continue  # another group has called meanwhile, and may have a later copy
             try:
-                return _Survey(answers, decide(self._controller.shards, answers, self._lost, self._retired))
+                return _Survey(answers, decide_owners(self._controller.shards, answers, self._lost, self._retired))
             except OwnerUnknown as unclear:
                 for gid, addresses in unclear.hints.items():
                     self._hinted[gid] = {peer_name(gid, n): address for n, address in enumerate(addresses)}
@@ -390,7 +390,7 @@ class Rebuild:
                     raise
                 await trio.sleep(0.1)
 
-    async def _ask(self, groups: Addresses, epoch: int) -> dict[int, Holdings]:
+    async def _ask_for_holdings(self, groups: Addresses, epoch: int) -> dict[int, Holdings]:
         answers: dict[int, Holdings] = {}
         refusals: list[Refused] = []
 
@@ -399,7 +399,7 @@ class Rebuild:
             try:
                 await raise_group(group, self._level.committed(), GROUP_S)
                 level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=GROUP_S))
-                answers[gid] = await holdings(GroupInEpoch(group, epoch))
+                answers[gid] = await fetch_holdings(GroupInEpoch(group, epoch))
                 # A group that never held a shard may have been created at any level, which says nothing about the
                 # cluster's.
                 self._highest = max(self._highest, level if answers[gid].shards else 0)
@@ -416,20 +416,20 @@ class Rebuild:
         if silent := sorted(groups.keys() - answers.keys()):
             options = command("", lost=silent)
             advice = f"start a majority of the peers and try again, or go on with {options}"
-            raise Refused(silent_text(listed("group", silent), GROUP_S, advice))
+            raise Refused(format_no_answer(format_numbers("group", silent), GROUP_S, advice))
         return dict(sorted(answers.items()))
 
     def _description(self, answers: Collection[int], members: Collection[int], decision: Decision) -> str:
         """Describe the rebuild in one line, for the history. `answers` are the groups that listed their shards."""
-        parts = [f"rebuilt from {listed('group', answers) if answers else 'no group'}"]
+        parts = [f"rebuilt from {format_numbers('group', answers) if answers else 'no group'}"]
         if decision.undone:
-            parts.append(f"the move of {listed('shard', decision.undone)} is undone")
+            parts.append(f"the move of {format_numbers('shard', decision.undone)} is undone")
         if idle := set(answers) - set(members):
-            parts.append(f"without shards, and so no member: {listed('group', idle)}")
+            parts.append(f"without shards, and so no member: {format_numbers('group', idle)}")
         if self._lost:
-            parts.append(f"lost: {listed('group', self._lost)}")
+            parts.append(f"lost: {format_numbers('group', self._lost)}")
         if decision.orphans:
-            parts.append(f"left for a recovery: {listed('shard', decision.orphans)}")
+            parts.append(f"left for a recovery: {format_numbers('shard', decision.orphans)}")
         elif self._lost:
             parts.append("no shard is missing, so what is lost is given up forever")
         return "; ".join(parts)

@@ -73,14 +73,14 @@ class Records:
         value, version = await self.get(CURRENT, newest=newest)
         return (self._initial if value is None else unpack_config(value)), version
 
-    async def _next(self) -> tuple[Change | None, int]:
+    async def _read_next_change(self) -> tuple[Change | None, int]:
         value, version = await self.get(NEXT)
         return (None if value is None else unpack_change(value)), version
 
     async def read_state(self) -> ConfigState:
         """Read the records `current` and `next`, with every write that finished before the call."""
         # In this order, so that `current` is at least as new as the configuration that the change was made from.
-        change, next_version = await self._next()
+        change, next_version = await self._read_next_change()
         current, current_version = await self.current(newest=False)
         return ConfigState(current, current_version, change, next_version)
 

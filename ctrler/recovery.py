@@ -21,7 +21,7 @@ from shardkv.ctrler.api import RecordedRecovery, Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import ANSWER_MAX_S, ShardGroup
-from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, require_repair_level
+from shardkv.ctrler.rebuild import GROUP_S, fetch_holdings, format_numbers, require_repair_level
 from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
@@ -45,7 +45,7 @@ def require_all_left_out(gids: Collection[int], current: ShardConfig, repairs: R
     if not left_out.isdisjoint(gids) and not left_out <= set(gids):
         recover = command("shardkv recover", *sorted({*left_out, *gids}))
         raise Refused(
-            f"the rebuild could not tell which of {listed('group', left_out)} has which shard: run `{recover}`, "
+            f"the rebuild could not tell which of {format_numbers('group', left_out)} has which shard: run `{recover}`, "
             "or `shardkv ctrl rebuild` again if one of them is back"
         )
 
@@ -131,13 +131,13 @@ async def retire(
             # both pass. A cancelled request blocks no other, and a rerun is not stored twice.
             kept = tuple(stored for stored in repairs.asked if stored not in cancelled)
             first = next((stored for stored in kept if set(stored.lost) & set(gids)), None)
-            if first is not None and not first.same(asked):
+            if first is not None and not first.is_same_recovery(asked):
                 raise OtherRecovery(first, done=current.groups.keys().isdisjoint(first.lost))
             repairs = repairs._replace(asked=kept if first else (*kept, asked))
         return repairs._replace(retired=repairs.retired.union(gids), arrived=repairs.arrived | arrived)
 
     await controller.change_repairs(add)
-    await controller.cancel_if_it_needs(await controller.read_state(), gids)
+    await controller.cancel_if_involves(await controller.read_state(), gids)
 
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
@@ -161,7 +161,7 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         config = _config_after_recovery(current, lost, order, controller.repairs())
         # A `held` shard needs no keys from the operator: a surviving group has its latest copy.
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
-        text = f"recovery of {listed('group', lost)}" + (f": {order.text}" if order.text else "")
+        text = f"recovery of {format_numbers('group', lost)}" + (f": {order.text}" if order.text else "")
         repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
         # Members keep their addresses: the operator's files may be older. For the others, `report` stores the peers under
         # their real names. `store_join_addresses` then drops those of another group that has used the free number.
@@ -176,7 +176,7 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
                     old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)
                 )
                 if gains_shards:
-                    await _prepare(controller, group, order, config.num, level)
+                    await _prepare_target(controller, group, order, config.num, level)
             posted = await controller.post_repair(repair, config, request, copied)
     num = await controller.finish_repair(posted)
     if not controller.repairs().left_out.isdisjoint(lost):  # the rebuild has kept frozen copies for this recovery
@@ -199,7 +199,7 @@ async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Co
     tasks: set[CleanupTask] = set()
     for group in await controller.directory.groups(config):
         with suppress(Unavailable, Refused):  # a copy that is not deleted only takes space
-            records = (await holdings(group)).shards
+            records = (await fetch_holdings(group)).shards
             frozen = [shard for shard in shards if shard in records and records[shard].state == State.FROZEN]
             # A copy with a later number was frozen after the recovery, by a move that may still need it.
             tasks |= {
@@ -262,7 +262,9 @@ def _num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Rep
     return current.num + 1
 
 
-async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, num: int, level: int) -> None:
+async def _prepare_target(
+    controller: Controller, group: ShardGroup, order: RecoveryOrder, num: int, level: int
+) -> None:
     """Raise a target of recovery `num` to `level`, and make it serve the latest copies that it holds by the `order`.
 
     Raises `Refused` if the group does not answer, or cannot do that.
@@ -285,7 +287,7 @@ async def _serve_again(controller: Controller, group: ShardGroup, shards: Collec
     await controller.cleaner.change_tasks(
         lambda tasks: frozenset(task for task in tasks if task.gid != group.gid or task.shard not in shards)
     )
-    records = (await holdings(group)).shards
+    records = (await fetch_holdings(group)).shards
     for shard in sorted(shards):
         record = records.get(shard)
         # The cleanup may have deleted the copy meanwhile. A served one is fine: an earlier try may have kept it.
@@ -309,7 +311,7 @@ async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]
         if not (
             isinstance(decoded, InstallChunk | Install)
             and change is not None
-            and controller.repairs().of(change.config.num) is not None
+            and controller.repairs().repair_for_config(change.config.num) is not None
             and decoded.num == change.config.num
             and decoded.shard in change.installs
             and change.config.shards[decoded.shard] == gid

@@ -19,26 +19,26 @@ def cancelled_text(num: int, cause: str) -> str:
     return f"change {num} {_WAS_CANCELLED}" + (f": {cause}" if cause else "")
 
 
-def cause_in(reason: str) -> str:
+def parse_cancel_cause(reason: str) -> str:
     """Return the cause in "change 3 was cancelled: CAUSE", or "" if the refusal gives none."""
     return reason.partition(": ")[2]
 
 
-def says_posted(reason: str) -> bool:
+def is_cancelled_after_post(reason: str) -> bool:
     """Return whether a refusal is from `cancelled_text`. Only such a change has used up a configuration number."""
     return re.match(rf"change \d+ {_WAS_CANCELLED}", reason) is not None
 
 
-def says_cancelled(reason: str) -> bool:
+def is_cancelled_refusal(reason: str) -> bool:
     """Return whether a refusal says that the change was cancelled, before or after it was posted."""
     return _WAS_CANCELLED in reason
 
 
-def silent_text(groups: str, limit_s: float, advice: str) -> str:
+def format_no_answer(groups: str, limit_s: float, advice: str) -> str:
     """Word the refusal of a rebuild because `groups`, such as "groups 1, 2", did not answer within `limit_s`."""
     return f"{_NO_ANSWER} {groups} in {limit_s:g} s: {advice}"
 
 
-def says_silent(reason: str) -> bool:
-    """Return whether a refusal is from `silent_text`."""
+def is_no_answer_refusal(reason: str) -> bool:
+    """Return whether a refusal is from `format_no_answer`."""
     return _NO_ANSWER in reason

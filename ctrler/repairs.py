@@ -53,17 +53,17 @@ class Repairs(NamedTuple):
     asked: tuple[RecoveryRequest, ...] = ()
     """The requests for recoveries, kept in order to refuse a different one for the same groups."""
 
-    def of(self, num: int) -> Repair | None:
+    def repair_for_config(self, num: int) -> Repair | None:
         """Return the repair that leads to configuration `num`, or None if an ordinary change does."""
         return next((repair for repair in self.made if repair.num == num), None)
 
-    def until(self, num: int) -> Repairs:
+    def up_to_config(self, num: int) -> Repairs:
         """Return a copy without the repairs that lead beyond configuration `num`."""
         return self._replace(made=tuple(repair for repair in self.made if repair.num <= num))
 
     def with_repair(self, repair: Repair) -> Repairs:
         """Return a copy that ends with `repair`. Drop those beyond `repair.after`, because they were never posted."""
-        return self._replace(made=(*self.until(repair.after).made, repair))
+        return self._replace(made=(*self.up_to_config(repair.after).made, repair))
 
     @property
     def left_out(self) -> frozenset[int]:
@@ -76,12 +76,12 @@ class Repairs(NamedTuple):
         """The retired and the left out groups, for which no change may wait."""
         return self.retired | self.left_out
 
-    def numbers(self, first: int, last: int, current: int) -> Iterator[int]:
+    def config_numbers(self, first: int, last: int, current: int) -> Iterator[int]:
         """Yield the configuration numbers from `first` to `last`, both included, without those that repairs have skipped.
 
         Repairs beyond the configuration `current` are ignored, since they are not in force.
         """
-        for repair in self.until(current).made:
+        for repair in self.up_to_config(current).made:
             yield from range(first, min(repair.after, last) + 1)
             first = max(first, repair.num)
         yield from range(first, last + 1)

@@ -48,7 +48,7 @@ class RecoveryRequest(NamedTuple):
     empty: bool
     """Whether a shard that is in none of the copies is created empty (`--empty`)."""
 
-    def same(self, other: RecoveryRequest) -> bool:
+    def is_same_recovery(self, other: RecoveryRequest) -> bool:
         """Return whether both requests ask for the same recovery. Their ids and the names of their copies may differ."""
         ours, theirs = (
             (request.lost, request.targets, list(dict(request.sources)), request.empty) for request in (self, other)

@@ -80,7 +80,7 @@ from shardkv.ctrler.start_config import config_after
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S, raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
-from shardkv.failures import Log, contain
+from shardkv.failures import Log, log_or_reraise
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.hardware import Hardware
@@ -90,7 +90,7 @@ from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
-from shardkv.peer.standing import OwnPast
+from shardkv.peer.standing import StoredHistory
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level
@@ -118,7 +118,7 @@ REPLACED = "another controller leads now; ask again"
 _FINISH, _CLEAN, _IDENTIFY = "finish a change", "clean up", "give identities"
 
 
-def _record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
+def _read_record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
     """Return the value of the controllers' record `key` in this view of the store, or None if there is no such record."""
     reply = decode_reply(machine.read(view, Method.GET, [key.encode()]), OK_FIELDS[Method.GET])
     return versioned_of(reply).value if reply.code is Code.OK else None
@@ -130,7 +130,7 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
     `shards` is the cluster's number of shards, and `cluster` is its id; addresses that another cluster stored are ignored.
     Raises `CodecError` if a record is damaged.
     """
-    record = partial(_record, machine, view)
+    record = partial(_read_record, machine, view)
     value = record(CURRENT)
     current = ShardConfig.initial(shards) if value is None else unpack_config(value)
     posted = record(NEXT)
@@ -152,8 +152,8 @@ class ControllerService:
 
     `group` and `machine` are the peer's Raft node and the state machine that holds the configuration and the controllers'
     other records. `not_leader(leader)` makes the reply that redirects a client. `on_event` gets events for the peer's
-    log, and `log` gets the internal errors of requests (`shardkv.failures.contain`). `Controller` describes the arguments
-    that it shares with this class.
+    log, and `log` gets the internal errors of requests (`shardkv.failures.log_or_reraise`). `Controller` describes the
+    arguments that it shares with this class.
     """
 
     def __init__(
@@ -223,11 +223,11 @@ class ControllerService:
             case [request] if isinstance(request, ChangeRequest):
                 self._enqueue(request, call)
             case [request] if isinstance(request, DirectRequest):
-                self._take_direct(request, call)
+                self._on_direct_request(request, call)
             case _:
                 refuse_unknown(call)
 
-    def _take_direct(self, request: DirectRequest, call: Call) -> None:
+    def _on_direct_request(self, request: DirectRequest, call: Call) -> None:
         """Answer the most frequent requests from this peer's state. For others, start a task or redirect to the leader."""
         sender = call.request
         if isinstance(request, Query) and request.num is None:
@@ -236,10 +236,10 @@ class ControllerService:
         elif isinstance(request, ListTokens) and self._state_is_current:
             # Every peer asks for the tokens every two seconds. If a majority had to confirm each of these reads, the
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
-            call.read(self.group, self._tokens, call.reply, anywhere=True)
+            call.read(self.group, self._tokens_reply, call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and (self._state_is_current or self._is_retired(request.gid)):
             # As frequent as the tokens. A retirement is never undone, so even a stale peer may report it.
-            call.read(self.group, partial(self._standing, request), call.reply, anywhere=True)
+            call.read(self.group, partial(self._standing_reply, request), call.reply, anywhere=True)
         elif isinstance(request, GetStanding) and isinstance(self.group, Node) and not self.group.is_leader():
             # Every peer asks the followers, too. Calling `Node.leader` would wake the idle group each time.
             # Its core is asked instead. A single controller without Raft is no `Node`, and has none.
@@ -263,7 +263,7 @@ class ControllerService:
         return [*self._to_leader(leader), epoch] if epoch else self._to_leader(leader)
 
     def _is_retired(self, gid: int) -> bool:
-        with suppress(CodecError):  # the request then goes the usual way, on which `_standing` reports the damage
+        with suppress(CodecError):  # the request then goes the usual way, on which `_standing_reply` reports the damage
             return gid in self._repairs(self.group.view).retired
         return False
 
@@ -278,36 +278,36 @@ class ControllerService:
             else:
                 call.reply(result)
 
-        call.read(self.group, self._routing, answer, caller=call.request)
+        call.read(self.group, self._routing_reply, answer, caller=call.request)
 
-    def _routing(self, view: ReadTxn) -> list[Any]:
+    def _routing_reply(self, view: ReadTxn) -> list[Any]:
         try:
             return [int(Code.OK), *encode_routing(read_routing(self.machine, view, self.shards, self._cluster))]
         except CodecError as problem:
             return error(Code.REFUSED, f"the stored configuration is damaged: {problem}")
 
-    def _tokens(self, view: ReadTxn) -> list[Any]:
-        value = _record(self.machine, view, TOKENS)
+    def _tokens_reply(self, view: ReadTxn) -> list[Any]:
+        value = _read_record(self.machine, view, TOKENS)
         try:
             return [int(Code.OK), [] if value is None else [list(grant) for grant in unpack_grants(value)]]
         except CodecError as problem:
             return error(Code.REFUSED, f"the stored list of tokens is damaged: {problem}")
 
     def _repairs(self, view: ReadTxn) -> Repairs:
-        return unpack_repairs(_record(self.machine, view, REPAIRS))
+        return unpack_repairs(_read_record(self.machine, view, REPAIRS))
 
-    def past(self, view: ReadTxn) -> OwnPast:
+    def past(self, view: ReadTxn) -> StoredHistory:
         """Return the controllers' epoch in this view. It is 0 without a configuration, or if the records are damaged."""
         with suppress(CodecError):
-            if _record(self.machine, view, CURRENT) is not None:
-                return OwnPast(self._repairs(view).epoch)
-        return OwnPast()
+            if _read_record(self.machine, view, CURRENT) is not None:
+                return StoredHistory(self._repairs(view).epoch)
+        return StoredHistory()
 
     def broken(self) -> str:
         """Describe the leader's jobs whose last run failed because of a bug, for the health report. Return "" if none did."""
         return "; ".join(f"it cannot {work}: {why}" for work, why in self._bugs.items())
 
-    def _standing(self, request: GetStanding, view: ReadTxn) -> list[Any]:
+    def _standing_reply(self, request: GetStanding, view: ReadTxn) -> list[Any]:
         """Make the reply to STANDING (`shardkv.peer.standing`) from this view.
 
         If the peer says that its group has held shards, this is remembered: it shows controllers without data that the
@@ -320,8 +320,8 @@ class ControllerService:
             self._note_used_group(gid, request.addresses)
         try:
             # New controllers have neither record. The reply then has None for the tokens, so that peers keep theirs.
-            current = _record(self.machine, view, CURRENT)
-            tokens = _record(self.machine, view, TOKENS)
+            current = _read_record(self.machine, view, CURRENT)
+            tokens = _read_record(self.machine, view, TOKENS)
             repairs = self._repairs(view)
             num = 0 if current is None else unpack_config(current).num
             grants = None if tokens is None else [list(grant) for grant in unpack_grants(tokens)]
@@ -400,15 +400,15 @@ class ControllerService:
             case ListTokens():
                 return [int(Code.OK), [list(grant) for grant in await read_tokens(controller.records)]]
             case GrantToken(grant):
-                await change_tokens(controller.records, partial(_grant, grant._replace(made_ms=self._wall_ms())))
+                await change_tokens(controller.records, partial(_grant_token, grant._replace(made_ms=self._wall_ms())))
             case WithdrawToken(name):
-                await change_tokens(controller.records, partial(_withdraw, name))
+                await change_tokens(controller.records, partial(_withdraw_token, name))
             case ForgetGroup(gid):
                 await controller.cleaner.forget(gid)
             case ReportMembers():
-                await self._take_members(request)
+                await self._store_member_report(request)
             case ReportAddresses(gid, addresses):
-                return await self._take_report(gid, addresses)
+                return await self._store_address_report(gid, addresses)
             case PassOn(gid, command):
                 return await pass_on(controller, gid, command)
             case RetireGroups(gids, arrived, recovery):
@@ -416,7 +416,7 @@ class ControllerService:
             # STANDING and the list of tokens come here only at a new leader, whose state may still be behind.
             case GetStanding():
                 await controller.read_state()  # after this read, the peer's own state is up to date
-                return self._standing(request, self.group.view)
+                return self._standing_reply(request, self.group.view)
             case GetOverview():
                 return await self._overview()
             case ListRepairs():
@@ -425,7 +425,7 @@ class ControllerService:
                 assert_never(request)
         return [int(Code.OK)]
 
-    async def _take_report(self, gid: int, names: dict[str, str]) -> list[Any]:
+    async def _store_address_report(self, gid: int, names: dict[str, str]) -> list[Any]:
         """Store a peer's report, and return the reply: LATER if another report of its group is being stored.
 
         A group's peers start together, and repeat their reports while a commit is slow. All those reports would write the
@@ -443,7 +443,7 @@ class ControllerService:
         self._wake.set()
         return [int(Code.OK)]
 
-    async def _take_members(self, report: ReportMembers) -> None:
+    async def _store_member_report(self, report: ReportMembers) -> None:
         """Store the addresses that a group's leader reports, and forget those of removed peers.
 
         Leaders repeat their reports, and most have no news. So if this controller is known to be up to date, it compares
@@ -463,7 +463,7 @@ class ControllerService:
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         pending = await self.controller.pending_rebuild_or_restore()
         without_identity = await self.controller.directory.groups_without_identity()
-        source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if pending else ""
+        source = unpack_restoring(_read_record(self.machine, self.group.view, RESTORING))[0] if pending else ""
         peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
         # Controllers without a configuration know only the groups that have called them.
         if not state.current.num and not peers:
@@ -474,7 +474,7 @@ class ControllerService:
         """Return the reply to REPAIRS: the posted repairs, and the retired groups."""
         state = await self.controller.read_state()  # after this read, the peer's own state is up to date
         # A repair is stored before its change is posted, which may never happen.
-        posted = self.controller.repairs().until((state.running.config if state.running else state.current).num)
+        posted = self.controller.repairs().up_to_config((state.running.config if state.running else state.current).num)
         return [int(Code.OK), [list(repair) for repair in posted.made], sorted(posted.retired)]
 
     async def _cancel(self, wanted: int | bytes, accept_loss: bool) -> int:
@@ -588,10 +588,10 @@ class ControllerService:
         except* (KvError, UnexpectedReply) as others:
             # The work may be partly done, and a repeat continues it.
             replies.append(error(Code.MAYBE, str(leaves(others)[0])))
-        except* Exception as bugs:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+        except* Exception as bugs:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
             # A bug goes first, so that no expected error hides it.
             if isinstance(what, str):
-                bug = contain(bugs, what, self._log)
+                bug = log_or_reraise(bugs, what, self._log)
                 replies.insert(0, error(Code.MAYBE, bug))
             else:
                 replies.insert(0, what.failure(bugs))
@@ -736,14 +736,14 @@ class ControllerService:
         return [int(Code.OK), num]
 
 
-def _grant(granted: Grant, grants: dict[str, Grant]) -> None:
+def _grant_token(granted: Grant, grants: dict[str, Grant]) -> None:
     known = grants.get(granted.name)
     if known is not None and known.verifier != granted.verifier:  # else the same request came twice
         raise Refused(f"there is a token {granted.name!r:.80} already; revoke it first, or choose another name")
     grants[granted.name] = granted
 
 
-def _withdraw(name: str, grants: dict[str, Grant]) -> None:
+def _withdraw_token(name: str, grants: dict[str, Grant]) -> None:
     if grants.pop(name, None) is None:
         raise Refused(f"there is no token {name!r:.80}")
 

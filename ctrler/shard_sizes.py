@@ -38,7 +38,7 @@ class ShardSizes:
         """
         async with self._turns[group.gid]:
             if trio.current_time() >= self._until.get(group.gid, -inf):
-                rows = await self._ask(group)
+                rows = await self._fetch_statuses(group)
                 self._known[group.gid] = {row.shard: row for row in rows if row.state in ("serving", "frozen")}
                 self._until[group.gid] = trio.current_time() + FRESH_S
         return self._known[group.gid].get(shard)
@@ -62,7 +62,7 @@ class ShardSizes:
             await for_all({move.source.gid: move.source for move in moves if move.source is not None}.values(), ask)
         return sorted(moves, key=place)
 
-    async def _ask(self, group: ShardGroup) -> list[ShardStatus]:
+    async def _fetch_statuses(self, group: ShardGroup) -> list[ShardStatus]:
         timeout_s = ANSWER_S
         while True:
             try:

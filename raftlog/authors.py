@@ -23,7 +23,7 @@ OPERATOR: Final = b"admin"
 """A caller with the operator's token."""
 
 
-def own(command: bytes) -> Operation:
+def leader_operation(command: bytes) -> Operation:
     """Return an operation of the leader itself. It has no session."""
     operation = plain(command)
     operation.token = LEADER

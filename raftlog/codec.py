@@ -85,11 +85,11 @@ def shown(value: Any) -> str:
     return f"{value!r:.60}"
 
 
-def _no_tag(*found: Any) -> Any:
+def _reject_tag(*found: Any) -> Any:
     raise ValueError("tags are not used here")
 
 
-_NO_TAGS = dict.fromkeys((*range(64), 100, 256, 258, 260, 261, 1004, 43000, 55799), _no_tag)
+_NO_TAGS = dict.fromkeys((*range(64), 100, 256, 258, 260, 261, 1004, 43000, 55799), _reject_tag)
 """The tags that cbor2 would decode by itself. All others go to `tag_hook`."""
 
 
@@ -107,39 +107,39 @@ def dumps_plain(value: Any) -> bytes:
     if type(value) is not list:
         return dumps(value)
     parts: list[bytes] = []
-    _add_list(value, parts)
+    _encode_list(value, parts)
     return b"".join(parts)
 
 
-def _add_list(items: list[Any], parts: list[bytes]) -> None:
+def _encode_list(items: list[Any], parts: list[bytes]) -> None:
     size = len(items)
-    parts.append(_ARRAY_HEADS[size] if size < 256 else head(4, size))
+    parts.append(_ARRAY_HEADS[size] if size < 256 else encode_head(4, size))
     for item in items:
         kind = type(item)
         if kind is bytes:
             size = len(item)
-            parts.append(_BYTES_HEADS[size] if size < 256 else head(2, size))
+            parts.append(_BYTES_HEADS[size] if size < 256 else encode_head(2, size))
             parts.append(item)
         elif kind is int and 0 <= item < 1 << 64:
-            parts.append(_NUMBERS[item] if item < 256 else head(0, item))
+            parts.append(_NUMBERS[item] if item < 256 else encode_head(0, item))
         elif kind is list:
-            _add_list(item, parts)
+            _encode_list(item, parts)
         else:
             parts.append(b"\xf6" if item is None else dumps(item))
 
 
 def dumps_numbers(numbers: Sequence[int]) -> bytes:
     """Encode a short array of numbers from 0 to 2^64 - 1 like `dumps`, in a third of the time."""
-    data = head(4, len(numbers))
+    data = encode_head(4, len(numbers))
     for number in numbers:
-        data += _BYTES[number] if number < 24 else head(0, number)
+        data += _BYTES[number] if number < 24 else encode_head(0, number)
     return data
 
 
 _BYTES = [bytes((byte,)) for byte in range(256)]
 
 
-def head(major: int, argument: int) -> bytes:
+def encode_head(major: int, argument: int) -> bytes:
     """Encode the head of a CBOR value in its shortest form. `major` is 0 for a number, 2 for bytes, and 4 for an array;
     `argument` is the number or the length."""
     if argument < 24:
@@ -153,9 +153,9 @@ def head(major: int, argument: int) -> bytes:
     return ((major << 5 | 27) << 64 | argument).to_bytes(9, "big")
 
 
-_NUMBERS = [head(0, number) for number in range(256)]
-_BYTES_HEADS = [head(2, size) for size in range(256)]
-_ARRAY_HEADS = [head(4, size) for size in range(256)]
+_NUMBERS = [encode_head(0, number) for number in range(256)]
+_BYTES_HEADS = [encode_head(2, size) for size in range(256)]
+_ARRAY_HEADS = [encode_head(4, size) for size in range(256)]
 
 
 def read_head(data: bytes, at: int) -> tuple[int, int, int]:
@@ -219,7 +219,7 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
     try:
         value = cbor2.CBORDecoder(
             file,
-            tag_hook=_no_tag,
+            tag_hook=_reject_tag,
             semantic_decoders=_NO_TAGS,
             read_size=len(data) or 1,  # in small pieces, a long value takes four times as long
             max_depth=MAX_DEPTH,
@@ -339,7 +339,7 @@ def unpack_membership(value: Any) -> Membership:
     level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
     has_additions = features.RECORDED_REQUESTS <= level <= LEVEL and len(value) == 5
     numbered = has_additions or (features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4)
-    additions = tuple(map(_addition, array(value[4]))) if has_additions else ()
+    additions = tuple(map(_unpack_addition, array(value[4]))) if has_additions else ()
     plain_length = 3 if level >= features.STORED_LEVELS else 2
     # An unknown level must decode, so that the caller can ask for a newer program instead of reporting damage.
     # If it is `numbered`, its length is checked already.
@@ -353,7 +353,7 @@ def unpack_membership(value: Any) -> Membership:
         raise CodecError(f"not a membership: {error}") from error
 
 
-def _addition(value: Any) -> Addition:
+def _unpack_addition(value: Any) -> Addition:
     peer, address, disk = array(value, 3)
     if type(address) is not str or not address.isprintable():
         raise CodecError(f"not an address: {shown(address)}")
@@ -424,12 +424,12 @@ def encode_message(message: Message) -> list[Any]:
             return [_STATE_HASH, term, pack_log_id(at), state_hash]
 
 
-def _append_entries(term: Any, prev: Any, entries: Any, commit: Any, context: Any) -> Message:
+def _decode_append_entries(term: Any, prev: Any, entries: Any, commit: Any, context: Any) -> Message:
     items = tuple(unpack_entry(e) for e in array(entries))
     return AppendEntries(_int(term), unpack_log_id(prev), items, _int(commit), _int(context))
 
 
-def _append_reply(
+def _decode_append_reply(
     term: Any, match: Any, prev_index: Any, hint: Any, conflict_term: Any, context: Any, counts: Any
 ) -> Message:
     matched = None if match is None else _int(match)
@@ -438,7 +438,7 @@ def _append_reply(
     )
 
 
-def _snapshot_chunk(
+def _decode_snapshot_chunk(
     term: Any,
     snapshot: Any,
     membership: Any,
@@ -462,17 +462,17 @@ def _snapshot_chunk(
     )
 
 
-def _vote_reply(t: Any, granted: Any, pre: Any, time_ms: Any, wall_ms: Any, behind: bool = False) -> Message:
+def _decode_vote_reply(t: Any, granted: Any, pre: Any, time_ms: Any, wall_ms: Any, behind: bool = False) -> Message:
     return VoteReply(_int(t), _bool(granted), _bool(pre), _int(time_ms), _int(wall_ms), behind)
 
 
-def _heartbeat(
+def _decode_heartbeat(
     flags: tuple[bool, bool], t: Any, commit: Any, context: Any, first: Any, idle: Any, time_ms: Any
 ) -> Message:
     return Heartbeat(_int(t), _int(commit), _int(context), _int(first), _bool(idle), _int(time_ms), *flags)
 
 
-def _heartbeat_reply(
+def _decode_heartbeat_reply(
     t: Any, match: Any, context: Any, counts: Any, no_space: Any, needs_snapshot: Any, received: Any
 ) -> Message:
     return HeartbeatReply(
@@ -483,7 +483,7 @@ def _heartbeat_reply(
 _SPACES = {int(space): space for space in SnapshotSpace}
 
 
-def _snapshot_reply(term: Any, snapshot: Any, wanted: Any, installed: Any, after: Any, space: Any) -> Message:
+def _decode_snapshot_reply(term: Any, snapshot: Any, wanted: Any, installed: Any, after: Any, space: Any) -> Message:
     if type(space) is not int or space not in _SPACES:
         raise CodecError(f"unknown space: {shown(space)}")
     return SnapshotReply(
@@ -496,15 +496,15 @@ _DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
         4,
         lambda t, last, pre, tr: RequestVote(_int(t), unpack_log_id(last), _bool(pre), _bool(tr)),
     ),
-    _VOTE_REPLY: (5, _vote_reply),
-    VOTE_BEHIND: (5, partial(_vote_reply, behind=True)),
-    _APPEND_ENTRIES: (5, _append_entries),
-    _APPEND_REPLY: (7, _append_reply),
-    **{tag: (6, partial(_heartbeat, flags)) for flags, tag in HEARTBEATS.items()},
-    _HEARTBEAT_REPLY: (7, _heartbeat_reply),
+    _VOTE_REPLY: (5, _decode_vote_reply),
+    VOTE_BEHIND: (5, partial(_decode_vote_reply, behind=True)),
+    _APPEND_ENTRIES: (5, _decode_append_entries),
+    _APPEND_REPLY: (7, _decode_append_reply),
+    **{tag: (6, partial(_decode_heartbeat, flags)) for flags, tag in HEARTBEATS.items()},
+    _HEARTBEAT_REPLY: (7, _decode_heartbeat_reply),
     _TRANSFER_NOW: (1, lambda t: TransferNow(_int(t))),
-    _SNAPSHOT_CHUNK: (9, _snapshot_chunk),
-    _SNAPSHOT_REPLY: (6, _snapshot_reply),
+    _SNAPSHOT_CHUNK: (9, _decode_snapshot_chunk),
+    _SNAPSHOT_REPLY: (6, _decode_snapshot_reply),
     _STATE_HASH: (3, lambda t, at, state_hash: StateHash(_int(t), unpack_log_id(at), _bytes(state_hash))),
     _LEADER_LOST: (2, lambda t, last: LeaderLost(_int(t), unpack_log_id(last))),
 }

@@ -89,7 +89,7 @@ class RaftConfig:
                 raise ValueError(f"{text}: {self}")
 
 
-def slowed(config: RaftConfig, elections: float, heartbeats: float) -> RaftConfig:
+def scale_timeouts(config: RaftConfig, elections: float, heartbeats: float) -> RaftConfig:
     """Return `config` with its election timeouts and its heartbeat interval multiplied by these factors.
 
     The times of an idle group stay, because all its peers must agree on them.

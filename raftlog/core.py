@@ -106,10 +106,10 @@ class RaftCore:
             # `on_time` ignores the timers of a peer that may not campaign, so they would be due again and again.
             case Follower():
                 if state.may_campaign:
-                    due = min(due, state.election_deadline, failover.turn_due(state))
+                    due = min(due, state.election_deadline, failover.pre_vote_deadline(state))
             case Candidate(ask_due=ask_due):
                 if state.may_campaign:
-                    due = min(due, state.election_deadline, ask_due, failover.turn_due(state))
+                    due = min(due, state.election_deadline, ask_due, failover.pre_vote_deadline(state))
         return due
 
     def on_time(self, now: float) -> None:
@@ -140,7 +140,7 @@ class RaftCore:
                     leadership.on_heartbeat_time(state, leader, now)
                 else:
                     # Between heartbeats, a late read or append may need an extra one.
-                    leadership.hedge(state, leader, now)
+                    leadership.send_hedge_heartbeat(state, leader, now)
             case Follower() | Candidate() as role:
                 if not state.may_campaign:
                     # It is not electable, or a save is under way, so that a new term could not be saved now.
@@ -149,11 +149,11 @@ class RaftCore:
                     won_pre_vote = election.campaign(state, now)  # at once only if it is the only voter
                     if won_pre_vote:
                         election.campaign(state, now, pre=False)
-                elif now >= failover.turn_due(state):
+                elif now >= failover.pre_vote_deadline(state):
                     # A majority has found the leader dead, so nobody waits for the timeout.
-                    failover.take_turn(state, now)
+                    failover.request_pre_votes(state, now)
                 elif isinstance(role, Candidate) and now >= role.ask_due:
-                    election.ask_again(state, role, now)  # a request or its reply may be lost
+                    election.resend_vote_requests(state, role, now)  # a request or its reply may be lost
 
     def _hand_over(self, now: float, within_s: float) -> None:
         """Give up the leadership because this peer's disk is slow, and tell the voter with the longest log to take over.
@@ -203,7 +203,7 @@ class RaftCore:
         self.state.at(now)
         failover.on_unreachable(self.state, peer, now)
 
-    def moving(self, peer: PeerId, now: float) -> None:
+    def on_partial_message(self, peer: PeerId, now: float) -> None:
         """Tell the core that a part of a long message to or from `peer` has arrived, so the peer is alive.
 
         Heartbeats or their replies wait behind such a message on the connection, so their absence must not be taken for a
@@ -229,11 +229,11 @@ class RaftCore:
         if isinstance(message, AppendEntries) and not follower.well_formed(message):
             state.mark("malformed append")
             return
-        if not self._term_rule(envelope.sender, message, now):
+        if not self._apply_term_rule(envelope.sender, message, now):
             return
         self._dispatch(envelope.sender, message, now)
 
-    def _term_rule(self, sender: PeerId, message: Message, now: float) -> bool:
+    def _apply_term_rule(self, sender: PeerId, message: Message, now: float) -> bool:
         """Compare the message's term with this peer's, before any other rule (section 5.1). A greater term makes this peer
         a follower, and a message of an older term has no effect. Return whether the message must be processed further."""
         state = self.state
@@ -244,7 +244,7 @@ class RaftCore:
                     return True
                 case VoteReply(pre=True, granted=True):
                     return True
-                case RequestVote(transfer=False) if election.sticky(state, now):
+                case RequestVote(transfer=False) if election.has_recent_leader(state, now):
                     state.mark("sticky")
                     return False
                 case _:
@@ -278,11 +278,11 @@ class RaftCore:
                     # The terms are equal here. One term has two leaders only if a peer has forgotten its vote.
                     rollback.on_second_leader(state, sender, now)
                 else:
-                    self._from_leader(sender, message, now)
+                    self._on_leader_message(sender, message, now)
             # A peer that has stepped down may still get replies, and has no use for them.
             case AppendReply() | HeartbeatReply() | SnapshotReply():
                 if isinstance(state.role, Leader):
-                    self._from_follower(state.role, sender, message, now)
+                    self._on_follower_reply(state.role, sender, message, now)
             case TransferNow():
                 # A successor must be electable and have a state. Just after a restart (`quiet_until`) it votes for nobody,
                 # not even itself, because it may have forgotten a leader that holds a lease.
@@ -298,7 +298,9 @@ class RaftCore:
             case _:
                 assert_never(message)
 
-    def _from_leader(self, sender: PeerId, message: AppendEntries | Heartbeat | SnapshotChunk, now: float) -> None:
+    def _on_leader_message(
+        self, sender: PeerId, message: AppendEntries | Heartbeat | SnapshotChunk, now: float
+    ) -> None:
         match message:
             case AppendEntries():
                 follower.on_append_entries(self.state, sender, message, now)
@@ -307,7 +309,7 @@ class RaftCore:
             case SnapshotChunk():
                 follower.on_snapshot_chunk(self.state, sender, message, now)
 
-    def _from_follower(
+    def _on_follower_reply(
         self, leader: Leader, sender: PeerId, message: AppendReply | HeartbeatReply | SnapshotReply, now: float
     ) -> None:
         state = self.state
@@ -456,17 +458,17 @@ class RaftCore:
         # A slow disk does not mean that the leader is silent.
         state.election_deadline += state.durability.saved(ticket, now)
         state.slow = False
-        self._release(now)
+        self._release_promises(now)
         if isinstance(state.role, Leader):
             leadership.maybe_commit(state, state.role)
 
-    def save_waits(self, now: float) -> None:
+    def on_save_waiting(self, now: float) -> None:
         """Record that the save still waits for space, so the time up to `now` does not count as a slow or stalled disk."""
         self.state.at(now)
         if self.state.durability.in_flight_since is not None:
             self.state.durability.in_flight_since = now
 
-    def _release(self, now: float) -> None:
+    def _release_promises(self, now: float) -> None:
         state = self.state
         for promise in state.durability.release(state.term):
             if promise.envelope is not None:
@@ -509,7 +511,7 @@ class RaftCore:
         state.reset_election_timer(now)
         state.note("formed")
         if state.formed_before:
-            rollback.go_back(state)
+            rollback.enter_rollback(state)
 
     def storage_failed(self) -> None:
         """Tell the core that the disk has failed or hangs. The peer stops leading, campaigning and voting, and the node
@@ -593,7 +595,8 @@ class RaftCore:
         be installed now (see `follower.begin_install`).
 
         If the result is true, the caller must make the snapshot the peer's stored state and let the stored log begin after
-        `at` (`write_intent`, `write_flip` and `write_reset` of `shardkv.raftlog.storage`). Then it must call `installed`.
+        `at` (`write_intent`, `write_slot_switch` and `write_reset` of `shardkv.raftlog.storage`). Then it must call
+        `installed`.
         """
         return follower.begin_install(self.state, at)
 
@@ -619,7 +622,7 @@ class RaftCore:
         if isinstance(state.role, Leader):
             # All reads that were queued since the last round share one heartbeat round.
             if state.role.queued:
-                leadership.begin_round(state, state.role, state.now)
+                leadership.begin_read_round(state, state.role, state.now)
             leadership.replicate(state, state.role, state.now)
         # Before the save is put together, so that it includes the new mode.
         if state.mode is Mode.RECOVERING:
@@ -628,7 +631,7 @@ class RaftCore:
         save = self._begin_save() if state.durability.save_due and not state.stalled else None
         # Rule 2. A promise of what is durable already has no save to wait for.
         if state.durability.promises:
-            self._release(state.now)
+            self._release_promises(state.now)
         committed: tuple[Entry, ...] = ()
         # Rule 5. Besides, entries need a state to be applied to: one that is neither lost nor being replaced.
         upto = min(state.commit, state.durability.stable)

@@ -4,8 +4,8 @@ A peer that has heard no leader for a while first asks whether it could win (a *
 yes, it begins a new term and asks for votes.
 
 **The rule of this module**: a peer votes once in a term, for a peer whose log is at least as complete as its own. It
-does not vote while it hears a leader (`sticky`), nor for a short time after a restart, because it may have forgotten
-that it heard one.
+does not vote while it hears a leader (`has_recent_leader`), nor for a short time after a restart, because it may have
+forgotten that it heard one.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
         state.role = candidate
         candidate.votes[state.me] = True
         state.note("pre-candidate")
-        _ask(state, candidate)
+        _request_votes(state, candidate)
         return won(state)
-    cause, leader = _cause(state, transfer)
+    cause, leader = _election_cause(state, transfer)
     state.set_term(state.term + 1)
     state.reset_election_timer(now)
     state.vote = state.me
@@ -41,12 +41,12 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
     state.role = candidate
     state.note("candidate")
     state.note(cause.value, leader)
-    _ask(state, candidate)
+    _request_votes(state, candidate)
     state.durability.hold(state.term, 0, None)  # our own vote counts when it is durable
     return False
 
 
-def _cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
+def _election_cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
     """Return, for the journal, why this peer starts an election, and who led the term that it leaves (None if unknown)."""
     if state.last_leader is None:
         return Cause.START, None
@@ -59,7 +59,7 @@ def _cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
     return Cause.DEAD_LEADER if dead else Cause.TIMEOUT, leader
 
 
-def _ask(state: CoreState, candidate: Candidate) -> None:
+def _request_votes(state: CoreState, candidate: Candidate) -> None:
     """Send the candidate's request for a vote, or a pre-vote, to every voter that has not answered yet."""
     if candidate.pre:
         request = RequestVote(state.term + 1, state.log.last, pre=True)
@@ -74,13 +74,13 @@ def _ask(state: CoreState, candidate: Candidate) -> None:
             state.promise(voter.id, request)
 
 
-def ask_again(state: CoreState, candidate: Candidate, now: float) -> None:
+def resend_vote_requests(state: CoreState, candidate: Candidate, now: float) -> None:
     """Repeat the candidate's request to the voters that have not answered. The first requests leave only when the
     candidate's own vote is durable, so nothing is repeated before that."""
     candidate.ask_due = now + state.config.heartbeat_s
     if state.me in candidate.votes:
         state.mark("vote asked for again")
-        _ask(state, candidate)
+        _request_votes(state, candidate)
 
 
 def won(state: CoreState) -> bool:
@@ -99,7 +99,7 @@ def lost(state: CoreState) -> bool:
     return refused > len(state.membership.voters) - state.membership.quorum
 
 
-def sticky(state: CoreState, now: float) -> bool:
+def has_recent_leader(state: CoreState, now: float) -> bool:
     """Return whether this peer must refuse its vote because it leads, or has heard a leader a short time ago.
 
     That holds even in a greater term, because the leader's lease depends on it. The exception is a leader without a lease
@@ -132,11 +132,11 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
             message.term > state.term  # otherwise the term that it wants to begin has begun already
             and up_to_date
             and state.may_vote
-            and not sticky(state, now)
+            and not has_recent_leader(state, now)
             and now >= state.quiet_until  # after a restart, it may have forgotten that it heard a leader
         )
         if grant:
-            _give_way(state, sender, message, now)
+            _yield_to_candidate(state, sender, message, now)
         # A grant names the election that it is for. A refusal tells the candidate this peer's real term.
         state.send(sender, VoteReply(message.term if grant else state.term, grant, pre=True))
         return
@@ -149,7 +149,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         and state.may_vote
         and now >= state.quiet_until
         and state.leader is None  # otherwise this term's election is decided
-        and (message.transfer or not sticky(state, now))  # a leader that hands over has given up its lease
+        and (message.transfer or not has_recent_leader(state, now))  # a leader that hands over has given up its lease
     )
     if not grant:
         state.send(sender, VoteReply(state.term, False))
@@ -168,7 +168,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))
 
 
-def _give_way(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
+def _yield_to_candidate(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
     """Let the candidate `sender` go first, when this peer grants it a pre-vote.
 
     After a leader has died, the followers campaign one after another, and two attempts may overlap

@@ -44,13 +44,13 @@ def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
         for voter in state.membership.voters:
             if voter.id not in (state.me, peer):
                 state.send(voter.id, LeaderLost(state.term, state.log.last))
-    _plan_turn(state, now)
+    _schedule_pre_vote(state, now)
 
 
 def on_leader_lost(state: CoreState, sender: PeerId, message: LeaderLost, now: float) -> None:
     """Record that another peer has lost the leader of this term. This one may find out only a moment later."""
     state.loss.reports[sender] = LossReport(message.term, message.last, now)
-    _plan_turn(state, now)
+    _schedule_pre_vote(state, now)
 
 
 def _would_vote(state: CoreState, now: float) -> bool:
@@ -58,7 +58,7 @@ def _would_vote(state: CoreState, now: float) -> bool:
     return state.electable and now >= state.quiet_until
 
 
-def _plan_turn(state: CoreState, now: float) -> None:
+def _schedule_pre_vote(state: CoreState, now: float) -> None:
     """If a majority has lost the leader, set the time of this peer's pre-vote. A peer without a state takes no turn,
     because others can serve clients."""
     loss = state.loss
@@ -87,19 +87,19 @@ def _plan_turn(state: CoreState, now: float) -> None:
     loss.turn_at = min(loss.turn_at, turn_at)
 
 
-def turn_due(state: CoreState) -> float:
-    """Return when `take_turn` must be called; infinity for never."""
+def pre_vote_deadline(state: CoreState) -> float:
+    """Return when `request_pre_votes` must be called; infinity for never."""
     return max(state.loss.turn_at, state.loss.gives_way_until)
 
 
-def take_turn(state: CoreState, now: float) -> None:
+def request_pre_votes(state: CoreState, now: float) -> None:
     """Ask for pre-votes. If this peer has done so already, ask those again that have refused: they may have lost the
     leader since."""
     state.loss.turn_at = INFINITY
     role = state.role
     if isinstance(role, Candidate):
         role.votes = {peer: granted for peer, granted in role.votes.items() if granted}
-        election.ask_again(state, role, now)
+        election.resend_vote_requests(state, role, now)
     else:
         state.mark("pre-vote without the wait")
         if election.campaign(state, now):

@@ -14,7 +14,7 @@ from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, Lead
 from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId
 
 
-def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
+def on_leader_contact(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
     """Follow the leader of this term, which was just heard, restart the election timer, and return the role.
 
     The leader of an idle group announces `silence_s` seconds of silence. The timer starts after them.
@@ -40,7 +40,7 @@ def end_idle(state: CoreState, role: Follower, now: float) -> None:
     role.idle_until, role.asked_until = now, now + state.config.heartbeat_s / 2
     state.reset_election_timer(max(now - state.config.heartbeat_s, state.leader_heard))
     if role.leader is not None:
-        _answer(state, role.leader, role, 0)
+        _reply_to_heartbeat(state, role.leader, role, 0)
 
 
 def well_formed(message: AppendEntries) -> bool:
@@ -57,7 +57,7 @@ def well_formed(message: AppendEntries) -> bool:
 def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, now: float) -> None:
     """Handle entries from the leader: append the new ones if they continue this peer's log, and otherwise refuse them.
     Entries are removed only if a term differs, so a delayed message removes nothing."""
-    role = hear(state, sender, now)
+    role = on_leader_contact(state, sender, now)
     if state.installing is not None:
         return  # a snapshot is replacing the log; the leader sends the entries again
     prev, entries = message.prev, message.entries
@@ -70,23 +70,23 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
             prev = state.log.base
     # Entries are missing before these. The refusal says where this log ends.
     if prev.index > state.log.last.index:
-        _refuse(state, sender, message, state.log.last.index + 1, 0)
+        _refuse_append(state, sender, message, state.log.last.index + 1, 0)
         return
     term = state.log.term_at(prev.index)
     if term != prev.term:
         assert term is not None
         if prev.index <= state.commit:
             # Raft rules this out, and a refusal would make the leader overwrite a committed entry.
-            rollback.lacks_committed(state, sender, LogId(term, prev.index))
+            rollback.on_committed_conflict(state, sender, LogId(term, prev.index))
         else:
             # The hint lets the leader skip the whole conflicting term at once.
-            _refuse(state, sender, message, state.log.first_index_of_term(prev.index, state.commit), term)
+            _refuse_append(state, sender, message, state.log.first_index_of_term(prev.index, state.commit), term)
         return
     # A leader that went back in time may have given other entries the positions that this log has already.
     # The usual append begins at the end of this log, and has nothing to be compared with.
     if prev.index < state.log.last.index and rollback.contradicts(state, sender, entries, now):
         return
-    _take(state, entries)
+    _append_new_entries(state, entries)
     match = message.prev.index + len(message.entries)
     # A delayed message must not lower it.
     role.match = max(role.match, match)
@@ -99,7 +99,7 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
     state.promise(sender, reply, match)
 
 
-def _take(state: CoreState, entries: tuple[Entry, ...]) -> None:
+def _append_new_entries(state: CoreState, entries: tuple[Entry, ...]) -> None:
     for at, entry in enumerate(entries):
         known = state.log.term_at(entry.id.index)
         if known == entry.id.term:
@@ -111,11 +111,11 @@ def _take(state: CoreState, entries: tuple[Entry, ...]) -> None:
         return
 
 
-def _refuse(state: CoreState, sender: PeerId, message: AppendEntries, hint: int, conflict_term: int) -> None:
+def _refuse_append(state: CoreState, sender: PeerId, message: AppendEntries, hint: int, conflict_term: int) -> None:
     state.mark("append refused")
     if not message.entries:
         # An empty append names a position that this peer has acknowledged. If that is missing, it may have gone back.
-        rollback.on_lacking(state, message.prev)
+        rollback.on_missing_acknowledged(state, message.prev)
     reply = AppendReply(
         state.term, None, message.prev.index, hint, conflict_term, message.context, state.mode is Mode.VOTER
     )
@@ -135,7 +135,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     that this peer no longer has.
     """
     # The leader of an idle group announces a longer silence, which must not start an election.
-    role = hear(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
+    role = on_leader_contact(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
     state.keep_from = message.keep_from
     # `needed` says that the group has no majority without this peer (see `rollback`). Below that level no leader sets it,
     # so False would mean nothing. True always counts, because an old copy may not know the present level.
@@ -151,19 +151,19 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     # This peer has acknowledged `commit`, so a shorter log proves that its disk is an old copy. In the other modes it
     # proves nothing: the peer may have cut damaged entries, or have a new disk.
     if message.commit > last.index and state.mode is Mode.VOTER:
-        rollback.go_back(state)
+        rollback.enter_rollback(state)
     # While a snapshot replaces the log, nothing in that log is newly committed.
     if state.installing is None:
         # This peer may have lost what it had acknowledged, and have an old tail there: only this leader's log counts.
         # A last entry of this term is this leader's, so the whole log agrees. Otherwise only the compared part does.
         held = last.index if last.term == state.term else role.match
         state.raise_commit(min(message.commit, held))
-    _answer(state, sender, role, message.context)
+    _reply_to_heartbeat(state, sender, role, message.context)
     if state.went_back:
-        rollback.report(state, sender, message.context)  # with each reply, until a leader releases it
+        rollback.report_rollback(state, sender, message.context)  # with each reply, until a leader releases it
 
 
-def _answer(state: CoreState, leader: PeerId, role: Follower, context: int) -> None:
+def _reply_to_heartbeat(state: CoreState, leader: PeerId, role: Follower, context: int) -> None:
     match = min(role.match, state.durability.stable) if state.durability.hard_durable else 0
     counts = state.mode is Mode.VOTER
     reply = HeartbeatReply(state.term, match, context, counts, state.no_space, state.needs_snapshot, role.match)
@@ -176,7 +176,7 @@ def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, 
     The core learns that the leader is alive, and that the snapshot's last entry is committed. If this peer's log has that
     entry, the node then sees that it needs no snapshot.
     """
-    hear(state, sender, now)
+    on_leader_contact(state, sender, now)
     if state.forked:  # it may be the last peer that has some acknowledged writes
         return
     at = message.snapshot[1]

@@ -52,7 +52,7 @@ class StoredTime(NamedTuple):
         return self.time_ms + max(wall_ms - self.wall_ms, 0)
 
 
-class Slack(NamedTuple):
+class StoreThreshold(NamedTuple):
     """When the time is stored again: if it has moved against the wall clock by more than `moved_ms`, or has advanced by
     more than `age_ms`. The age matters only if the wall clock is set back while the peer is down."""
 
@@ -60,12 +60,12 @@ class Slack(NamedTuple):
     age_ms: float
 
 
-ALWAYS = Slack(-1, -1)
-WITH_A_COMMIT = Slack(20, 1000)
+ALWAYS = StoreThreshold(-1, -1)
+WITH_A_COMMIT = StoreThreshold(20, 1000)
 """For a commit that happens anyway."""
-ALONE = Slack(200, float("inf"))
+ALONE = StoreThreshold(200, float("inf"))
 """For a commit of its own. An adjustment can take days, so this one also waits for its end."""
-ALONE_IF_AWAITED = Slack(200, 10_000)
+ALONE_IF_AWAITED = StoreThreshold(200, 10_000)
 """For a commit of its own while the state machine waits for a time."""
 
 
@@ -108,23 +108,23 @@ class GroupClock:
                 return
         self._heard, self._known, self._from_a_leader = (term, time_ms), (float(time_ms), now), True
 
-    def followed_ms(self) -> int:
+    def known_time_ms(self) -> int:
         """Return the time as this peer counts it; 0 if it does not know it. Any thread may ask."""
         time_ms, at = self._known
         return int(time_ms + (self._clock() - at) * 1000) if time_ms else 0
 
-    def lately_ms(self) -> int:
-        """Return `followed_ms` if this peer has led or heard a leader lately, and otherwise 0."""
-        return self.followed_ms() if self._from_a_leader and self._clock() - self._known[1] <= LATELY_S else 0
+    def fresh_time_ms(self) -> int:
+        """Return `known_time_ms` if this peer has led or heard a leader lately, and otherwise 0."""
+        return self.known_time_ms() if self._from_a_leader and self._clock() - self._known[1] <= LATELY_S else 0
 
     def guess_ms(self) -> int:
-        """Return `followed_ms`, or the wall time if this peer knows nothing better."""
-        return self.followed_ms() or self._wall_ms()
+        """Return `known_time_ms`, or the wall time if this peer knows nothing better."""
+        return self.known_time_ms() or self._wall_ms()
 
     def begin(self, last_ms: int, voters: Sequence[VoterTime]) -> None:
         """Begin a term as its leader. `last_ms` is the latest time in the log, `voters` are the other peers that voted."""
         known = [voter.group_ahead_ms for voter in voters if voter.group_ahead_ms is not None]
-        if self.lately_ms():
+        if self.fresh_time_ms():
             known.append(0)
         ahead_ms = _median(known or [0, *(voter.guess_ahead_ms for voter in voters)])
         self._known = (float(max(last_ms, self._heard[1], self.guess_ms() + ahead_ms)), self._clock())
@@ -146,22 +146,22 @@ class GroupClock:
         return at + (time_ms - known_ms) / 1000 / (1 + DRIFT)
 
     def has_jumped(self) -> bool:
-        """Return whether the time or the wall clock was set since the last `to_store`."""
+        """Return whether the time or the wall clock was set since the last `take_time_to_store`."""
         return abs(self.guess_ms() - self._wall_ms() - self._gap[0]) > JUMP_MS
 
-    def to_store(self, slack: Slack) -> StoredTime | None:
+    def take_time_to_store(self, slack: StoreThreshold) -> StoredTime | None:
         """Return what the caller must store now. None if what is stored is good enough, or if the time is not known."""
-        if (found := self.due(slack)) is not None:
-            self.has_stored(found)
+        if (found := self.peek_time_to_store(slack)) is not None:
+            self.mark_stored(found)
         return found
 
-    def has_stored(self, stored: StoredTime) -> None:
-        """Record that what `due` has returned is stored."""
+    def mark_stored(self, stored: StoredTime) -> None:
+        """Record that what `peek_time_to_store` has returned is stored."""
         self._stored = stored
 
-    def due(self, slack: Slack) -> StoredTime | None:
-        """Return what `to_store` would, without counting it as stored. For a caller whose commit may not happen."""
-        time_ms, wall_ms, stored = self.followed_ms(), self._wall_ms(), self._stored
+    def peek_time_to_store(self, slack: StoreThreshold) -> StoredTime | None:
+        """Return what `take_time_to_store` would, without counting it as stored. For a caller whose commit may not happen."""
+        time_ms, wall_ms, stored = self.known_time_ms(), self._wall_ms(), self._stored
         if not time_ms:
             return None
         moved_ms = abs(time_ms - wall_ms - self._gap[0])

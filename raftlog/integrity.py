@@ -27,7 +27,7 @@ import trio
 
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import ALWAYS, Slack
+from shardkv.raftlog.group_clock import ALWAYS, StoreThreshold
 from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.node_time import NodeTime
@@ -55,7 +55,7 @@ class StateDiffers(CorruptRecord):
         self.args = (f"the state at {at.term}:{at.index} differs from the majority's",)
 
 
-class Comparison:
+class HashComparison:
     """What one peer knows of all states in its group."""
 
     def __init__(self, me: PeerId) -> None:
@@ -68,14 +68,14 @@ class Comparison:
         """A position at which states differ and no majority is known."""
         self._hashes: dict[PeerId, dict[LogId, bytes]] = {}
 
-    def hear(self, peer: PeerId, at: LogId, state_hash: bytes, membership: Membership) -> None:
+    def record_hash(self, peer: PeerId, at: LogId, state_hash: bytes, membership: Membership) -> None:
         """Record the hash of `peer`, which may be this peer, and judge the position `at`."""
         known = self._hashes.setdefault(peer, {})
         known[at] = state_hash
         while len(known) > KEPT:
             del known[min(known)]
         self._forget_removed(membership)
-        self._judge(at, membership)
+        self._compare_hashes(at, membership)
 
     def _forget_removed(self, membership: Membership) -> None:
         """Forget removed peers. They send no more hashes, so nothing else would end what they have caused."""
@@ -86,7 +86,7 @@ class Comparison:
             if at is not None and len({known[at] for known in self._hashes.values() if at in known}) < 2:
                 self.undecided = None
 
-    def _judge(self, at: LogId, membership: Membership) -> None:
+    def _compare_hashes(self, at: LogId, membership: Membership) -> None:
         """Compare the voters' hashes at `at`, and update `agreed`, `diverged` and `undecided`."""
         hashes = {m.id: known[at] for m in membership.voters if at in (known := self._hashes.get(m.id, {}))}
         if len(hashes) < 2 or at < self.agreed:
@@ -105,7 +105,7 @@ class Comparison:
             self.undecided = at  # without a majority nobody is blamed
 
 
-class _Node(Protocol):
+class _IntegrityNode(Protocol):
     """What the comparison and the scrub use of their node."""
 
     core: RaftCore
@@ -118,7 +118,7 @@ class _Node(Protocol):
     trouble: Callable[[str], Any]
 
     def save_again(self) -> None: ...
-    def store_time(self, slack: Slack) -> None: ...
+    def store_time(self, slack: StoreThreshold) -> None: ...
 
 
 ACCEPT_LOSS = "Replace it, or accept the loss: delete the file `forked` in its directory, and start it again"
@@ -129,7 +129,7 @@ def fork_error(forked: str, why: str) -> StoreError:
     return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory. {ACCEPT_LOSS}")
 
 
-def _end(node: _Node, damage: CorruptRecord) -> None:
+def _stop_damaged_peer(node: _IntegrityNode, damage: CorruptRecord) -> None:
     """End a peer whose state is wrong. After a `CorruptRecord` it starts again by itself, with an empty state. A peer that
     has seen a fork must not: it would forget what it has committed, and may be the last one with some acknowledged
     writes."""
@@ -139,16 +139,16 @@ def _end(node: _Node, damage: CorruptRecord) -> None:
         node.fatal(damage)
 
 
-class NodeComparison(Comparison):
+class NodeComparison(HashComparison):
     """The comparison of a node. If its state has diverged, the node ends with `StateDiffers`, unless `heal` is off.
     A peer that has seen a fork ends even then: it could lead, and serve a state that the majority lacks."""
 
-    def __init__(self, node: _Node) -> None:
+    def __init__(self, node: _IntegrityNode) -> None:
         super().__init__(node.core.state.me)
         self.heal = True
         self._node = node
 
-    def tell(self, at: LogId, state_hash: bytes) -> None:
+    def broadcast_hash(self, at: LogId, state_hash: bytes) -> None:
         """Send this peer's hash to the others, and compare it with theirs."""
         state = self._node.core.state
         message = StateHash(state.term, at, state_hash)
@@ -157,9 +157,9 @@ class NodeComparison(Comparison):
 
     def compare(self, peer: PeerId, at: LogId, state_hash: bytes) -> None:
         """Compare a hash with the others."""
-        self.hear(peer, at, state_hash, self._node.core.state.membership)
+        self.record_hash(peer, at, state_hash, self._node.core.state.membership)
         if self.me in self.diverged and (self.heal or self._node.core.state.forked):
-            _end(self._node, StateDiffers(self.diverged[self.me]))
+            _stop_damaged_peer(self._node, StateDiffers(self.diverged[self.me]))
 
 
 # --- the scrub -------------------------------------------------------------------------------------------------------
@@ -186,7 +186,9 @@ class ScrubPace:
 class Scrub:
     """The scrub of one peer. `stamp` is the stamp of its log/; None in simulations, which have none."""
 
-    def __init__(self, node: _Node, stamp: Stamp | None, *, hurry: bool = False, pace: ScrubPace | None = None) -> None:
+    def __init__(
+        self, node: _IntegrityNode, stamp: Stamp | None, *, hurry: bool = False, pace: ScrubPace | None = None
+    ) -> None:
         self.pace = pace or ScrubPace()
         self.found = 0
         """How many damaged records it has found."""
@@ -196,9 +198,9 @@ class Scrub:
         self._stamp = stamp
         self._hurry = hurry
         self._log = Scrubber(node.log.engine, LOG_TABLES)
-        self._state = self._of_state()
+        self._state = self._new_state_scrubber()
 
-    def _of_state(self) -> Scrubber:
+    def _new_state_scrubber(self) -> Scrubber:
         rsm = self._node.rsm
         self._slot = rsm.slot
         return Scrubber(rsm.writer.engine, ("meta", *(f"{table}@{rsm.slot}" for table in rsm.machine.tables)))
@@ -225,11 +227,11 @@ class Scrub:
 
     def _step_state(self) -> None:
         if self._slot != self._node.rsm.slot:  # a snapshot has replaced the state
-            passes, self._state = self._state.passes, self._of_state()
+            passes, self._state = self._state.passes, self._new_state_scrubber()
             self._state.passes = passes
         for error in self._state.step(self.pace.step_records, self.pace.step_bytes):
             self.found += 1
-            _end(self._node, error)
+            _stop_damaged_peer(self._node, error)
 
     async def run(self) -> None:
         """Scrub until the peer ends."""
@@ -243,7 +245,7 @@ class Scrub:
                     return  # the peer is ending
             await trio.sleep(self.pace.rest_s)
 
-    def whole_round(self) -> None:
+    def scrub_all(self) -> None:
         """Read everything now. For simulations."""
         passes = self._log.passes, self._state.passes
         while self._log.passes == passes[0]:
@@ -274,21 +276,21 @@ class Scrub:
             outcome = self._write_entry(number)
         elif table == "journal":
             # Nor is a line of the journal in memory.
-            self._submit(lambda txn: txn.delete("journal", key))
+            self._submit_repair(lambda txn: txn.delete("journal", key))
             outcome = _DELETED
         elif key == b"clock":
             # The deletion is for a peer that does not know the time, and so stores none.
-            self._submit(lambda txn: txn.delete("meta", key))
+            self._submit_repair(lambda txn: txn.delete("meta", key))
             node.store_time(ALWAYS)
-            outcome = _WRITTEN if node.time.group_clock.followed_ms() else _DELETED
+            outcome = _WRITTEN if node.time.group_clock.known_time_ms() else _DELETED
         else:
             outcome = self._write_meta(key)
         node.trouble(f"log/{table}, record {name}: {error.why}: {outcome}")
 
-    def _submit(self, job: Callable[[WriteTxn], object]) -> None:
-        self._node.log.submit(job, self._done, REWRITE)
+    def _submit_repair(self, job: Callable[[WriteTxn], object]) -> None:
+        self._node.log.submit(job, self._count_repair, REWRITE)
 
-    def _done(self, _: object) -> None:
+    def _count_repair(self, _: object) -> None:
         self.repaired += 1
 
     def _write_entry(self, index: int) -> str:
@@ -304,7 +306,7 @@ class Scrub:
                 return  # compacted meanwhile
             append_entries(txn, [entry], append=False)
 
-        self._submit(job)
+        self._submit_repair(job)
         return _WRITTEN
 
     def _write_meta(self, key: bytes) -> str:
@@ -317,18 +319,20 @@ class Scrub:
         base, membership = log.base, log.membership_at(log.base.index)
         match key:
             case b"base":
-                self._submit(lambda txn: write_base(txn, base, membership))
+                self._submit_repair(lambda txn: write_base(txn, base, membership))
             case b"boot":
-                self._submit(lambda txn: txn.put("meta", key, dumps(state.boot)))
+                self._submit_repair(lambda txn: txn.put("meta", key, dumps(state.boot)))
             # A forming peer needs its disk ids. Its next start must see the damage, and refuse (`read_disk_ids`).
             case b"disks" if state.mode is Mode.FORMING:
                 return _LEFT
             # An intent matters only during an installation, and none is under way. A formed peer needs no disk ids.
             case b"intent" | b"disks":
-                self._submit(lambda txn: txn.delete("meta", key))
+                self._submit_repair(lambda txn: txn.delete("meta", key))
                 return _DELETED
             case _ if key == KEY and stamp is not None:
-                self._submit(lambda txn: write_stamp(txn, replace(stamp, version=format_of(log.membership.level))))
+                self._submit_repair(
+                    lambda txn: write_stamp(txn, replace(stamp, version=format_of(log.membership.level)))
+                )
             case _:
                 return _LEFT  # its content is not known here: a later release may have written it
         return _WRITTEN

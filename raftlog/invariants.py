@@ -26,7 +26,7 @@ class InvariantBroken(AssertionError):
     numbers."""
 
 
-def _broken(core: RaftCore, text: str) -> InvariantBroken:
+def _invariant_error(core: RaftCore, text: str) -> InvariantBroken:
     state = core.state
     return InvariantBroken(f"peer {state.me} (term {state.term}, {state.role_name.name.lower()}): {text}")
 
@@ -44,7 +44,7 @@ def check(core: RaftCore) -> None:
             _check_leader(core, state, leader)
         case Candidate(pre=pre):
             if not pre and state.vote != state.me:
-                raise _broken(core, f"a candidate whose vote is {state.vote}")
+                raise _invariant_error(core, f"a candidate whose vote is {state.vote}")
         case _:
             pass
 
@@ -53,13 +53,13 @@ def _check_positions(core: RaftCore, state: CoreState) -> None:
     base, last, stable = state.log.base.index, state.log.last, state.durability.stable
     if not (base <= state.applied <= state.delivered <= state.commit and state.delivered <= stable):
         text = f"not base {base} <= applied {state.applied} <= delivered {state.delivered} <= min(commit {state.commit}"
-        raise _broken(core, f"{text}, stable {stable})")
+        raise _invariant_error(core, f"{text}, stable {stable})")
     if state.commit > last.index:
-        raise _broken(core, f"commit {state.commit} is past the last entry {last}")
+        raise _invariant_error(core, f"commit {state.commit} is past the last entry {last}")
     if stable > last.index:
-        raise _broken(core, f"stable {stable} is past the last entry {last}")
+        raise _invariant_error(core, f"stable {stable} is past the last entry {last}")
     if state.term < last.term:
-        raise _broken(core, f"the last entry {last} is of a later term")
+        raise _invariant_error(core, f"the last entry {last} is of a later term")
 
 
 def _check_durability(core: RaftCore, state: CoreState) -> None:
@@ -70,14 +70,14 @@ def _check_durability(core: RaftCore, state: CoreState) -> None:
     dirty = durability.dirty
     # A generation counts the changes of term, vote and mode.
     if durability.durable_generation > durability.generation:
-        raise _broken(
+        raise _invariant_error(
             core, f"hard state {durability.durable_generation} is durable, the newest is {durability.generation}"
         )
     if (save is None) != (durability.in_flight_since is None):
-        raise _broken(core, f"save {save} has no start time")
+        raise _invariant_error(core, f"save {save} has no start time")
     # `dirty` is the lowest index that no save covers. It is last + 1 after a truncation that no entry has followed.
     if dirty is not None and not (stable < dirty <= last + 1):
-        raise _broken(core, f"dirty {dirty}, stable {stable}, last {last}")
+        raise _invariant_error(core, f"dirty {dirty}, stable {stable}, last {last}")
     # The next save begins at `dirty`. The entries between `stable` and there must be in the present one.
     next_save_from = last + 1 if dirty is None else dirty
     if stable + 1 < next_save_from:
@@ -89,33 +89,33 @@ def _check_durability(core: RaftCore, state: CoreState) -> None:
             and next_save_from <= save.first + len(save.entries)
         )
         if not is_being_saved:
-            raise _broken(
+            raise _invariant_error(
                 core,
                 f"entries {stable + 1}..{last} are neither durable nor in a save: under way is {save}, dirty {dirty}",
             )
     for promise in durability.promises:
         # A promise of an older term is never sent, so its entries may be gone.
         if promise.term > state.term or (promise.term == state.term and promise.index > last):
-            raise _broken(core, f"promise {promise} is beyond the log, which ends at {last}")
+            raise _invariant_error(core, f"promise {promise} is beyond the log, which ends at {last}")
 
 
 def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
     last = state.log.last.index
     if state.vote != state.me:
-        raise _broken(core, f"it leads, but voted for {state.vote}")
+        raise _invariant_error(core, f"it leads, but voted for {state.vote}")
     if not state.electable:
-        raise _broken(core, "it leads, but is not electable")
+        raise _invariant_error(core, "it leads, but is not electable")
     first_term = state.log.term_at(leader.term_start)
     is_compacted = leader.term_start < state.log.base.index
     if first_term != state.term and not is_compacted:
-        raise _broken(core, f"its term starts at {leader.term_start}, but the log has term {first_term} there")
+        raise _invariant_error(core, f"its term starts at {leader.term_start}, but the log has term {first_term} there")
     if leader.progress.keys() != {peer for peer in state.membership.peers if peer != state.me}:
-        raise _broken(
+        raise _invariant_error(
             core, f"it has the progress of peers {sorted(leader.progress)}, but the others are {state.peers()}"
         )
     # The last change of the membership is uncommitted, so the log still has the one before it.
     if state.log.membership_since > state.commit:
-        _check_change(core, state, leader)
+        _check_membership_change(core, state, leader)
     for peer, progress in leader.progress.items():
         _check_progress(core, peer, progress, last)
     # Both hold heartbeat rounds with waiting reads: those that a majority has answered, and the others.
@@ -123,10 +123,10 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
         _check_rounds(core, state, leader)
     waiting, most = leader.waiting_reads(), state.config.reads_max
     if waiting > most:
-        raise _broken(core, f"{waiting} reads wait; at most {most} are allowed")
+        raise _invariant_error(core, f"{waiting} reads wait; at most {most} are allowed")
 
 
-def _check_change(core: RaftCore, state: CoreState, leader: Leader) -> None:
+def _check_membership_change(core: RaftCore, state: CoreState, leader: Leader) -> None:
     """Check that the last membership, which is uncommitted, follows from the one before by `member_rules`."""
     since = state.log.membership_since
     old, new = state.log.membership_at(since - 1), state.membership
@@ -135,54 +135,54 @@ def _check_change(core: RaftCore, state: CoreState, leader: Leader) -> None:
     # Its own change must wait until the one before and an entry of its term are committed. An inherited one is not its
     # doing.
     if since > leader.term_start and (state.commit < leader.term_start or state.committed_membership is not old):
-        raise _broken(core, f"it changes the membership at {since}, and has committed only {state.commit}")
+        raise _invariant_error(core, f"it changes the membership at {since}, and has committed only {state.commit}")
     # With one voter more or less, old and new majorities overlap. A new voter must have been a learner.
     if len(set(old.voting) ^ set(new.voting)) > 1 or not set(new.voting) <= set(old.peers):
-        raise _broken(core, f"the voters go from {old.voting} to {new.voting} in one step")
+        raise _invariant_error(core, f"the voters go from {old.voting} to {new.voting} in one step")
     if new.next_id < old.next_id or any(map(old.has_removed, new.peers)):
-        raise _broken(core, f"a number may be used twice: after {old} comes {new}")
+        raise _invariant_error(core, f"a number may be used twice: after {old} comes {new}")
 
 
 def _check_rounds(core: RaftCore, state: CoreState, leader: Leader) -> None:
     contexts = [r.context for r in (*leader.confirmed, *leader.rounds)]
     if contexts != sorted(set(contexts)):
-        raise _broken(core, f"read rounds out of order: {contexts}")
+        raise _invariant_error(core, f"read rounds out of order: {contexts}")
     if contexts[-1] > leader.context:
-        raise _broken(core, f"read rounds {contexts} are beyond the last round {leader.context}")
+        raise _invariant_error(core, f"read rounds {contexts} are beyond the last round {leader.context}")
     for read_round in (*leader.confirmed, *leader.rounds):
         if not (leader.term_start <= read_round.index <= state.commit):
             begun = f"the term starts at {leader.term_start}, commit {state.commit}"
-            raise _broken(core, f"a read at {read_round.index}: {begun}")
+            raise _invariant_error(core, f"a read at {read_round.index}: {begun}")
 
 
 def _check_progress(core: RaftCore, peer: PeerId, progress: Progress, last: int) -> None:
     match, following = progress.match, progress.next
     if not (match < following <= last + 1):
-        raise _broken(core, f"peer {peer}: match {match}, next {following}, last {last}")
+        raise _invariant_error(core, f"peer {peer}: match {match}, next {following}, last {last}")
     if not progress.inflight:
         if progress.inflight_bytes:
-            raise _broken(core, f"peer {peer}: nothing in flight, {progress.inflight_bytes} bytes counted")
+            raise _invariant_error(core, f"peer {peer}: nothing in flight, {progress.inflight_bytes} bytes counted")
         return
     size = sum(item.size_bytes for item in progress.inflight)
     if size != progress.inflight_bytes:
-        raise _broken(core, f"peer {peer}: {size} bytes in flight, {progress.inflight_bytes} counted")
+        raise _invariant_error(core, f"peer {peer}: {size} bytes in flight, {progress.inflight_bytes} counted")
     if len(progress.inflight) > core.state.config.window_messages:
-        raise _broken(core, f"peer {peer}: {len(progress.inflight)} appends in flight")
+        raise _invariant_error(core, f"peer {peer}: {len(progress.inflight)} appends in flight")
     ends = [item.last for item in progress.inflight]
     if ends != sorted(set(ends)):
-        raise _broken(core, f"peer {peer}: appends in flight out of order: {ends}")
+        raise _invariant_error(core, f"peer {peer}: appends in flight out of order: {ends}")
     # A probe is kept apart, in `probe_sent`, and a peer that gets a snapshot gets no appends.
     if progress.send_mode is not SendMode.STREAM:
-        raise _broken(core, f"peer {peer}: in flight {ends} in {progress.send_mode.name}")
+        raise _invariant_error(core, f"peer {peer}: in flight {ends} in {progress.send_mode.name}")
     # An acknowledgement must remove the appends that it covers, or they would fill the window.
     if match >= ends[0]:
-        raise _broken(core, f"peer {peer}: match {match} but {ends} still in flight")
+        raise _invariant_error(core, f"peer {peer}: match {match} but {ends} still in flight")
 
 
 # --- the change of a core ----------------------------------------------------------------------------------------
 
 
-class Before(NamedTuple):
+class CoreCapture(NamedTuple):
     """A core at an earlier time, for `check_step`. `tail` has a leader's entries above `commit`, `rounds` the (context,
     index) of the reads that wait; so many of the first are `confirmed`. `counting` are the peers that count meanwhile."""
 
@@ -206,12 +206,12 @@ class Before(NamedTuple):
     counting: tuple[PeerId, ...]
 
 
-def core_now(core: RaftCore) -> Before:
+def capture_core(core: RaftCore) -> CoreCapture:
     """Return a record of the core as it is now."""
     state, log, durability = core.state, core.state.log, core.state.durability
     save, last = durability.in_flight, log.last
     leads = isinstance(state.role, Leader)
-    return Before(
+    return CoreCapture(
         state.now,
         state.me,
         state.boot,
@@ -227,11 +227,11 @@ def core_now(core: RaftCore) -> Before:
         log.base,
         last,
         log.slice(state.commit + 1, last.index, ALL_BYTES) if leads and state.commit < last.index else (),
-        *_rounds(state),
+        *_capture_read_rounds(state),
     )
 
 
-def _rounds(state: CoreState) -> tuple[tuple[tuple[int, int], ...], int, tuple[PeerId, ...]]:
+def _capture_read_rounds(state: CoreState) -> tuple[tuple[tuple[int, int], ...], int, tuple[PeerId, ...]]:
     role = state.role
     if not isinstance(role, Leader) or not (role.confirmed or role.rounds):
         return (), 0, ()
@@ -239,24 +239,24 @@ def _rounds(state: CoreState) -> tuple[tuple[tuple[int, int], ...], int, tuple[P
     return rounds, len(role.confirmed), tuple(peer for peer, p in role.progress.items() if p.counts)
 
 
-def check_step(before: Before, core: RaftCore) -> Before:
+def check_step(before: CoreCapture, core: RaftCore) -> CoreCapture:
     """Check the change from `before` to now, after any number of calls. Returns the core as it is now. Raises
-    `InvariantBroken`. After a restart, begin with a new `core_now`."""
-    after = core_now(core)
+    `InvariantBroken`. After a restart, begin with a new `capture_core`."""
+    after = capture_core(core)
     if after.now < before.now:
-        raise _broken(core, f"time went back: {before.now} -> {after.now}")
+        raise _invariant_error(core, f"time went back: {before.now} -> {after.now}")
     if after[1:] == before[1:]:
         return after  # only the time has changed
     if after.me != before.me or after.boot != before.boot:
-        raise _broken(core, f"the last look was at peer {before.me}, start {before.boot}")
+        raise _invariant_error(core, f"the last look was at peer {before.me}, start {before.boot}")
     if after.term < before.term:
-        raise _broken(core, f"the term went back: {before.term} -> {after.term}")
+        raise _invariant_error(core, f"the term went back: {before.term} -> {after.term}")
     # A new term frees the vote, and a whole election may lie between two looks.
     if after.term == before.term:
         if before.vote not in (None, after.vote):
-            raise _broken(core, f"the vote changed: {before.vote} -> {after.vote}")
+            raise _invariant_error(core, f"the vote changed: {before.vote} -> {after.vote}")
         if after.role is RaftRole.LEADER and before.role not in (RaftRole.CANDIDATE, RaftRole.LEADER):
-            raise _broken(core, f"it became the leader as a {before.role.name.lower()}")
+            raise _invariant_error(core, f"it became the leader as a {before.role.name.lower()}")
     if (
         after.commit.index < before.commit.index
         or after.delivered < before.delivered
@@ -264,44 +264,44 @@ def check_step(before: Before, core: RaftCore) -> Before:
         or after.base.index < before.base.index
         or after.durable_generation < before.durable_generation
     ):
-        raise _broken(core, f"a position went back: {before} -> {after}")
+        raise _invariant_error(core, f"a position went back: {before} -> {after}")
     if after.ticket != 0 and after.ticket < before.ticket:  # 0 means that no save is under way
-        raise _broken(core, f"the number of the save went back: {before.ticket} -> {after.ticket}")
+        raise _invariant_error(core, f"the number of the save went back: {before.ticket} -> {after.ticket}")
     _check_log_step(core, before, after)
     if after.role is RaftRole.LEADER and before.role is RaftRole.LEADER and before.term == after.term:
-        _check_led_on(core, before, after)
+        _check_continuing_leader(core, before, after)
     return after
 
 
-def _check_log_step(core: RaftCore, before: Before, after: Before) -> None:
+def _check_log_step(core: RaftCore, before: CoreCapture, after: CoreCapture) -> None:
     log = core.state.log
     if before.commit.index >= log.base.index:  # otherwise it was compacted since
         present = log.id_at(before.commit.index)
         if present != before.commit:
-            raise _broken(core, f"the committed entry {before.commit} became {present}")
+            raise _invariant_error(core, f"the committed entry {before.commit} became {present}")
     # A truncation lowers `stable`, but never removes a committed entry.
     if after.stable < min(before.stable, before.commit.index):
-        raise _broken(core, f"committed entries are no longer durable: stable fell to {after.stable}")
+        raise _invariant_error(core, f"committed entries are no longer durable: stable fell to {after.stable}")
     # Only a leader has a `tail`, and it only appends. In a later term, another leader may replace these entries. A tail
     # also changes when entries are committed, so ask the log, unless it has compacted them.
     if before.tail and after.tail[: len(before.tail)] != before.tail and after.term <= before.term:
         for at in (entry.id for entry in before.tail):
             if at.index > log.base.index and (to := log.term_at(at.index)) != at.term:
-                raise _broken(core, f"a leader replaced its own entry {at} by one of term {to}")
+                raise _invariant_error(core, f"a leader replaced its own entry {at} by one of term {to}")
 
 
-def _check_led_on(core: RaftCore, before: Before, after: Before) -> None:
+def _check_continuing_leader(core: RaftCore, before: CoreCapture, after: CoreCapture) -> None:
     """Check a leader that has stayed in its term. It commits by counting only entries of that term (section 5.4.2), and
     answers a read when a majority has confirmed the round and the index is applied (thesis, 6.4)."""
     state, leader = core.state, core.state.role
     assert isinstance(leader, Leader)
     if after.stable < before.stable:
-        raise _broken(core, f"a leader's stable fell: {before.stable} -> {after.stable}")
+        raise _invariant_error(core, f"a leader's stable fell: {before.stable} -> {after.stable}")
     if after.commit.index > before.commit.index and after.commit.term != state.term:
-        raise _broken(core, f"it committed {after.commit}, an entry of an older term, by counting")
+        raise _invariant_error(core, f"it committed {after.commit}, an entry of an older term, by counting")
     for context, index in before.rounds:
         if index > state.applied and (context, index) not in after.rounds:
-            raise _broken(core, f"answered the reads at {index} of round {context}: applied {state.applied}")
+            raise _invariant_error(core, f"answered the reads at {index} of round {context}: applied {state.applied}")
     # The majority is checked when a round is confirmed. While the round then waits, a voter may cease to count.
     waiting = after.rounds[after.confirmed :]
     for context, index in dict.fromkeys((*before.rounds, *after.rounds)):
@@ -309,7 +309,7 @@ def _check_led_on(core: RaftCore, before: Before, after: Before) -> None:
             _check_confirmed(core, before, context, index)
 
 
-def _check_confirmed(core: RaftCore, before: Before, context: int, index: int) -> None:
+def _check_confirmed(core: RaftCore, before: CoreCapture, context: int, index: int) -> None:
     """Check that a majority has confirmed the round. Since `before`, a voter may have done so and then come, gone or ceased
     to count."""
     state, leader = core.state, core.state.role
@@ -320,7 +320,7 @@ def _check_confirmed(core: RaftCore, before: Before, context: int, index: int) -
     gone = [(peer, float("inf")) for peer in then.voting if peer not in leader.progress and peer != state.me]
     confirmed = max(quorum_value(state.membership, seen), quorum_value(then, [*seen, *gone]))
     if context > confirmed:
-        raise _broken(
+        raise _invariant_error(
             core, f"confirmed the reads at {index} of round {context}: a quorum has acknowledged {confirmed:g}"
         )
 
@@ -334,19 +334,19 @@ def check_effects(core: RaftCore, effects: Effects) -> None:
     state, durability = core.state, core.state.durability
     if effects.save is not None:
         if durability.in_flight is not effects.save:
-            raise _broken(core, f"it returned save {effects.save}, which is not under way")
+            raise _invariant_error(core, f"it returned save {effects.save}, which is not under way")
         hard = effects.save.hard
         if hard.term != state.term:
-            raise _broken(core, f"it saves term {hard.term}, which is not the present one")
+            raise _invariant_error(core, f"it saves term {hard.term}, which is not the present one")
     for promise in durability.promises:
         if promise.term != state.term:
-            raise _broken(core, f"it still has a promise of another term: {promise}")
+            raise _invariant_error(core, f"it still has a promise of another term: {promise}")
     for envelope in effects.send:
         message = envelope.message
         # A pre-vote names the term that its candidate would begin.
         is_pre_vote = isinstance(message, (RequestVote, VoteReply)) and message.pre
         if not is_pre_vote and message.term > state.term:
-            raise _broken(core, f"it sent a message of a future term: {message}")
+            raise _invariant_error(core, f"it sent a message of a future term: {message}")
         match message:
             # A refusal has None for `match`, and promises nothing.
             case AppendReply(match=int(index)) | HeartbeatReply(match=index):
@@ -356,17 +356,17 @@ def check_effects(core: RaftCore, effects: Effects) -> None:
             case _:
                 promised = 0
         if promised > durability.stable:
-            raise _broken(
+            raise _invariant_error(
                 core, f"it acknowledged {promised} to peer {envelope.to}, but only {durability.stable} is durable"
             )
     if effects.committed:
         first, last = effects.committed[0].index, effects.committed[-1].index
         if last != state.delivered:
-            raise _broken(core, f"it returned entries up to {last}, but noted {state.delivered}")
+            raise _invariant_error(core, f"it returned entries up to {last}, but noted {state.delivered}")
         if last - first + 1 != len(effects.committed):
-            raise _broken(core, f"entries to apply have a gap: {first}..{last}")
+            raise _invariant_error(core, f"entries to apply have a gap: {first}..{last}")
         if last > min(state.commit, durability.stable):
-            raise _broken(core, f"entry {last} is to be applied, but is not committed and durable")
+            raise _invariant_error(core, f"entry {last} is to be applied, but is not committed and durable")
 
 
 # --- a group -----------------------------------------------------------------------------------------------------
@@ -398,18 +398,18 @@ class GroupWitness:
         state = core.state
         # The core itself has seen the group contradict its history, and this text says how.
         if state.forked:
-            raise _broken(core, state.forked)
-        # `_check_went_back` needs the group's latest size, which a peer on an old copy does not know.
+            raise _invariant_error(core, state.forked)
+        # `_check_rollback` needs the group's latest size, which a peer on an old copy does not know.
         if state.commit > self._voters[0]:
             self._voters = state.commit, len(state.committed_membership.voters)
         if state.times_gone_back:
-            self._check_went_back(core)
+            self._check_rollback(core)
         # Each leader is checked once, when it is first seen in its term.
         if isinstance(state.role, Leader) and self.leaders.get(state.term) != state.me:
             other = self.leaders.setdefault(state.term, state.me)
             self.latest = max(self.latest, state.term)
             if other != state.me:
-                raise _broken(core, f"two leaders in one term: peer {other} already led term {state.term}")
+                raise _invariant_error(core, f"two leaders in one term: peer {other} already led term {state.term}")
             self._check_complete(core)
         # Only newly committed entries are compared. After a restart all are, because they come from the disk.
         seen = self._seen.get((state.me, state.boot), state.log.base.index)
@@ -419,7 +419,7 @@ class GroupWitness:
         for entry in state.log.slice(max(seen, state.log.base.index) + 1, state.commit, ALL_BYTES):
             known = self.committed.setdefault(entry.index, entry)
             if known != entry:
-                raise _broken(core, f"two committed entries at one index: {entry.id} and {known.id}")
+                raise _invariant_error(core, f"two committed entries at one index: {entry.id} and {known.id}")
             # Only the leaders of later terms must have the entry (`_check_complete`).
             before = self.committed_in.get(entry.index)
             self.committed_in[entry.index] = state.term if before is None else min(before, state.term)
@@ -429,18 +429,18 @@ class GroupWitness:
         """Forget how far the peer's log was compared, because it starts again with an empty disk."""
         self._seen = {key: upto for key, upto in self._seen.items() if key[0] != peer}
 
-    def _check_went_back(self, core: RaftCore) -> None:
+    def _check_rollback(self, core: RaftCore) -> None:
         state = core.state
         count = (state.boot, state.times_gone_back)
         # Only a new belief is checked: the count stays when the peer is filled again and leaves `put_back`.
         if count != self._went_back.get(state.me) and state.me not in self.put_back:
-            raise _broken(core, "it believes that it went back in time, but nobody has put it back")
+            raise _invariant_error(core, "it believes that it went back in time, but nobody has put it back")
         self._went_back[state.me] = count
         owed = self.put_back.get(state.me)
         # In a group of two the peer may go on voting, because each majority includes the other one.
         spare = min(len(state.membership.voters), self._voters[1]) > 2  # the group may have shrunk since the copy
         if owed is not None and spare and state.electable and state.stable_id() < owed:
-            raise _broken(core, f"it knows that it went back in time, and may vote without {owed}")
+            raise _invariant_error(core, f"it knows that it went back in time, and may vote without {owed}")
 
     def _check_complete(self, core: RaftCore) -> None:
         state = core.state
@@ -448,7 +448,9 @@ class GroupWitness:
             if index > state.log.base.index and self.committed_in[index] < state.term:
                 has = state.log.term_at(index)
                 if has != entry.term:
-                    raise _broken(core, f"a new leader lacks the committed entry {entry.id}: it has term {has} there")
+                    raise _invariant_error(
+                        core, f"a new leader lacks the committed entry {entry.id}: it has term {has} there"
+                    )
 
     def check_logs(self, cores: Sequence[RaftCore]) -> None:
         """Compare whole logs: if two logs have the same position, they are equal up to there."""
@@ -465,7 +467,7 @@ class GroupWitness:
         theirs = b.slice(low + 1, agree, ALL_BYTES)
         for x, y in zip(mine, theirs, strict=True):
             if x != y:
-                raise _broken(
+                raise _invariant_error(
                     one,
                     f"its log and that of peer {two.state.me} agree at {agree}, but differ before: {x.id} and {y.id}",
                 )

@@ -149,28 +149,29 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
             continue
         while progress.next <= last and _may_send(state, progress):
             if progress.next <= state.log.base.index:
-                _send_older(state, peer, progress)
+                _request_old_entries(state, peer, progress)
                 break
             message = shared.get(progress.next)
             bytes_max = min(state.config.append_bytes_max, progress.window.size_bytes)
             # Another peer's message may be too long for this peer's link. A single entry is sent whatever its size.
-            if message is None or (len(message.entries) > 1 and _bytes_of(state, message) > bytes_max):
+            if message is None or (len(message.entries) > 1 and _message_bytes(state, message) > bytes_max):
                 entries = state.log.slice(progress.next, last, bytes_max)
                 prev = state.log.id_at(progress.next - 1)
                 message = AppendEntries(state.term, prev, entries, state.commit, leader.context)
                 shared[progress.next] = message
             state.send(peer, message)
             end = message.entries[-1].id.index
-            size = _bytes_of(state, message)
+            size = _message_bytes(state, message)
             progress.sent(SentAppend(end, size, now, leader.context, progress.inflight_bytes))
-            # The append or its reply may be lost. If entries are still uncommitted by then, `hedge` asks all peers.
+            # The append or its reply may be lost. If entries are still uncommitted by then, `send_hedge_heartbeat` asks
+            # all peers.
             leader.ask_due = min(leader.ask_due, now + state.config.read_hedge_s)
     # A hand-over waits until the successor has the whole log.
     if leader.transfer_to is not None:
         _maybe_transfer(state, leader)
 
 
-def _bytes_of(state: CoreState, message: AppendEntries) -> int:
+def _message_bytes(state: CoreState, message: AppendEntries) -> int:
     return state.log.bytes_between(message.prev.index, message.entries[-1].id.index)
 
 
@@ -192,7 +193,7 @@ def _may_send(state: CoreState, progress: Progress) -> bool:
             return False
 
 
-def _send_older(state: CoreState, peer: PeerId, progress: Progress) -> None:
+def _request_old_entries(state: CoreState, peer: PeerId, progress: Progress) -> None:
     """Serve a follower whose next entry is no longer in memory: ask the node to read the entries from the disk, or to send
     a snapshot if they are not there either."""
     if progress.next > state.sendable_after:
@@ -262,9 +263,9 @@ def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: A
     progress = leader.progress.get(sender)
     if progress is None:
         return
-    _heard(state, leader, progress, message.context, message.counts, now)
+    _record_reply(state, leader, progress, message.context, message.counts, now)
     if message.match is not None:
-        _advance(state, leader, progress, message.match)
+        _advance_match(state, leader, progress, message.match)
         return
     if progress.send_mode is SendMode.SNAPSHOT or message.prev_index <= progress.match:
         # An old refusal. Whether the peer has lost entries that it had acknowledged, `shardkv.raftlog.rollback` finds out.
@@ -285,19 +286,19 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
     progress = leader.progress.get(sender)
     if progress is None:
         return
-    _heard(state, leader, progress, message.context, message.counts, now)
+    _record_reply(state, leader, progress, message.context, message.counts, now)
     if not message.context and now < leader.idle_until:
         end_idle(state, leader)
         leader.next_heartbeat = now
     progress.no_space = message.no_space
     progress.needs_snapshot = message.needs_snapshot
-    _time_link(progress, message.received, now)
+    _measure_link_speed(progress, message.received, now)
     oldest = progress.oldest()
     if oldest is not None and oldest.lost(message.received, message.context, now - state.config.read_hedge_s):
         state.mark("append lost")
         progress.probe(progress.next if progress.send_mode is SendMode.PROBE else message.received + 1)
     if message.match > progress.match:
-        _advance(state, leader, progress, message.match)
+        _advance_match(state, leader, progress, message.match)
     if message.needs_snapshot and progress.send_mode is not SendMode.SNAPSHOT:
         state.snapshot_wanted.append(sender)
 
@@ -315,7 +316,7 @@ def on_snapshot_reply(state: CoreState, leader: Leader, sender: PeerId, message:
         maybe_commit(state, leader)
 
 
-def _heard(state: CoreState, leader: Leader, progress: Progress, context: int, counts: bool, now: float) -> None:
+def _record_reply(state: CoreState, leader: Leader, progress: Progress, context: int, counts: bool, now: float) -> None:
     progress.heard = now
     counted, progress.counts = progress.counts, counts and not progress.release_at
     if progress.counts and not counted:
@@ -333,7 +334,7 @@ MEASURED_BYTES = 16 << 10
 """The speed of a link is measured only while more than this many bytes are in flight, because fewer say nothing about it."""
 
 
-def _time_link(progress: Progress, received: int, now: float) -> None:
+def _measure_link_speed(progress: Progress, received: int, now: float) -> None:
     """Measure the speed of the link to a follower, which has now received the log up to the index `received`. The result
     adjusts how many bytes may be in flight to it (its window).
 
@@ -345,10 +346,10 @@ def _time_link(progress: Progress, received: int, now: float) -> None:
     if arrived := [append for append in progress.inflight if progress.timed < append.last <= received]:
         newest = arrived[-1]
         progress.timed = newest.last
-        progress.window.took(newest.behind_bytes + newest.size_bytes, now - newest.at)
+        progress.window.record_round_trip(newest.behind_bytes + newest.size_bytes, now - newest.at)
 
 
-def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -> None:
+def _advance_match(state: CoreState, leader: Leader, progress: Progress, match: int) -> None:
     """Record that a follower has the log on its disk up to the index `match`, and commit what a majority now has."""
     assert match <= state.log.last.index, f"a peer holds {match}, we {state.log.last}"
     if progress.send_mode is SendMode.SNAPSHOT and match < state.sendable_after:
@@ -358,7 +359,7 @@ def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -
         took_s = state.now - oldest.at
         # Only a part was acknowledged, or the append was sent again: it took at least as long as the last one.
         progress.took_s = took_s if oldest.last <= match else max(took_s, progress.took_s)
-    _time_link(progress, match, state.now)
+    _measure_link_speed(progress, match, state.now)
     if match > progress.match and match >= state.log.base.index:
         progress.acknowledged = state.log.id_at(match)
     progress.matched(match)
@@ -412,7 +413,7 @@ def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
         and state.applied == last
         and leader.transfer_to is None
         and not state.no_space
-        and all(p.match == last and p.at_rest(leader.context_for_all) for p in leader.progress.values())
+        and all(p.match == last and p.is_quiescent(leader.context_for_all) for p in leader.progress.values())
     )
 
 
@@ -433,7 +434,7 @@ def end_idle(state: CoreState, leader: Leader) -> None:
 
 def broadcast(state: CoreState, leader: Leader, now: float) -> None:
     """Send a heartbeat to all other peers."""
-    leader.context_for_all = new_context(leader, now)
+    leader.context_for_all = next_heartbeat_round(leader, now)
     _send_heartbeats(state, leader, sorted(leader.progress.items()), leader.context)
 
 
@@ -442,12 +443,12 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
     no_lease = not state.uses_lease and state.committed_level >= features.FAST_FAILOVER
     for peer, progress in to:
-        needed = _is_needed(state, peer)
+        needed = _is_needed_for_quorum(state, peer)
         commit = min(state.commit, progress.match)
         state.send(peer, Heartbeat(state.term, commit, context, leader.keep_from, idle, time_ms, needed, no_lease))
 
 
-def _is_needed(state: CoreState, peer: PeerId) -> bool:
+def _is_needed_for_quorum(state: CoreState, peer: PeerId) -> bool:
     """Return whether the group has no majority without `peer`, because it has at most two voters (see `Heartbeat.needed`).
 
     `peer` counts as a voter even if it is a learner, because it may be promoted by the time it gets the heartbeat. The
@@ -459,7 +460,7 @@ def _is_needed(state: CoreState, peer: PeerId) -> bool:
     return len({peer, *members.voting, *state.committed_membership.voting}) <= 2
 
 
-def new_context(leader: Leader, now: float) -> int:
+def next_heartbeat_round(leader: Leader, now: float) -> int:
     """Begin a new round of heartbeats, remember that it is sent `now`, and return its number. Replies repeat this number
     (the *context*), so the leader knows which round they confirm."""
     leader.context += 1
@@ -476,7 +477,7 @@ WIDE_ROUNDS = 8
 many further rounds ask all peers at once. On a slow or lossy network most reads would have to."""
 
 
-def hedge(state: CoreState, leader: Leader, now: float) -> None:
+def send_hedge_heartbeat(state: CoreState, leader: Leader, now: float) -> None:
     """Send an extra heartbeat to all peers if a read or a write takes longer than the setting `read_hedge_s`, so that one
     lost message or slow peer does not delay it further.
 
@@ -539,7 +540,7 @@ def read(state: CoreState, leader: Leader, token: Any) -> None:
     leader.queued.append(token)
 
 
-def begin_round(state: CoreState, leader: Leader, now: float) -> None:
+def begin_read_round(state: CoreState, leader: Leader, now: float) -> None:
     """Send one round of heartbeats that confirms this peer's leadership for all queued reads. Nothing is sent until the
     term's first entry is committed, or while too many rounds are unanswered."""
     if not leader.queued or state.commit < leader.term_start:
@@ -547,17 +548,17 @@ def begin_round(state: CoreState, leader: Leader, now: float) -> None:
     if len(leader.rounds) >= state.config.read_rounds_max:
         return
     tokens, leader.queued = leader.queued, []
-    asked = None if leader.wide_rounds else _enough_voters(state, leader, now)
+    asked = None if leader.wide_rounds else _choose_read_quorum(state, leader, now)
     leader.wide_rounds = max(0, leader.wide_rounds - 1)
     if asked is None:
         broadcast(state, leader, now)
     else:
-        _send_heartbeats(state, leader, asked, new_context(leader, now))
+        _send_heartbeats(state, leader, asked, next_heartbeat_round(leader, now))
     leader.rounds.append(ReadRound(leader.context, state.commit, now, tokens))
     confirm_reads(state, leader)
 
 
-def _enough_voters(state: CoreState, leader: Leader, now: float) -> list[tuple[PeerId, Progress]] | None:
+def _choose_read_quorum(state: CoreState, leader: Leader, now: float) -> list[tuple[PeerId, Progress]] | None:
     """Choose the most recently heard voters that make a bare majority with this peer, to confirm a read. Return None if too
     few were heard lately."""
     since = now - 2 * state.config.heartbeat_s
@@ -632,7 +633,7 @@ def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
     """If this leader is short of disk space, hand the leadership to a voter that can take writes. During a handover all
     writes are refused, even the deletes that would free space. So after a failed handover the leader waits for a while
     before it tries again."""
-    if not state.no_space or _needs_a_short_voter(state, leader):
+    if not state.no_space or _quorum_lacks_space(state, leader):
         return
     if leader.transfer_to is not None or now < leader.transfer_until + TRANSFER_PAUSE * state.config.election_max_s:
         return
@@ -665,10 +666,10 @@ def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
 def short_of_space(state: CoreState, leader: Leader) -> bool:
     """Return whether the leader must refuse writes that need space: it is short of disk space itself, or every majority
     includes a peer that is. During a handover the result is False, because the next leader may have space."""
-    return leader.transfer_to is None and (state.no_space or _needs_a_short_voter(state, leader))
+    return leader.transfer_to is None and (state.no_space or _quorum_lacks_space(state, leader))
 
 
-def _needs_a_short_voter(state: CoreState, leader: Leader) -> bool:
+def _quorum_lacks_space(state: CoreState, leader: Leader) -> bool:
     """Return whether every majority must include a voter that is short of disk space: there is such a voter, and the voters
     that have room and take entries are too few."""
     if not state.no_space and not any(

@@ -24,7 +24,7 @@ from typing import Protocol
 
 import trio
 
-from shardkv.raftlog.membership import LOOK_AGAIN_S
+from shardkv.raftlog.membership import POLL_S
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, PeerId
 
@@ -84,7 +84,7 @@ class GroupLevel:
                     raise NotRaised("this peer does not lead", later=True)
                 if self._members_offer(level):
                     self._node.propose_level(level)
-                await trio.sleep(LOOK_AGAIN_S)
+                await trio.sleep(POLL_S)
             return
         raise NotRaised(f"no majority has accepted level {level} within {RAISE_S:g} s", later=True)
 

@@ -109,9 +109,9 @@ class LogView:
             self._sizes.append(self._sizes[-1] + entry.size_bytes)
             if entry.kind is EntryKind.MEMBERSHIP:
                 self._memberships.append((entry.id.index, unpack_membership(loads(entry.data))))
-                self._find_ends()
+                self._cache_last_and_membership()
 
-    def _find_ends(self) -> None:
+    def _cache_last_and_membership(self) -> None:
         self.last = self._entries[-1].id if self._entries else self.base
         self.membership_since, self.membership = self._memberships[-1]
 
@@ -123,7 +123,7 @@ class LogView:
         del self._sizes[at + 1 :]
         while self._memberships[-1][0] >= first:
             self._memberships.pop()
-        self._find_ends()
+        self._cache_last_and_membership()
 
     def compact(self, to: LogId) -> None:
         """Remove all entries at or below `to`, which becomes the base."""
@@ -137,7 +137,7 @@ class LogView:
         later = [(i, m) for i, m in self._memberships if i > to.index]
         self._memberships = [(to.index, membership), *later]
         self.base = to
-        self._find_ends()
+        self._cache_last_and_membership()
 
     def reset(self, to: LogId, membership: Membership) -> bool:
         """Make an installed snapshot the base. Later entries stay only if the log has the snapshot's position, with
@@ -145,11 +145,11 @@ class LogView:
         if self.term_at(to.index) == to.term and to.index >= self.base.index:
             self.compact(to)
             self._memberships[0] = (to.index, membership)
-            self._find_ends()
+            self._cache_last_and_membership()
             return True
         self.base = to
         self._entries.clear()
         self._sizes = [0]
         self._memberships = [(to.index, membership)]
-        self._find_ends()
+        self._cache_last_and_membership()
         return False

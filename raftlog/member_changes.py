@@ -12,7 +12,7 @@ from collections.abc import Callable
 import trio
 
 from shardkv.raftlog import leadership, member_rules
-from shardkv.raftlog.membership import LOOK_AGAIN_S
+from shardkv.raftlog.membership import POLL_S
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import GIVEN_UP, Addition, LogId, Member, PeerId, ReplacementRefused
@@ -26,12 +26,12 @@ NOT_LEADING = ReplacementRefused("this peer does not lead, or its group has not 
 async def add_member(node: Node, new: Member, asked: Addition | None = None) -> LogId | ReplacementRefused:
     """Make a peer the group's learner. Returns the position up to which its new disk must recover. The leader makes it a
     voter when it has caught up."""
-    state, leader = node.core.state, await _ready_leader(node)
+    state, leader = node.core.state, await _wait_for_ready_leader(node)
     if leader is None:
         return NOT_LEADING
     at = node.change_members(lambda time_ms, now: member_rules.add_learner(state, leader, new, time_ms, now, asked))
     added = state.membership.addition_of(new.id)
-    at = await _committed(node, leader, at)
+    at = await _wait_for_commit(node, leader, at)
     if isinstance(at, LogId) and asked and asked.disk and added and added.disk == GIVEN_UP:
         return await add_member(node, new, asked)
     return at
@@ -40,20 +40,20 @@ async def add_member(node: Node, new: Member, asked: Addition | None = None) -> 
 async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
     """Remove a voter or a learner. Returns a committed position at which it is no member. If it is this peer, it hands
     over, and the next leader must be asked."""
-    state, leader = node.core.state, await _ready_leader(node)
+    state, leader = node.core.state, await _wait_for_ready_leader(node)
     if leader is None:
         return NOT_LEADING
     members, context = state.membership, leader.context
     if members.has_removed(peer):
         return state.log.id_at(state.commit)
-    if why := member_rules.against_removing(members, peer):
+    if why := member_rules.removal_refusal(members, peer):
         return ReplacementRefused(why, later=False)
 
     def lacking() -> str:
-        return member_rules.majority_lacking(state, leader, peer, context)
+        return member_rules.quorum_loss_refusal(state, leader, peer, context)
 
     node.leader()  # an idle group sends heartbeats again
-    await _while_leading(node, leader, lambda: not lacking(), 3 * state.config.election_max_s)
+    await _wait_while_leading(node, leader, lambda: not lacking(), 3 * state.config.election_max_s)
     if state.role is not leader or state.membership != members:
         return member_rules.NOT_NOW
     if why := lacking():
@@ -62,10 +62,10 @@ async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
         await node.hand_over()
         return NOT_LEADING
     at = node.change_members(lambda time_ms, now: member_rules.remove(state, leader, peer, time_ms, now))
-    return await _committed(node, leader, at)
+    return await _wait_for_commit(node, leader, at)
 
 
-async def _ready_leader(node: Node) -> Leader | None:
+async def _wait_for_ready_leader(node: Node) -> Leader | None:
     """Return the role of this peer, as soon as it may change the membership. None if it does not lead. A majority must
     confirm it: a leader that was replaced would refuse things because of an old membership."""
     state = node.core.state
@@ -78,21 +78,21 @@ async def _ready_leader(node: Node) -> Leader | None:
         return leadership.may_change_membership(state, leader) and member_rules.is_confirmed(state, leader, context)
 
     node.leader()  # an idle group sends heartbeats again
-    return leader if await _while_leading(node, leader, ready, CHANGE_S) else None
+    return leader if await _wait_while_leading(node, leader, ready, CHANGE_S) else None
 
 
-async def _committed(node: Node, leader: Leader, at: LogId | ReplacementRefused) -> LogId | ReplacementRefused:
+async def _wait_for_commit(node: Node, leader: Leader, at: LogId | ReplacementRefused) -> LogId | ReplacementRefused:
     if isinstance(at, ReplacementRefused):
         return at
-    done = await _while_leading(node, leader, lambda: node.core.state.commit >= at.index, CHANGE_S)
+    done = await _wait_while_leading(node, leader, lambda: node.core.state.commit >= at.index, CHANGE_S)
     return at if done else NOT_LEADING
 
 
-async def _while_leading(node: Node, leader: Leader, holds: Callable[[], bool], limit_s: float) -> bool:
+async def _wait_while_leading(node: Node, leader: Leader, holds: Callable[[], bool], limit_s: float) -> bool:
     """Wait until something holds. False if this leadership ends first, or the time."""
     with trio.move_on_after(limit_s):
         while node.core.state.role is leader:
             if holds():
                 return True
-            await trio.sleep(LOOK_AGAIN_S)
+            await trio.sleep(POLL_S)
     return False

@@ -73,57 +73,59 @@ def add_learner(
         return NOT_NOW
     recorded = members.addition_of(new.id)
     if members.level < features.RECORDED_REQUESTS or asked is None:
-        if why := _against_adding(members, new):
+        if why := _addition_refusal(members, new):
             return ReplacementRefused(why, later=False)
         if recorded:  # this way would give a second disk the same incarnation
             return ReplacementRefused(NEEDS_NEWER, later=False)
         after = replace(members, learners=(new,))
     else:
         # An addition has two steps: the request is recorded, with 0 for `disk`, and then a disk is admitted.
-        outcome = _with_disk(members, new, asked) if asked.disk else _with_request(members, new, asked)
+        outcome = (
+            _members_with_new_disk(members, new, asked) if asked.disk else _members_after_request(members, new, asked)
+        )
         if isinstance(outcome, str):
             return ReplacementRefused(outcome, later=False)
         if outcome == members:  # a repeated request, whose change is committed
             return state.log.id_at(state.commit)
         if not asked.disk:  # it admits no disk, so a learner that runs is no obstacle
-            return _change(state, leader, outcome, time_ms, now)
+            return _propose_membership(state, leader, outcome, time_ms, now)
         after = outcome
     # The caller will make a new disk, so no earlier one may still run. A new `Progress` counts as heard, so only `match`
     # shows that there is such a disk.
     progress = leader.progress.get(new.id)
     if progress is not None and progress.match and now - progress.heard < state.config.election_max_s:
         return ReplacementRefused(f"peer {new.id} is running already")
-    return _change(state, leader, after, time_ms, now)
+    return _propose_membership(state, leader, after, time_ms, now)
 
 
-def _with_request(members: Membership, new: Member, asked: Addition) -> Membership | str:
+def _members_after_request(members: Membership, new: Member, asked: Addition) -> Membership | str:
     """Return the members after this request, or why it is refused. A learner without a record gets this one."""
     recorded = members.addition_of(new.id)
     if recorded is not None and recorded.address != asked.address:
-        return added_elsewhere(new.id, recorded.address)
+        return format_already_added(new.id, recorded.address)
     # A repeat changes nothing. A voter may have no record: it is a first member, or was added at a lower level.
     if recorded is not None or members.is_voter(new.id):
         return members
     # A learner without a record keeps its incarnation, which its disk may have already.
     new = Member(new.id, members.incarnation_of(new.id) or new.incarnation)
-    return _against_adding(members, new) or replace(members, learners=(new,), additions=(*members.additions, asked))
+    return _addition_refusal(members, new) or replace(members, learners=(new,), additions=(*members.additions, asked))
 
 
-def _with_disk(members: Membership, old: Member, asked: Addition) -> Membership | str:
+def _members_with_new_disk(members: Membership, old: Member, asked: Addition) -> Membership | str:
     """Return the members with a new disk of the learner `old`, or why it is refused."""
     recorded, learns = members.addition_of(old.id), old.id in dict(members.learners)
     if not learns:
-        return _against_adding(members, old) or f"peer {old.id} was not added: run `shardkv peer add`"
+        return _addition_refusal(members, old) or f"peer {old.id} was not added: run `shardkv peer add`"
     if recorded is not None and recorded.disk == asked.disk:
         return members  # a repeat
     if members.learners != (old,):
         return f"peer {old.id} does not have incarnation {old.incarnation}: another disk was admitted"
     # An earlier disk must be given up first, in an entry of its own. A learner without a record may have one.
     is_free = recorded is not None and recorded.disk in (0, GIVEN_UP)
-    return _with_record(members, old, (recorded or asked)._replace(disk=asked.disk if is_free else GIVEN_UP))
+    return _members_with_addition(members, old, (recorded or asked)._replace(disk=asked.disk if is_free else GIVEN_UP))
 
 
-def _with_record(members: Membership, old: Member, record: Addition) -> Membership:
+def _members_with_addition(members: Membership, old: Member, record: Addition) -> Membership:
     # Giving a disk up only bars its promotion. The next entry shuts it out.
     learner = old if record.disk == GIVEN_UP else Member(old.id, old.incarnation + 1)
     additions = (*(one for one in members.additions if one.id != old.id), record)
@@ -137,7 +139,7 @@ def admitted(members: Membership, asked: Addition) -> int | None:
     return dict(members.learners).get(asked.id) if holds else None
 
 
-def added_elsewhere(peer: PeerId, address: str) -> str:
+def format_already_added(peer: PeerId, address: str) -> str:
     """Return why a second request for one member is refused."""
     return (
         f"peer {peer} is a member already, at {address}: give another machine the next number. "
@@ -145,7 +147,7 @@ def added_elsewhere(peer: PeerId, address: str) -> str:
     )
 
 
-def _against_adding(members: Membership, new: Member) -> str:
+def _addition_refusal(members: Membership, new: Member) -> str:
     if members.level < features.MEMBER_CHANGES:
         return NEEDS_UPGRADE
     # It is the learner already, so the request is a repeat.
@@ -174,8 +176,8 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
     if ready and leadership.may_change_membership(state, leader):
         promoted = replace(members, voters=tuple(sorted((*members.voters, new))), learners=tuple(others))
         if (added := members.addition_of(new.id)) and added.disk == GIVEN_UP:  # or it would stay a learner for ever
-            _change(state, leader, _with_record(members, new, added._replace(disk=0)), 0, now)
-        elif isinstance(_change(state, leader, promoted, 0, now), LogId):
+            _propose_membership(state, leader, _members_with_addition(members, new, added._replace(disk=0)), 0, now)
+        elif isinstance(_propose_membership(state, leader, promoted, 0, now), LogId):
             state.mark("learner promoted")
 
 
@@ -197,7 +199,7 @@ def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
 # --- a member less ---------------------------------------------------------------------------------------------------
 
 
-def against_removing(members: Membership, peer: PeerId) -> str:
+def removal_refusal(members: Membership, peer: PeerId) -> str:
     """Return why this peer cannot be removed, whoever runs; "" if it can."""
     if members.level < features.MEMBER_CHANGES:
         return NEEDS_UPGRADE
@@ -206,7 +208,7 @@ def against_removing(members: Membership, peer: PeerId) -> str:
     return f"peer {peer} is the only voter of its group: add another one first" if members.voting == (peer,) else ""
 
 
-def majority_lacking(state: CoreState, leader: Leader, peer: PeerId, context: int) -> str:
+def quorum_loss_refusal(state: CoreState, leader: Leader, peer: PeerId, context: int) -> str:
     """Return why the group would have no majority without `peer`; "" if it would. A voter counts if it has answered a
     heartbeat after round `context`."""
     staying = [voter for voter in state.membership.voting if voter != peer]
@@ -220,18 +222,18 @@ def majority_lacking(state: CoreState, leader: Leader, peer: PeerId, context: in
 
 
 def remove(state: CoreState, leader: Leader, peer: PeerId, time_ms: int, now: float) -> LogId | ReplacementRefused:
-    """Append a membership without another member. The caller has asked `against_removing` and `majority_lacking`."""
+    """Append a membership without another member. The caller has asked `removal_refusal` and `quorum_loss_refusal`."""
     assert peer != state.me, "a leader hands over before it is removed"
     members = state.membership
     if not leadership.may_change_membership(state, leader):
         return NOT_NOW
     voters, learners = (tuple(m for m in some if m.id != peer) for some in (members.voters, members.learners))
-    outcome = _change(state, leader, replace(members, voters=voters, learners=learners), time_ms, now)
+    outcome = _propose_membership(state, leader, replace(members, voters=voters, learners=learners), time_ms, now)
     leadership.confirm_reads(state, leader)  # they may have waited only for this peer
     return outcome
 
 
-def _change(
+def _propose_membership(
     state: CoreState, leader: Leader, members: Membership, time_ms: int, now: float
 ) -> LogId | ReplacementRefused:
     (outcome,) = leadership.propose(state, leader, [leadership.membership_proposal(members, time_ms)], now)

@@ -88,21 +88,21 @@ class DiskIds:
 
     def encode(self) -> list[Any]:
         """Return the fields of the answer to another member."""
-        return [self.formed, _packed(self.ids)]
+        return [self.formed, _pack_ids(self.ids)]
 
 
 def decode_disk_ids(formed: Any, ids: Any) -> DiskIds:
     """Decode the fields that `DiskIds.encode` returns. Raises `CodecError`."""
     if type(formed) is not bool:
         raise CodecError("a member's answer does not say whether it is formed")
-    return DiskIds(_unpacked(ids), formed)
+    return DiskIds(_unpack_ids(ids), formed)
 
 
-def _packed(ids: Mapping[PeerId, int]) -> list[list[int]]:
+def _pack_ids(ids: Mapping[PeerId, int]) -> list[list[int]]:
     return [[peer, disk_id] for peer, disk_id in sorted(ids.items())]
 
 
-def _unpacked(value: Any) -> dict[PeerId, int]:
+def _unpack_ids(value: Any) -> dict[PeerId, int]:
     pairs = [array(item, 2) for item in array(value)]
     if any(type(number) is not int for pair in pairs for number in pair):
         raise CodecError("a list of disk ids has something else than integers")
@@ -128,7 +128,7 @@ def fill_log_forming(txn: WriteTxn, membership: Membership, me: PeerId, disk_id:
 
 def write_disk_ids(txn: WriteTxn, ids: Mapping[PeerId, int]) -> None:
     """Store the disk ids."""
-    txn.put("meta", KEY, dumps(_packed(ids)))
+    txn.put("meta", KEY, dumps(_pack_ids(ids)))
 
 
 def read_disk_ids(txn: ReadTxn, mode: Mode) -> DiskIds:
@@ -136,7 +136,7 @@ def read_disk_ids(txn: ReadTxn, mode: Mode) -> DiskIds:
     do not need them."""
     try:
         payload = txn.get("meta", KEY)
-        ids = {} if payload is None else _unpacked(loads_stored(payload))
+        ids = {} if payload is None else _unpack_ids(loads_stored(payload))
     except (CorruptRecord, CodecError) as error:
         if mode is Mode.FORMING:
             raise CorruptLog(f"a new peer may not vote if its record meta/disks is unreadable: {error}") from error
@@ -204,7 +204,7 @@ class Formation:
         state = self._node.core.state
         members = state.membership.peers
         while not self.disk_ids.formed:
-            answers = await self._round([peer for peer in members if peer != state.me])
+            answers = await self._poll_members([peer for peer in members if peer != state.me])
             self.waits_for = tuple(peer for peer in members if peer != state.me and peer not in answers)
             disk_ids = next_disk_ids(state.me, self.disk_ids, members, answers)
             if disk_ids.ids != self.disk_ids.ids:
@@ -220,7 +220,7 @@ class Formation:
         self._node.log.submit(lambda txn: write_disk_ids(txn, ids), lambda _: saved.set(), LIST)
         await saved.wait()
 
-    async def _round(self, others: Sequence[PeerId]) -> dict[PeerId, DiskIds]:
+    async def _poll_members(self, others: Sequence[PeerId]) -> dict[PeerId, DiskIds]:
         """Ask all other members once. Returns the answers by peer."""
         answers: dict[PeerId, DiskIds] = {}
 
@@ -241,7 +241,7 @@ class Formation:
 # --- a lost disk -----------------------------------------------------------------------------------------------------
 
 
-LOOK_AGAIN_S = 0.01
+POLL_S = 0.01
 """How often to look whether the change is committed."""
 
 
@@ -264,6 +264,6 @@ async def admit_replacement(node: Node, peer: PeerId, incarnation: int, limit_s:
         while isinstance(state.role, Leader) and state.term == at.term:
             if state.commit >= at.index:
                 return at
-            await trio.sleep(LOOK_AGAIN_S)
+            await trio.sleep(POLL_S)
         return ReplacementRefused("this peer no longer leads: ask the new leader")
     return ReplacementRefused(f"{NO_MAJORITY} {peer} has accepted it within {limit_s:g} s")

@@ -184,12 +184,12 @@ class Node:
     ) -> None:
         self.core = core
         self.comparison = NodeComparison(self)
-        rsm.on_state_hash = self.comparison.tell if compare else None
+        rsm.on_state_hash = self.comparison.broadcast_hash if compare else None
         self.rsm = rsm
         self.log = log
         self.transport = transport
         transport.on_broken = lambda peer: self._end_idle()
-        transport.on_unreachable, transport.on_moving = self._unreachable, self._moving
+        transport.on_unreachable, transport.on_moving = self._on_unreachable, self._on_partial_message
         self.incarnation = core.state.incarnation = incarnation
         self.clock = clock
         self.wall_ms = wall_ms
@@ -253,24 +253,24 @@ class Node:
         if self.core.end_idle(self.clock()):
             self._ring()
 
-    def _unreachable(self, peer: PeerId) -> None:
+    def _on_unreachable(self, peer: PeerId) -> None:
         """Tell the journal and the core that the connection to `peer` broke, and that a new dial has failed."""
         now = self.clock()
         self._journal.unreachable(peer, now)
         self.core.unreachable(peer, now)
         self._ring()
 
-    def _moving(self, peer: PeerId) -> None:
+    def _on_partial_message(self, peer: PeerId) -> None:
         """Tell the core that a part of a long message to or from `peer` has arrived, so that no timeout runs out while
         heartbeats wait behind that message."""
-        self.core.moving(peer, self.clock())
+        self.core.on_partial_message(peer, self.clock())
 
     async def role_change(self) -> None:
         """Wait until this peer's role, its term or its leader changes. To miss no change, read them first, with no `await`
         before this call."""
         await self._role_changed.wait()
 
-    def _look_at_role(self) -> None:
+    def _notify_role_change(self) -> None:
         state = self.core.state
         role = (state.term, state.leader)
         if role != self._role:
@@ -288,11 +288,11 @@ class Node:
                     self.comparison.compare(envelope.sender, envelope.message.at, envelope.message.state_hash)
                 elif type(envelope.message) is TransferNow and self.log.missing_bytes():
                     pass  # its new term would depose a leader that can still serve gets, and it might not save its vote
-                elif type(envelope.message) is not AppendEntries or self._keeps_up():
+                elif type(envelope.message) is not AppendEntries or self._apply_keeps_up():
                     self._inbox.append(envelope)
         self.wake()
 
-    def _keeps_up(self) -> bool:
+    def _apply_keeps_up(self) -> bool:
         """Return whether this peer applies entries fast enough to accept new ones. Entries that it delays on purpose, to
         apply several at once, do not count against it, even if a pause of this process has made them old."""
         return self._gather_until is not None or not self._backlog.is_long()
@@ -454,10 +454,10 @@ class Node:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self.snapshots.receiver.clear_spare_slot()
-            await self._live()
+            await self._run_turns()
             nursery.cancel_scope.cancel()
 
-    async def _live(self) -> None:
+    async def _run_turns(self) -> None:
         """Run turns, and sleep while there is no work, until the node stops or a turn raises."""
         assert self._nursery is not None
         self._nursery.start_soon(self._alarm.run)
@@ -494,13 +494,13 @@ class Node:
             if self.has_work or self.failure is not None:
                 self._ring()
             else:
-                self._ring_by()
+                self._schedule_wakeup()
 
         return and_turn
 
-    def _ring_by(self) -> None:
+    def _schedule_wakeup(self) -> None:
         """Set the timer that wakes the node when its next turn is due."""
-        self._alarm.by(self._due_at())
+        self._alarm.ring_by(self._due_at())
 
     def _guarded_turn(self, *, timed: bool = True) -> None:
         """Run one turn, and keep its exception in `self.failure`. Without `timed`, no timer fires.
@@ -525,7 +525,9 @@ class Node:
         """Whether input or committed entries wait, so that the next turn should begin without a sleep."""
         if self._gather_until is None and self._backlog.entries and self._backlog.has_work:
             return True
-        return bool(self._inbox or self._reads or self._entries_wanted or (self._submitted and self._fitting(1)))
+        return bool(
+            self._inbox or self._reads or self._entries_wanted or (self._submitted and self._count_proposable(1))
+        )
 
     def due(self) -> float:
         """Return when the next turn must begin even without input, on this node's clock."""
@@ -550,7 +552,7 @@ class Node:
             envelope = self._inbox.popleft()
             _check_levels(envelope.message)
             core.step(envelope, self.clock())
-            self._journal.see(envelope)
+            self._journal.observe_message(envelope)
         # Most turns have one thing to do, and a call that finds nothing is a large part of their time.
         if self._entries_wanted:
             self._read_entries()
@@ -558,30 +560,30 @@ class Node:
             self.time.propose_if_due(self.time.alarm)
         if self._submitted:
             self._propose()
-        self._reads.ask()
+        self._reads.submit_to_core()
         # No timer fires while messages wait: a pause of this process would look like a silent leader.
         if timed and not self._inbox:
             now = self.clock()
             if now >= core.deadline():
                 if self.log.waits_for_space:
-                    core.save_waits(now)  # a full disk must not count as one that hangs
+                    core.on_save_waiting(now)  # a full disk must not count as one that hangs
                 if self.is_blocked():
-                    self._pass_on(now)
+                    self._hand_over_to_next_voter(now)
                 core.on_time(now)
         self._carry_out_all()
         # A follower saves CPU time by applying several entries at once. A timed turn ends that delay.
-        if not timed and self._may_gather():
+        if not timed and self._may_delay_apply():
             # The delay counts from the first entry that waits.
             self._gather_until = self._gather_until or self.clock() + GATHER_S
         else:
             self._gather_until = None
             while self._backlog.entries and self._apply():
                 self._carry_out_all()  # reads may have waited for these entries
-        self._reads.work(long=timed)
+        self._reads.serve_some(long=timed)
         # The core has given up on a save that hangs (its rule 6).
         if core.state.stalled:
             self.fatal(StorageStalled(f"{StorageStalled.WORDS} {core.state.config.storage_stall_s} s"))
-        self._look_at_role()
+        self._notify_role_change()
         if (now := self.clock()) >= self.time.next_check:
             self.time.check_stored_time(now)
         self.maintenance.work()
@@ -594,7 +596,7 @@ class Node:
         slow = self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
         return slow and not self.rsm.writer.waits_for_space
 
-    def _pass_on(self, now: float) -> None:
+    def _hand_over_to_next_voter(self, now: float) -> None:
         """Hand over to the voter with the next higher id, because this leader is too slow at writing state/.
 
         Nobody knows how fast another peer's database is, so the leadership goes round until it reaches a peer that can
@@ -622,7 +624,7 @@ class Node:
         voters = [peer for peer in state.peers() if state.membership.is_voter(peer)]
         return [peer for peer in voters if role.progress[peer].may_lead(now - state.config.election_min_s)]
 
-    def _may_gather(self) -> bool:
+    def _may_delay_apply(self) -> bool:
         """Return whether this follower may delay applying its committed entries (see `GATHER_BYTES`).
 
         Only a turn that has begun a save may delay. So the next heartbeat, which brings no entries, makes the follower
@@ -634,7 +636,7 @@ class Node:
         state = self.core.state
         return state.log.bytes_between(state.applied, state.delivered) < self._gather_bytes
 
-    def _fitting(self, most: int) -> int:
+    def _count_proposable(self, most: int) -> int:
         """Return how many of the first `most` operations in the queue of submitted ones may be proposed now, within the
         limit on uncommitted bytes in the log. The others stay in the queue, because clients would only send them again if
         they were refused."""
@@ -694,7 +696,8 @@ class Node:
     def _propose(self) -> None:
         """Propose as many queued operations as fit, in as few entries as the limits allow."""
         self._refuse_growing()
-        fitting = self._fitting(len(self._submitted)) if self._submitted else 0  # all may just have been refused
+        # All may just have been refused.
+        fitting = self._count_proposable(len(self._submitted)) if self._submitted else 0
         if not fitting:
             return
         submitted = self._submitted[:fitting]
@@ -731,7 +734,7 @@ class Node:
     def _carry_out(self, effects: Effects) -> None:
         # The journal's lines come before the save, which writes them.
         if effects.events:
-            self._note(effects.events)
+            self._journal_events(effects.events)
         # A restarted or recovering peer notes in its journal when it has caught up with its leader.
         if self._journal.is_catching_up:
             self._journal.check_caught_up()
@@ -766,9 +769,9 @@ class Node:
 
     def note(self, name: str) -> None:
         """Add the line `name` to the journal. It is written with the next write to log/, and causes none of its own."""
-        self._note([JournalEvent(name, self.core.state.term, None)])
+        self._journal_events([JournalEvent(name, self.core.state.term, None)])
 
-    def _note(self, events: Sequence[JournalEvent]) -> None:
+    def _journal_events(self, events: Sequence[JournalEvent]) -> None:
         self._journal.add(events)
         if self.on_fork is not None and any(event.name == FORKED for event in events):
             self.on_fork(self.core.state.forked)
@@ -778,7 +781,7 @@ class Node:
         journal = [] if self._stopping else self._journal.take()  # "stop" must stay the last line
         # During a flush the disk is busy, and a save on this thread would stop the event loop for long.
         submit = self.log.submit_inline if self.rsm.flushing is None else self.log.submit
-        stored, boot = self.time.group_clock.to_store(WITH_A_COMMIT), self.core.state.boot
+        stored, boot = self.time.group_clock.take_time_to_store(WITH_A_COMMIT), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:
             write_save(txn, save, journal)
@@ -875,9 +878,9 @@ class Node:
         with trio.move_on_after(self.core.state.config.storage_stall_s):
             while self._backlog.entries:
                 await trio.sleep(0.005)
-            await self.maintenance.all_flushed()
+            await self.maintenance.wait_until_flushed()
         journal = self.journal_with("stop")
-        stored, boot = self.time.group_clock.to_store(ALWAYS), self.core.state.boot
+        stored, boot = self.time.group_clock.take_time_to_store(ALWAYS), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:
             write_journal(txn, journal)

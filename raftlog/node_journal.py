@@ -54,17 +54,17 @@ class NodeJournal:
         lines, self._lines = self._lines, []
         return lines
 
-    def see(self, envelope: Envelope) -> None:
+    def observe_message(self, envelope: Envelope) -> None:
         """Learn from a message that the core has just processed."""
         message = envelope.message
         if type(message) is Heartbeat and message.time_ms and message.term == self._state.term:
             self._heartbeat = envelope.sender, message
         if self.is_catching_up and not self._goal_is_final and message.term == self._state.term:
             if isinstance(message, AppendEntries) and message.commit:  # a check for a rollback has none
-                self._set_goal(message.commit)
+                self._set_catch_up_goal(message.commit)
                 self._goal_is_final = True
             elif isinstance(message, SnapshotChunk):
-                self._set_goal(message.snapshot[1].index)
+                self._set_catch_up_goal(message.snapshot[1].index)
 
     # --- other peers' signs of life ----------------------------------------------------------------------------------
 
@@ -74,7 +74,7 @@ class NodeJournal:
     def unreachable(self, peer: PeerId, now: float) -> None:
         """Record that `peer` cannot be dialled, and when it was last known to run."""
         state = self._state
-        if not self._count_loss(peer, now):
+        if not self._count_failed_dial(peer, now):
             return
         self._add_last_heartbeat()
         progress = state.role.progress.get(peer) if isinstance(state.role, Leader) else None
@@ -83,7 +83,7 @@ class NodeJournal:
             self.add([JournalEvent(LAST_ANSWER.format(progress.incarnation, sent_ms), state.term, peer)])
         self.add([JournalEvent(UNREACHABLE, state.term, peer)])
 
-    def _count_loss(self, peer: PeerId, now: float) -> bool:
+    def _count_failed_dial(self, peer: PeerId, now: float) -> bool:
         """Count a failed dial, and return whether it deserves a line."""
         if self._losses_term != self._state.term:
             self._losses_term, self._losses = self._state.term, Counter()
@@ -114,7 +114,7 @@ class NodeJournal:
                 self.add([JournalEvent(CAUGHT_UP.format(last.index), state.term, state.leader)])
                 self._caught_up = last.index, self._lines[-1]
 
-    def _set_goal(self, commit: int) -> None:
+    def _set_catch_up_goal(self, commit: int) -> None:
         """Take back a line that has come too early. A heartbeat does not tell a peer that it is behind; entries do."""
         self._goal = commit
         if self._caught_up is not None and self._caught_up[0] < commit:

@@ -20,7 +20,7 @@ from shardkv.raftlog.types import LogId, Membership, PeerId
 from shardkv.store.engine import Writer
 
 
-class _Node(SendingNode, Protocol):
+class _SnapshotNode(SendingNode, Protocol):
     """What `NodeSnapshots` uses of its node, beyond what the senders do."""
 
     log: Writer
@@ -35,7 +35,7 @@ class _Node(SendingNode, Protocol):
 class NodeSnapshots:
     """A node's `SnapshotReceiver` and its two `SnapshotSender`s. The receiver calls back here to reply and to install."""
 
-    def __init__(self, node: _Node) -> None:
+    def __init__(self, node: _SnapshotNode) -> None:
         self._node = node
         self.receiver = SnapshotReceiver(
             self, node.rsm.machine, node.log, node.rsm.writer, lambda: node.limits.snapshot_reserve_bytes
@@ -65,7 +65,7 @@ class NodeSnapshots:
         core = self._node.core
         state = core.state
         sender = self._to_voter if state.membership.is_voter(peer) else self._to_learner
-        must_wait = any(other.peer == peer or other.waits(peer) for other in self._senders)
+        must_wait = any(other.peer == peer or other.peer_lacks_space(peer) for other in self._senders)
         if must_wait or sender.peer is not None or state.needs_snapshot:
             core.snapshot_ended(peer)  # the core asks again when the peer is heard
         else:

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from shardkv.raftlog.authors import own
+from shardkv.raftlog.authors import leader_operation
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, GroupClock, Slack
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, GroupClock, StoreThreshold
 from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import Alarm, Applied, Operation, OperationOutcome
 from shardkv.raftlog.rsm import Rsm
@@ -28,7 +28,7 @@ TIME_CHECK_S = 0.25
 """The node checks whether the group's time must be stored when this many seconds have passed without a check or a save."""
 
 
-class _Node(Protocol):
+class _TimeNode(Protocol):
     """What `NodeTime` uses of its node."""
 
     core: RaftCore
@@ -45,7 +45,7 @@ class _Node(Protocol):
 class NodeTime:
     """The part of a node that tells and stores the group's time, and proposes the alarm's command."""
 
-    def __init__(self, node: _Node, save_step: DurableStep) -> None:
+    def __init__(self, node: _TimeNode, save_step: DurableStep) -> None:
         """Start the group's clock from the stored time, and let the node's core read and set it.
 
         `save_step` labels the database commits that store the time, so that crash tests can stop the peer at them.
@@ -55,7 +55,7 @@ class NodeTime:
         with node.log.engine.read() as txn:
             clock = GroupClock(node.clock, node.wall_ms, read_clock(txn, state.boot))
         state.guess_ms = clock.guess_ms
-        state.time_ms = lambda: self.now_ms() if isinstance(state.role, Leader) else clock.lately_ms()
+        state.time_ms = lambda: self.now_ms() if isinstance(state.role, Leader) else clock.fresh_time_ms()
         state.hear_time = lambda time_ms: clock.follow(time_ms, state.term)
         self.group_clock = clock
         self.alarm: Alarm | None = None
@@ -73,20 +73,20 @@ class NodeTime:
         state = self._node.core.state
         role = state.role
         if not isinstance(role, Leader):
-            return self.group_clock.followed_ms()
+            return self.group_clock.known_time_ms()
         if role is not self._leadership:
             self._leadership = role
             latest = max(self._node.rsm.time_ms, state.log.last_time_ms)
             self.group_clock.begin(latest, tuple(state.voters.values()))
         return self.group_clock.time_ms()
 
-    def store(self, slack: Slack) -> None:
+    def store(self, slack: StoreThreshold) -> None:
         """Store the group's time for a restart, in a transaction of its own. Do not wait for the write.
 
         `slack` says how old the stored time may be, and how far it may have drifted against the wall clock. Within those
         limits nothing is written.
         """
-        if (stored := self.group_clock.to_store(slack)) is not None:
+        if (stored := self.group_clock.take_time_to_store(slack)) is not None:
             job = partial(write_clock, stored=stored, boot=self._node.core.state.boot)
             self._node.log.submit(job, lambda _: None, self._save_step)
 
@@ -117,7 +117,7 @@ class NodeTime:
             # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs
             # shorter than the others, and then their estimate of the time does not count in an election.
             # Without an alarm there is no such command, and nothing that could expire early.
-            node.submit(own(alarm.command), lambda _: None)
+            node.submit(leader_operation(alarm.command), lambda _: None)
         # While the state machine waits for a time, the stored one is also renewed when it is merely old.
         self.store(ALONE if alarm is None else ALONE_IF_AWAITED)
 
@@ -147,4 +147,4 @@ class NodeTime:
                 self.alarm = Alarm(self.now_ms() + ALARM_AGAIN_MS, alarm.command)
 
         self._alarm_proposed = True
-        self._node.queue_own(own(alarm.command), done)
+        self._node.queue_own(leader_operation(alarm.command), done)

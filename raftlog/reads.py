@@ -45,7 +45,7 @@ _UNREAD: Any = object()
 
 
 @dataclass(slots=True)
-class _Read:
+class _PendingRead:
     read: Callable[[ReadTxn], Any]
     done: Callable[[Any], Any]
     caller: Caller | None
@@ -64,13 +64,13 @@ class FairQueue:
     """Long reads that wait, in a queue for each token. The tokens are served in turn."""
 
     def __init__(self) -> None:
-        self._queues: OrderedDict[bytes, deque[_Read]] = OrderedDict()
+        self._queues: OrderedDict[bytes, deque[_PendingRead]] = OrderedDict()
         self.count = 0
 
     def __len__(self) -> int:
         return self.count
 
-    def append(self, read: _Read) -> None:
+    def append(self, read: _PendingRead) -> None:
         """Add a read at the end of its token's queue."""
         token = b"" if read.caller is None else read.caller.token
         queue = self._queues.get(token)
@@ -79,7 +79,7 @@ class FairQueue:
         queue.append(read)
         self.count += 1
 
-    def popleft(self) -> _Read:
+    def popleft(self) -> _PendingRead:
         """Remove the first read of the token whose turn it is."""
         token, queue = self._queues.popitem(last=False)
         read = queue.popleft()
@@ -88,7 +88,7 @@ class FairQueue:
             self._queues[token] = queue
         return read
 
-    def sweep(self) -> None:
+    def drop_abandoned(self) -> None:
         """Remove the reads whose callers have left."""
         for token, queue in list(self._queues.items()):
             self._queues[token] = deque(read for read in queue if read.caller is None or not read.caller.gone)
@@ -97,7 +97,7 @@ class FairQueue:
                 del self._queues[token]
 
 
-class _Node(Protocol):
+class _ReadNode(Protocol):
     """What `NodeReads` uses of its node."""
 
     core: RaftCore
@@ -112,14 +112,14 @@ class NodeReads:
     """The reads of a node (see the head of this module). The core gets one list for all reads of a turn, and the list
     is empty when they are answered."""
 
-    def __init__(self, node: _Node) -> None:
+    def __init__(self, node: _ReadNode) -> None:
         self._node = node
-        self._new: list[_Read] = []
-        self._asked: deque[_Read] = deque()
+        self._new: list[_PendingRead] = []
+        self._asked: deque[_PendingRead] = deque()
         """Reads that may be made before their heartbeat round is confirmed."""
         self._made = 0
         """How many reads were made early and not answered yet."""
-        self._ready: deque[_Read] = deque()
+        self._ready: deque[_PendingRead] = deque()
         """Small reads whose heartbeat round is confirmed."""
         self.long = FairQueue()
         """The other reads that are ready. Each may take milliseconds."""
@@ -137,14 +137,14 @@ class NodeReads:
         self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None, *, early: bool
     ) -> None:
         """Queue a linearizable read: see `ReplicatedStateMachine.when_readable`."""
-        self._new.append(_Read(read, done, caller, early))
+        self._new.append(_PendingRead(read, done, caller, early))
         self.waiting += early
 
     def add_ready(self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None) -> None:
         """Queue a read of this peer's present state. It needs no heartbeat round."""
-        self._add_answerable(_Read(read, done, caller, unconfirmed=False))
+        self._add_answerable(_PendingRead(read, done, caller, unconfirmed=False))
 
-    def ask(self) -> None:
+    def submit_to_core(self) -> None:
         """Pass the new reads to the core."""
         if self._new:
             asked, self._new = self._new, []
@@ -153,7 +153,7 @@ class NodeReads:
 
     def answer(self, done: ReadDone) -> None:
         """Make the reads of an ended heartbeat round ready, or refuse them if this peer does not lead."""
-        reads: list[_Read] = done.token
+        reads: list[_PendingRead] = done.token
         for read in reads:
             read.unconfirmed = False
             if done.ready:
@@ -163,13 +163,13 @@ class NodeReads:
                 read.done(NotLeader(self._node.leader()))
         reads.clear()
 
-    def _add_answerable(self, read: _Read) -> None:
+    def _add_answerable(self, read: _PendingRead) -> None:
         if read.early:
             self._ready.append(read)
         else:
             self.long.append(read)
 
-    def work(self, *, long: bool = True) -> None:
+    def serve_some(self, *, long: bool = True) -> None:
         """Answer some ready reads, and make some early ones, at the end of each turn.
 
         Turns that other tasks begin may follow each other closely. They come without `long`, and leave the long reads to
@@ -203,7 +203,7 @@ class NodeReads:
         began = node.clock()
         if len(self.long) > SWEEP_READS and began >= self._sweep_from:
             self._sweep_from = began + SWEEP_S
-            self.long.sweep()
+            self.long.drop_abandoned()
         # The pause is only for small reads and writes (`rsm.waiters`), so without them there is none.
         if began >= self._long_from or not (self.waiting or node.rsm.waiters):
             self._answer_some(self.long, view, LONG_SLICE_S)
@@ -211,14 +211,14 @@ class NodeReads:
             # They get as much time as the long reads took, but a very slow page earns them only one slice.
             self._long_from = ended + min(ended - began, SLICE_S)
 
-    def _answer_some(self, reads: deque[_Read] | FairQueue, view: ReadTxn, seconds: float) -> None:
+    def _answer_some(self, reads: deque[_PendingRead] | FairQueue, view: ReadTxn, seconds: float) -> None:
         clock = self._node.clock
         until = clock() + seconds
         for _ in range(min(len(reads), SLICE)):
             read = reads.popleft()
             # A client with too many unread replies gets this one later. The peer's own reads have no `caller`.
-            if read.caller is not None and read.caller.postpone(partial(self._again, read)):
-                self._forget(read)
+            if read.caller is not None and read.caller.postpone(partial(self._requeue, read)):
+                self._drop_result(read)
                 continue
             self._stop_counting(read)
             if read.caller is None or not read.caller.gone:
@@ -226,16 +226,16 @@ class NodeReads:
                 if clock() >= until:
                     return
 
-    def _stop_counting(self, read: _Read) -> None:
+    def _stop_counting(self, read: _PendingRead) -> None:
         self.waiting -= read.early
         self._made -= read.value is not _UNREAD
 
-    def _forget(self, read: _Read) -> None:
+    def _drop_result(self, read: _PendingRead) -> None:
         """Drop the result until the caller can receive it, to save memory. It is read again then."""
         self._stop_counting(read)
         read.value = _UNREAD
 
-    def _again(self, read: _Read) -> None:
+    def _requeue(self, read: _PendingRead) -> None:
         """Queue a postponed read whose caller can receive it now, or refuse it if this peer has deleted its state since."""
         if self._node.core.state.needs_snapshot:
             read.done(NotLeader(self._node.leader()))

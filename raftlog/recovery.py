@@ -124,8 +124,8 @@ def recover(
             raise CorruptLog(f"log/ cannot be repaired: {error}") from error
 
     with log.read() as txn:
-        initial = replace(initial, clean=_ended_well(txn), repaired=tuple(repairs))
-    facts = _facts(initial, (*earlier_notes, *repairs), state, config_after)
+        initial = replace(initial, clean=_stopped_cleanly(txn), repaired=tuple(repairs))
+    facts = _start_facts(initial, (*earlier_notes, *repairs), state, config_after)
     return _record_start(log, initial, facts, time_ms)
 
 
@@ -254,7 +254,7 @@ def _record_start(log: Engine, initial: InitialState, facts: StartFacts, time_ms
     return replace(initial, hard=hard, boot=boot)
 
 
-def _facts(
+def _start_facts(
     initial: InitialState, notes: tuple[str, ...], state: Engine, config_after: ConfigAfter | None
 ) -> StartFacts:
     """Describe for the journal what this start recovers from its own disk."""
@@ -277,7 +277,7 @@ def _facts(
     return facts._replace(configuration_num=num, unfinished_change=change)
 
 
-def _ended_well(txn: ReadTxn) -> bool:
+def _stopped_cleanly(txn: ReadTxn) -> bool:
     """Tell whether the peer stopped in good order, or never ran."""
     try:
         last = txn.last("journal", index_key(1))
@@ -318,7 +318,7 @@ class Finding:
 
 
 @dataclass
-class _Entries:
+class _SurvivingEntries:
     """What is left of a damaged log."""
 
     good: dict[int, Entry]
@@ -345,13 +345,13 @@ def _repair(log: Engine, applied: Base, alone: bool, save_cut: SaveCut | None) -
 
         reached = max(entries.last_index, hard.log_end.index)
         base = _choose_base(txn, entries, applied, reached)
-        last = _end_of_run(entries, base[0])
+        last = _last_contiguous_id(entries, base[0])
         if last.index < reached:  # entries are lost, and the peer may have acknowledged them
             # A damaged record has its note already. A missing end has none yet.
             if not entries.bad:
                 notes.append(f"log/entries ends at {last.index}, it had reached {reached}")
             _refuse_if_only_voter(entries, base, last, alone, owner_of(txn))
-            hard = _owing(hard, entries)
+            hard = _recovering_hard_state(hard, entries)
 
         # Readable entries behind the damage may be the only copies, if this peer is the only voter after all.
         cut = [entry for index, entry in entries.good.items() if index > last.index]
@@ -426,19 +426,19 @@ def _readable_base(txn: ReadTxn) -> Base | None:
         return None
 
 
-def _read_entries(txn: ReadTxn, applied: LogId) -> _Entries:
+def _read_entries(txn: ReadTxn, applied: LogId) -> _SurvivingEntries:
     """Read all entries after the base, also those behind a damaged one."""
     base = _readable_base(txn)
     # Without a base, the log will begin after `applied`. The entry there shows whether state/ is of the same history.
     first_index = applied.index if base is None else base[0].index + 1
-    entries = _Entries({}, [], 0)
+    entries = _SurvivingEntries({}, [], 0)
     start: bytes | None = index_key(first_index)
     while start is not None:
         start = _read_until_damage(txn, start, entries)
     return entries
 
 
-def _read_until_damage(txn: ReadTxn, start: bytes, entries: _Entries) -> bytes | None:
+def _read_until_damage(txn: ReadTxn, start: bytes, entries: _SurvivingEntries) -> bytes | None:
     """Add the records from `start` on to `entries`. Return where to go on after a bad checksum, or None at the end."""
     try:
         for key, payload in txn.scan("entries", start):
@@ -474,7 +474,7 @@ def _write_repaired(txn: WriteTxn, base: Base, last: LogId, hard: HardState) -> 
 # --- where the repaired log begins ---------------------------------------------------------------------------------
 
 
-def _choose_base(txn: ReadTxn, entries: _Entries, applied: Base, reached: int) -> Base:
+def _choose_base(txn: ReadTxn, entries: _SurvivingEntries, applied: Base, reached: int) -> Base:
     """Choose the base of the repaired log: the stored one if the log leads from there to state/, otherwise `applied`.
 
     To begin after `applied` is a compaction: it drops only entries whose effects are in state/. `reached` is the last
@@ -509,7 +509,7 @@ def _choose_base(txn: ReadTxn, entries: _Entries, applied: Base, reached: int) -
         if base[0].index > at.index:
             # state/ is an old copy, and the entries between it and the base are in neither database.
             raise CorruptLog(f"applied is {at}, below the log's base {base[0]}")
-        if _end_of_run(entries, base[0]).index >= at.index:
+        if _last_contiguous_id(entries, base[0]).index >= at.index:
             return base  # the damage is in a later entry, or in no entry
 
     if at.index > reached and not is_intent_damaged:
@@ -520,7 +520,7 @@ def _choose_base(txn: ReadTxn, entries: _Entries, applied: Base, reached: int) -
     return applied
 
 
-def _position_at(index: int, base: Base | None, entries: _Entries) -> LogId | None:
+def _position_at(index: int, base: Base | None, entries: _SurvivingEntries) -> LogId | None:
     """Return the log's position at this index, or None if no readable record has it."""
     if base is not None and base[0].index == index:
         return base[0]
@@ -530,7 +530,7 @@ def _position_at(index: int, base: Base | None, entries: _Entries) -> LogId | No
 # --- where it ends -------------------------------------------------------------------------------------------------
 
 
-def _end_of_run(entries: _Entries, base: LogId) -> LogId:
+def _last_contiguous_id(entries: _SurvivingEntries, base: LogId) -> LogId:
     """Return the last position that follows `base` without a gap and without a falling term."""
     last = base
     while (entry := entries.good.get(last.index + 1)) is not None and entry.term >= last.term:
@@ -538,7 +538,7 @@ def _end_of_run(entries: _Entries, base: LogId) -> LogId:
     return last
 
 
-def _owing(hard: HardState, entries: _Entries) -> HardState:
+def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardState:
     """Return the hard state of a peer that has lost entries: it recovers up to the greatest position that it ever had."""
     if hard.mode is Mode.FORMING:
         return hard  # it has acknowledged nothing yet
@@ -555,7 +555,7 @@ def _owing(hard: HardState, entries: _Entries) -> HardState:
 
 
 def _refuse_if_only_voter(
-    entries: _Entries, base: Base, last: LogId, alone: bool, owner: tuple[int, int] | None
+    entries: _SurvivingEntries, base: Base, last: LogId, alone: bool, owner: tuple[int, int] | None
 ) -> None:
     """Raise `CorruptLog` if this seems to be the only voter's disk, since nobody could send the entries after `last` again.
 
@@ -585,7 +585,7 @@ def _refuse_if_only_voter(
         raise CorruptLog(f"{damage}; {doubt}no other peer has these entries")
 
 
-def _memberships(entries: _Entries, base: Base, last: LogId) -> tuple[Membership, Membership]:
+def _memberships(entries: _SurvivingEntries, base: Base, last: LogId) -> tuple[Membership, Membership]:
     """Return the membership at `last`, and the last readable one, which may lie behind the damage."""
     kept = latest = base[1]
     for index, entry in entries.good.items():

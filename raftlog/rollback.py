@@ -73,19 +73,19 @@ FORKED = "forked"
 # --- the peer that went back -----------------------------------------------------------------------------------------
 
 
-def go_back(state: CoreState) -> None:
+def enter_rollback(state: CoreState) -> None:
     """Act on proof that this peer went back in time: stop voting and counting, unless every majority needs it."""
     if state.went_back:
         return
     state.times_gone_back += 1
     state.mark(WENT_BACK)
     state.note(WENT_BACK)
-    if not _is_needed(state):
+    if not _is_needed_for_quorum(state):
         state.mode, state.recover_to = Mode.RECOVERING, ZERO
         state.durability.hard_changed()
 
 
-def _is_needed(state: CoreState) -> bool:
+def _is_needed_for_quorum(state: CoreState) -> bool:
     """Return whether the group has no majority without this peer. Its own membership is as old as its disk, so the leader's
     word counts."""
     role, members = state.role, state.membership
@@ -94,18 +94,18 @@ def _is_needed(state: CoreState) -> bool:
     return members.quorum == len(members.voters)
 
 
-def on_lacking(state: CoreState, acknowledged: LogId) -> None:
+def on_missing_acknowledged(state: CoreState, acknowledged: LogId) -> None:
     """Go back if that is proved by the lack of `acknowledged`, a position that this peer has acknowledged."""
     if state.mode is Mode.VOTER:
-        go_back(state)
+        enter_rollback(state)
     elif acknowledged > max(state.highest, state.recover_to):
         if state.mode is Mode.RECOVERING:
-            go_back(state)
+            enter_rollback(state)
         else:  # a new disk in the place of a lost one looks the same, but is never formed
             state.formed_before = True
 
 
-def report(state: CoreState, leader: PeerId, context: int) -> None:
+def report_rollback(state: CoreState, leader: PeerId, context: int) -> None:
     """Ask the leader for a release. This is a promise, because the leader forgets its proof."""
     state.promise(leader, AppendReply(state.term, None, context=context, counts=False))
 
@@ -141,17 +141,17 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
     if progress is None:
         return
     if message.received < progress.acknowledged.index:
-        state.send(sender, _check(state, leader, progress))
+        state.send(sender, _rollback_probe(state, leader, progress))
     elif progress.release_at and progress.release_at <= min(state.commit, progress.acknowledged.index):
         progress.release_at, progress.released = 0, leader.context
         state.send(sender, AppendEntries(state.term, progress.acknowledged, (), state.commit, leader.context))
 
 
-def _check(state: CoreState, leader: Leader, progress: Progress) -> AppendEntries:
+def _rollback_probe(state: CoreState, leader: Leader, progress: Progress) -> AppendEntries:
     """Return the check for this peer. It has a context of its own, so that no other refusal is taken for its answer."""
     if progress.check is None or progress.check.prev != progress.acknowledged:
-        context = leadership.new_context(leader, state.now)
-        leadership.new_context(leader, state.now)  # for the appends that follow
+        context = leadership.next_heartbeat_round(leader, state.now)
+        leadership.next_heartbeat_round(leader, state.now)  # for the appends that follow
         progress.check = AppendEntries(state.term, progress.acknowledged, (), 0, context)
     return progress.check
 
@@ -178,7 +178,7 @@ def resign(state: CoreState, now: float) -> None:
     state.enter_term(state.term + 1, now)
     if state.commit < state.log.last.index:
         state.truncate(state.commit + 1)
-    go_back(state)
+    enter_rollback(state)
 
 
 # --- contradictions --------------------------------------------------------------------------------------------------
@@ -194,7 +194,7 @@ def contradicts(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], no
         (ours,) = state.log.slice(index, index, 0)
         if ours.id != entry.id:
             if index <= state.commit:
-                lacks_committed(state, sender, ours.id)
+                on_committed_conflict(state, sender, ours.id)
             return index <= state.commit
         if ours != entry and entry.id.term == state.term:
             state.send(sender, AppendReply(state.term, None, conflict_term=state.term, counts=state.mode is Mode.VOTER))
@@ -203,18 +203,18 @@ def contradicts(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], no
     return False
 
 
-def lacks_committed(state: CoreState, leader: PeerId, at: LogId) -> None:
+def on_committed_conflict(state: CoreState, leader: PeerId, at: LogId) -> None:
     """Record a fork: the leader has another entry where this peer has committed `at`."""
-    _fork(state, f"peer {leader} leads without the committed entry {at.term}:{at.index}")
+    _record_fork(state, f"peer {leader} leads without the committed entry {at.term}:{at.index}")
 
 
 def on_second_leader(state: CoreState, other: PeerId, now: float) -> None:
     """Record a fork and end the term, because another peer leads in it too."""
-    _fork(state, f"peers {state.me} and {other} both led term {state.term}")
+    _record_fork(state, f"peers {state.me} and {other} both led term {state.term}")
     state.enter_term(state.term + 1, now)
 
 
-def _fork(state: CoreState, text: str) -> None:
+def _record_fork(state: CoreState, text: str) -> None:
     if not state.forked:
         state.note(FORKED)
         state.durability.hard_changed()  # the journal is written with a save, and this peer may take no more entries

@@ -97,14 +97,14 @@ REPEATS_BYTES = 8 << 20
 new repeat makes the oldest request for its operation end with an unknown outcome."""
 
 
-def _repeat_key(operation: Operation) -> tuple[str, bytes]:
+def _retry_key(operation: Operation) -> tuple[str, bytes]:
     """Return a dictionary key that is equal for an operation and a client's retries of it. The client's id and sequence
     numbers go into the key as text. Python's hash of an integer is predictable, so a client could otherwise slow the
     dictionary down with many keys of one hash."""
     return f"{operation.client} {operation.seq} {operation.acked_below} {operation.as_of}", operation.command
 
 
-class Repeats:
+class InFlightOperations:
     """The operations under way, for which a client's retry can wait instead of being added to the log again.
 
     Otherwise a group whose replies come after its clients' timeouts would stay that slow for ever. It is used only for
@@ -121,7 +121,7 @@ class Repeats:
     ) -> Callable[[OperationOutcome], Any]:
         """Register an operation that is about to be proposed, so that its retries can wait for it. Return the callback to
         use in place of `done`, which passes the outcome to `done` and to all retries."""
-        key = _repeat_key(operation)
+        key = _retry_key(operation)
         self._waiting[key] = [done]
 
         def tell_all(outcome: OperationOutcome) -> None:
@@ -135,7 +135,7 @@ class Repeats:
     def join(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> bool:
         """Return whether the same operation is already under way. If so, `done` will be called with its outcome, and the
         caller must not propose it again."""
-        waiting = self._waiting.get(_repeat_key(operation)) if self._waiting else None
+        waiting = self._waiting.get(_retry_key(operation)) if self._waiting else None
         if waiting is None:
             return False
         waiting.append(done)
@@ -157,7 +157,7 @@ class Rsm:
         self.machine = machine
         self.writer = writer
         self.waiters: dict[int, Waiter] = {}
-        self.repeats = Repeats()
+        self.repeats = InFlightOperations()
         self.flushing: LogId | None = None
         """The position that the running flush will make durable. None if there is no flush."""
         self.background_due = True
@@ -189,15 +189,15 @@ class Rsm:
     @property
     def view(self) -> ReadTxn:
         """A read-only view of the state, including the effects that are not flushed yet."""
-        return self._settled()
+        return self._settled_overlay()
 
-    def _settled(self) -> Overlay:
+    def _settled_overlay(self) -> Overlay:
         self._sessions.settle()
         return self.overlay
 
     def state_hash(self) -> bytes:
         """Return the hash of the current state, by which peers check that their states are equal."""
-        return self.machine.state_hash(self._settled())
+        return self.machine.state_hash(self._settled_overlay())
 
     # --- applying ------------------------------------------------------------------------------------------------
 
@@ -271,7 +271,7 @@ class Rsm:
     def background_step(self) -> bool:
         """Do one bounded step of the state machine's background work, such as deleting garbage. Return True if there is
         more to do."""
-        self.background_due = self.machine.background(self._settled(), BACKGROUND_ROWS)
+        self.background_due = self.machine.background(self._settled_overlay(), BACKGROUND_ROWS)
         return self.background_due
 
     def flush(self, on_done: Callable[[], Any]) -> bool:
@@ -281,7 +281,7 @@ class Rsm:
         """
         if self.flushing is not None or (self.applied == self.flushed and not self.overlay.size_bytes):
             return False
-        write = self._settled().freeze()
+        write = self._settled_overlay().freeze()
         applied, membership, state_hash = self.applied, self.membership, self.state_hash()
         time_ms = self.time_ms
         live, overlay = self.live, self.overlay
@@ -317,7 +317,7 @@ class Rsm:
     def reopen(self) -> None:
         """Read state/ again after a snapshot has replaced it. Unflushed effects are dropped, and clients that wait for
         entries within the snapshot are told that the outcome is unknown."""
-        self._settled().close()
+        self._settled_overlay().close()
         if (hooks := hooks_of(self.machine)) is not None:
             hooks._state_replaced()
         self.flushing = None
@@ -337,7 +337,7 @@ BACKLOG_BYTES, BACKLOG_S = 8 << 20, 1.0
 """A backlog is long if it has more bytes than this, or has not been empty for more seconds."""
 
 
-class _Node(Protocol):
+class _RsmNode(Protocol):
     """What `Backlog` and `Maintenance` use of their node."""
 
     core: RaftCore
@@ -359,7 +359,7 @@ class _Node(Protocol):
 class Backlog:
     """The committed entries that are not applied yet. Each turn applies as many whole entries as it has time for."""
 
-    def __init__(self, node: _Node) -> None:
+    def __init__(self, node: _RsmNode) -> None:
         self._node = node
         self.entries: deque[Entry] = deque()
         self._since = 0.0
@@ -429,7 +429,7 @@ class Maintenance:
     that of the last flushed entry, and the hook must call `go()` to let the compaction start.
     """
 
-    def __init__(self, node: _Node) -> None:
+    def __init__(self, node: _RsmNode) -> None:
         self._node = node
         self.before_compaction: Callable[[int, Callable[[], Any]], Any] = lambda applied, go: go()
         self.observer: Observer | None = None
@@ -464,7 +464,7 @@ class Maintenance:
         node, rsm, limits = self._node, self._node.rsm, self._node.limits
         # Entries at or below the base are on the disk only for peers that were behind.
         if self._first <= node.core.state.log.base.index and not self.compacting:
-            self._drop_needless()
+            self._drop_unneeded_entries()
         # Background work writes without an entry, so the overlay may hold effects although no entry is pending.
         if not (rsm.pending or rsm.background_due or rsm.overlay.size_bytes):
             self.due = None
@@ -501,7 +501,7 @@ class Maintenance:
                 self.observer.flushing()
         return started
 
-    async def all_flushed(self) -> None:
+    async def wait_until_flushed(self) -> None:
         """Wait until all entries that are applied now are flushed."""
         rsm = self._node.rsm
         wanted = rsm.applied.index
@@ -550,7 +550,7 @@ class Maintenance:
             self.before_compaction(node.rsm.flushed.index, partial(self._write, base))
         return False
 
-    def _drop_needless(self) -> None:
+    def _drop_unneeded_entries(self) -> None:
         """Delete compacted entries that were kept on disk for peers that were behind, if no peer needs them any more. Each
         call deletes a bounded number."""
         node, state = self._node, self._node.core.state
@@ -610,7 +610,7 @@ class Maintenance:
         if needed > index:
             return first
         pin = node.snapshot_pin
-        size, most = 0, self._most_kept()
+        size, most = 0, self._max_kept_bytes()
         for part in reversed(self._kept):
             size += part.size_bytes
             if part.last < needed or (size > most and (pin is None or part.last < pin)):
@@ -618,7 +618,7 @@ class Maintenance:
             first = part.first
         return first
 
-    def _most_kept(self) -> int:
+    def _max_kept_bytes(self) -> int:
         """Return how many bytes of compacted entries may stay on the disk for peers that are behind. They never take more
         space than is left free."""
         node, limits = self._node, self._node.limits

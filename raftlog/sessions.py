@@ -211,7 +211,7 @@ def tally(txn: ReadTxn, scope: bytes) -> tuple[int, int]:
     for key, payload in txn.scan(SESSIONS, scope + b"\0", prefix_stop(scope)):
         name = key[len(scope) :]
         if len(name) == _CLIENT_BYTES:
-            _own(key, payload)
+            _decode_stored_session(key, payload)
             number += 1
         total = (total + _hash(name, payload)) & _HASHES
     return number, total
@@ -225,7 +225,7 @@ def _put_counters(txn: WriteTxn, scope: bytes, found: Counters) -> None:
 
 
 @dataclass(slots=True)
-class _Row:
+class _CachedSession:
     """A session, and its row as it was last read or written."""
 
     session: Session
@@ -248,9 +248,9 @@ class Sessions:
         self._sessions_max = sessions_max
         self._counters: dict[bytes, Counters] = {}
         """The counters that have changed, by scope."""
-        self._changed: dict[bytes, _Row] = {}
+        self._changed: dict[bytes, _CachedSession] = {}
         """The sessions that have changed, by scope and client."""
-        self._known: dict[bytes, _Row] = {}
+        self._known: dict[bytes, _CachedSession] = {}
         """Decoded sessions. They can be used if their row in the table is still the same."""
         self._long_bytes: dict[bytes, int] = {}
         """The bytes of the long replies of some scopes. They are counted when they are first needed."""
@@ -281,10 +281,10 @@ class Sessions:
             if len(reply) > INLINE_BYTES:
                 kept = len(reply)  # the session is rewritten with each operation, so it keeps only the length
                 _put_reply(txn, key, op.seq, reply, counted)
-                self._count_long(scope, kept)
+                self._count_long_reply_bytes(scope, kept)
             # Long replies that the client has now acknowledged lose their rows.
             for seq in row.session.remember(op, kept, counted.tick):
-                self._count_long(scope, -_drop_reply(txn, key, seq, counted))
+                self._count_long_reply_bytes(scope, -_drop_reply(txn, key, seq, counted))
             self._counters[scope] = counted
             self._changed[key] = row
             # Rule 6. At a lower level all replies stay, because older programs must reach the same state.
@@ -311,7 +311,7 @@ class Sessions:
         counted = self._counters.get(scope) or counters(self._txn, scope)
         return judge(counted, None if row is None else row.session, op)
 
-    def _count_long(self, scope: bytes, size_bytes: int) -> None:
+    def _count_long_reply_bytes(self, scope: bytes, size_bytes: int) -> None:
         if scope in self._long_bytes:  # any other is counted from its table when that is needed
             self._long_bytes[scope] += size_bytes
 
@@ -337,25 +337,25 @@ class Sessions:
             self._changed[key] = row
         self._long_bytes[scope] = total
 
-    def _read(self, key: bytes) -> _Row | None:
+    def _read(self, key: bytes) -> _CachedSession | None:
         payload = self._txn.get(SESSIONS, key)
         if payload is None:
             return None
         self._read_bytes += len(payload)
         row = self._known.get(key)
         if row is None or row.payload != payload:
-            row = _Row(_own(key, payload), payload, _hash(key[-8:], payload))
+            row = _CachedSession(_decode_stored_session(key, payload), payload, _hash(key[-8:], payload))
         return row
 
-    def _begin(self, scope: bytes, key: bytes, counted: Counters) -> _Row:
+    def _begin(self, scope: bytes, key: bytes, counted: Counters) -> _CachedSession:
         """Begin a new session. If there are too many, the least recently used one is removed."""
         # Sessions that are evicted now belong to other clients, so the horizon before this is right for this one.
-        row = _Row(Session(0, counted.horizon, 0, []))
+        row = _CachedSession(Session(0, counted.horizon, 0, []))
         # `_evict` reads the tables, so they must have each session's last tick.
         if counted.sessions >= self._sessions_max:
             self._write_sessions()
         while counted.sessions >= self._sessions_max:
-            self._count_long(scope, -_evict(self._txn, scope, counted))
+            self._count_long_reply_bytes(scope, -_evict(self._txn, scope, counted))
         counted.sessions += 1
         self._txn.put(ORDER, scope + u64(counted.tick + 1) + key[-8:], b"")
         return row
@@ -420,7 +420,7 @@ def lookup(txn: ReadTxn, scope: bytes, op: Operation) -> Replay | SessionRefusal
     """Return what would happen to `op` in `scope` now: see `judge`. Changes nothing."""
     key = scope + u64(op.client)
     payload = txn.get(SESSIONS, key)
-    found = judge(counters(txn, scope), None if payload is None else _own(key, payload), op)
+    found = judge(counters(txn, scope), None if payload is None else _decode_stored_session(key, payload), op)
     if isinstance(found, Replay) and isinstance(found.reply, int):
         return Replay(_read_reply(txn, key, op.seq))
     return found
@@ -452,7 +452,7 @@ def _long_replies(txn: ReadTxn, scope: bytes) -> Iterator[tuple[int, bytes, int,
     replies themselves are not read."""
     for name, _ in txn.scan(ORDER, scope, prefix_stop(scope)):
         key = scope + name[-_CLIENT_BYTES:]
-        session = _own(key, txn.get(SESSIONS, key) or b"")
+        session = _decode_stored_session(key, txn.get(SESSIONS, key) or b"")
         for seq, size in session.long_replies():
             yield session.last_tick, key, seq, size
 
@@ -471,7 +471,7 @@ def _evict(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
         client = key[len(scope) + 8 :]
         payload = txn.get(SESSIONS, scope + client)
         assert payload is not None, f"client {client.hex()} of scope {scope.hex()} has an order and no session"
-        session = _own(scope + client, payload)
+        session = _decode_stored_session(scope + client, payload)
         last_tick = session.last_tick
         txn.delete(ORDER, key)
         if u64(last_tick) == key[len(scope) : len(scope) + 8]:
@@ -484,7 +484,7 @@ def _evict(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
         txn.put(ORDER, scope + u64(last_tick) + client, b"")
 
 
-def _own(key: bytes, payload: bytes) -> Session:
+def _decode_stored_session(key: bytes, payload: bytes) -> Session:
     try:
         return decode_session(payload)
     except BadSession as error:

@@ -38,7 +38,7 @@ from typing import Any, Protocol
 
 import trio
 
-from shardkv.raftlog.codec import CodecError, array, dumps, head, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, encode_head, loads
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
@@ -54,11 +54,11 @@ from shardkv.raftlog.storage import (
     read_applied,
     read_slot,
     read_time,
-    write_dropped,
-    write_flip,
     write_intent,
     write_journal,
     write_reset,
+    write_slot_switch,
+    write_state_dropped,
 )
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
 from shardkv.raftlog.window import QUEUE_S, Window
@@ -96,22 +96,24 @@ class SnapshotReader:
         rows: list[bytes] = []
         size, end = 0, (b"", b"")
         for number, table in enumerate(self.tables[table_at:], table_at):
-            name, row_head = bytes([number]), head(4, 3) + dumps(table)
+            name, row_head = bytes([number]), encode_head(4, 3) + dumps(table)
             for key, payload in self._view.scan(table, start):
                 if size >= CHUNK_BYTES:
-                    return self._packed(rows), b"".join(end)
+                    return self._pack_chunk(rows), b"".join(end)
                 # `dumps` would take three times as long.
                 rows.append(b"%b%b%b%b%b" % (row_head, _bytes_head(len(key)), key, _bytes_head(len(payload)), payload))
                 size += len(key) + len(payload)
                 end = name, key
             start = b""
-        return self._packed(rows), None
+        return self._pack_chunk(rows), None
 
-    def _packed(self, rows: list[bytes]) -> bytes:
-        return b"".join([head(4, 3), dumps(self.state_hash), dumps(self.time_ms), head(4, len(rows)), *rows])
+    def _pack_chunk(self, rows: list[bytes]) -> bytes:
+        return b"".join(
+            [encode_head(4, 3), dumps(self.state_hash), dumps(self.time_ms), encode_head(4, len(rows)), *rows]
+        )
 
 
-_bytes_head = lru_cache(maxsize=4096)(partial(head, 2))
+_bytes_head = lru_cache(maxsize=4096)(partial(encode_head, 2))
 
 
 def row_name(tables: Sequence[str], table: str, key: bytes) -> bytes:
@@ -274,9 +276,9 @@ class SnapshotReceiver:
         if self.name != chunk.snapshot:
             self._begin(envelope.sender, chunk)
         else:
-            self._take(envelope.sender, chunk)
+            self._accept_chunk(envelope.sender, chunk)
 
-    def _take(self, sender: int, chunk: SnapshotChunk) -> None:
+    def _accept_chunk(self, sender: int, chunk: SnapshotChunk) -> None:
         if chunk.number == self.wanted and zlib.crc32(chunk.data) == chunk.crc:
             self._stage(sender, chunk)
         else:
@@ -297,10 +299,10 @@ class SnapshotReceiver:
 
     def _give_up(self) -> None:
         """Delete the snapshot that is being received."""
-        self._forget()
+        self._reset_transfer()
         self.clear_spare_slot()
 
-    def _forget(self) -> None:
+    def _reset_transfer(self) -> None:
         self.name, self._rows, self._rows_bytes = None, [], 0
         # The first commit is small: the pages of a state that was dropped count as free, but can be used only after it.
         self._commit = Window(STAGE_BYTES, least=0)
@@ -331,7 +333,7 @@ class SnapshotReceiver:
         """Return how much must stay free after a snapshot of this size."""
         return min(self._reserve_bytes(), size_bytes // 4 + SPARE_BYTES)
 
-    def _no_room(self, sender: int, chunk: SnapshotChunk, space: SnapshotSpace) -> None:
+    def _refuse_for_space(self, sender: int, chunk: SnapshotChunk, space: SnapshotSpace) -> None:
         if space is not self._told:
             size = f"the state of the group takes {chunk.size_bytes >> 20} MiB"
             why = {
@@ -357,7 +359,7 @@ class SnapshotReceiver:
             self._clear(sender, chunk)
 
         def cleared() -> None:
-            self.state.submit(lambda txn: write_dropped(txn, spare), dropped, DROP)
+            self.state.submit(lambda txn: write_state_dropped(txn, spare), dropped, DROP)
 
         clear_slot(self.state, self.machine.tables, spare, cleared)
 
@@ -374,15 +376,15 @@ class SnapshotReceiver:
         elif space is SnapshotSpace.IF_STATE_DROPPED and chunk.may_drop_state:
             self._drop_state(sender, chunk)
         else:
-            self._no_room(sender, chunk, space)
+            self._refuse_for_space(sender, chunk, space)
 
     def _clear(self, sender: int, chunk: SnapshotChunk) -> None:
         self.busy = True
-        self._forget()
+        self._reset_transfer()
 
         def cleared() -> None:
             self.busy, self.name, self.wanted, self.after = False, chunk.snapshot, 0, b""
-            self._take(sender, chunk)
+            self._accept_chunk(sender, chunk)
 
         clear_slot(self.state, self.machine.tables, self._slots()[1].slot, cleared)
 
@@ -427,7 +429,7 @@ class SnapshotReceiver:
 
         def done(_: None) -> None:
             self.busy = False
-            self._commit.took(size, (trio.current_time() - began) * QUEUE_S / STAGE_S)
+            self._commit.record_round_trip(size, (trio.current_time() - began) * QUEUE_S / STAGE_S)
             self.host.refresh_view()
             on_done()
 
@@ -453,12 +455,12 @@ class SnapshotReceiver:
         def acknowledge(_: Any) -> None:
             self.busy, self.name = False, None
             self.host.finish_install(at, membership)
-            self._committed(RESET)
+            self._notify_committed(RESET)
             self.host.reply(sender, name, chunk.number + 1, installed=True)
             self.clear_spare_slot()
 
         def reset(_: Any) -> None:
-            self._committed(FLIP)
+            self._notify_committed(FLIP)
             journal = self.host.journal_with("snapshot installed")
 
             def job(txn: WriteTxn) -> None:
@@ -468,12 +470,14 @@ class SnapshotReceiver:
             self.log.submit(job, acknowledge, RESET)
 
         def flip(_: Any) -> None:
-            self._committed(INTENT)
-            self.state.submit(lambda txn: write_flip(txn, slot.slot, at, membership, state_hash, time_ms), reset, FLIP)
+            self._notify_committed(INTENT)
+            self.state.submit(
+                lambda txn: write_slot_switch(txn, slot.slot, at, membership, state_hash, time_ms), reset, FLIP
+            )
 
         self.log.submit(lambda txn: write_intent(txn, at, membership), flip, INTENT)
 
-    def _committed(self, step: DurableStep) -> None:
+    def _notify_committed(self, step: DurableStep) -> None:
         if self.observer is not None:
             self.observer.committed(step)
 
@@ -547,7 +551,7 @@ class SnapshotSender:
         self._waits: dict[PeerId, float] = {}
         """Peers that have no space for a snapshot, and when to try again."""
 
-    def waits(self, peer: PeerId) -> bool:
+    def peer_lacks_space(self, peer: PeerId) -> bool:
         """Return whether the peer said a short time ago that it has no space."""
         return trio.current_time() < self._waits.get(peer, 0.0)
 
@@ -565,7 +569,7 @@ class SnapshotSender:
         self._reply = None
         self._waits.pop(peer, None)
         try:
-            await node.maintenance.all_flushed()
+            await node.maintenance.wait_until_flushed()
             with node.rsm.writer.engine.read() as txn:
                 reader = SnapshotReader(txn, node.rsm.machine.tables, node.incarnation)
                 self._name = reader.name
@@ -624,7 +628,7 @@ class SnapshotSender:
                 node.trouble(
                     f"sending a snapshot to peer {peer} takes long: {sent} of {size} bytes in {now - begun:.0f} s"
                 )
-            if self._takes_room(used_at_start):
+            if self._is_running_out_of_space(used_at_start):
                 node.trouble(
                     f"the snapshot for peer {peer} was cancelled: state/ has too little free space while it is being read"
                 )
@@ -655,7 +659,7 @@ class SnapshotSender:
             pause_s = READ_AHEAD_PAUSE_S
         await self._moved.wait()
 
-    def _takes_room(self, used_bytes: int) -> bool:
+    def _is_running_out_of_space(self, used_bytes: int) -> bool:
         """Return whether state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot grow
         much further."""
         info = self._node.rsm.writer.engine.info()

@@ -38,7 +38,7 @@ class StartFacts(NamedTuple):
         return FACTS + json.dumps(self._asdict() | {"repaired": notes}, separators=(",", ":"))
 
 
-def facts_in(name: str) -> StartFacts | None:
+def parse_start_facts(name: str) -> StartFacts | None:
     """Decode the result of `StartFacts.name`, without the fields of later releases. Return None for any other line."""
     with suppress(ValueError, TypeError, KeyError, RecursionError):
         fields = json.loads(name.removeprefix(FACTS))

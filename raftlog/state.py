@@ -193,7 +193,7 @@ class Progress:
     heard: float = float("-inf")
     """When the peer was last heard."""
     moved: float = float("-inf")
-    """When a part of a long message to or from it has last arrived (`RaftCore.moving`)."""
+    """When a part of a long message to or from it has last arrived (`RaftCore.on_partial_message`)."""
     counts: bool = True
     no_space: bool | None = None
     """Its disk or map is nearly full. None until the peer has told."""
@@ -230,7 +230,7 @@ class Progress:
         """Return whether the peer was heard after this time, and nothing prevents it from leading."""
         return self.heard > heard_after and self.counts and not self.needs_snapshot
 
-    def at_rest(self, context: int) -> bool:
+    def is_quiescent(self, context: int) -> bool:
         """Return whether the peer has answered heartbeat `context`, and needs nothing."""
         return self.context >= context and self.counts and not self.no_space and not self.needs_snapshot
 

@@ -10,7 +10,7 @@ encodes the payloads, and the store adds a checksum to each.
 * *The base* moves in the transaction that compacts the log, and never beyond the `applied` that is durable in state/.
   A start does not need the entries at or below it (`shardkv.raftlog.rsm` says who does).
 * *The stamp* of a database has the format of the highest level that was ever stored in it (`mark_level`).
-* *The installation of a snapshot* changes both databases, so it has steps: (0) `write_intent`, (1) `write_flip`,
+* *The installation of a snapshot* changes both databases, so it has steps: (0) `write_intent`, (1) `write_slot_switch`,
   (2) `write_reset`, (3) acknowledge the snapshot.
 
 `shardkv.raftlog.recovery` finishes an installation that was interrupted. It repairs damage, or refuses to start.
@@ -488,12 +488,12 @@ def write_compaction(
 
 def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
     """Record in log/ that the snapshot of `at` is about to be installed, so that a start after a crash can finish that.
-    `write_flip` and `write_reset` follow."""
+    `write_slot_switch` and `write_reset` follow."""
     mark_level(txn, membership.level)
     txn.put("meta", b"intent", dumps([pack_log_id(at), pack_membership(membership)]))
 
 
-def write_flip(
+def write_slot_switch(
     txn: WriteTxn, slot: int, at: LogId, membership: Membership, state_hash: bytes, time_ms: int = 0
 ) -> None:
     """Make `slot`, which holds a received snapshot, the live one. Call this between `write_intent` and `write_reset`.
@@ -505,7 +505,7 @@ def write_flip(
     write_time(txn, time_ms)
 
 
-def write_dropped(txn: WriteTxn, slot: int) -> None:
+def write_state_dropped(txn: WriteTxn, slot: int) -> None:
     """Give up the state to make room for a snapshot, by making the empty `slot` the live one.
 
     The next start asks for a snapshot, or applies the whole log if that still begins at entry 1.
@@ -515,7 +515,8 @@ def write_dropped(txn: WriteTxn, slot: int) -> None:
 
 
 def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
-    """Make the installed snapshot's position `at` the log's base: the last write of an installation, after `write_flip`.
+    """Make the installed snapshot's position `at` the log's base: the last write of an installation, after
+    `write_slot_switch`.
 
     Later entries stay only if the log has the snapshot's position, with the same term. Return True if they stay.
     """

@@ -21,7 +21,7 @@ class TimedEvent:
         """Wake the sleeping task. If no task sleeps now, the next sleep ends at once."""
         self._wake.set()
 
-    def by(self, until: float) -> None:
+    def ring_by(self, until: float) -> None:
         """Make sure that the event rings no later than `until`, on Trio's clock. An earlier deadline stays in force."""
         if until < self._until:
             self._until = self._timer.deadline = until
@@ -29,7 +29,7 @@ class TimedEvent:
     async def sleep(self, until: float) -> None:
         """Sleep until the event rings, or at most until the time `until`. Return at once if it has rung since the last
         sleep ended."""
-        self.by(until)
+        self.ring_by(until)
         await self._wake.wait()
         self._wake = trio.Event()
 

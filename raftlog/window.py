@@ -19,7 +19,7 @@ _slow_at: ContextVar[list[float]] = ContextVar("slow_at")
 
 
 @contextmanager
-def noting_slow_bytes() -> Iterator[list[float]]:
+def track_slow_bytes() -> Iterator[list[float]]:
     """Yield a list of the times at which the calls of this block still waited for bytes on a slow link.
 
     A write's time counts for its window only up to the last of them. After that it waits for commits, and slow commits need
@@ -34,7 +34,7 @@ def noting_slow_bytes() -> Iterator[list[float]]:
 
 
 def note_slow_bytes(at: float) -> None:
-    """Add a time to the list of the calling task's `noting_slow_bytes`, if it has one."""
+    """Add a time to the list of the calling task's `track_slow_bytes`, if it has one."""
     _slow_at.get([]).append(at)
 
 
@@ -48,7 +48,7 @@ class Window:
         self._most = most
         self.size_bytes = self._least = min(least, most)
 
-    def took(self, size_bytes: int, seconds: float) -> None:
+    def record_round_trip(self, size_bytes: int, seconds: float) -> None:
         """Adapt to an answer that took `seconds`. `size_bytes` were under way, up to the end of the answered item."""
         fitting = int(size_bytes * QUEUE_S / max(seconds, QUEUE_S / GROWTH))
         if seconds > QUEUE_S or fitting > self.size_bytes:

@@ -77,7 +77,7 @@ def all_in_shard(keys: Collection[bytes], shard: int, shards: int) -> bool:
 # --- configurations --------------------------------------------------------------------------------------------------
 
 
-class _Indexed:
+class _IndexSlot:
     """Room for an index, which is no field of the dataclass."""
 
     __slots__ = ("_owned",)
@@ -86,7 +86,7 @@ class _Indexed:
 
 
 @dataclass(frozen=True, slots=True)
-class ShardConfig(_Indexed):
+class ShardConfig(_IndexSlot):
     """One configuration, immutable and hashable.
 
     `shards[s]` is the group that owns shard s, 0 for nobody. `groups` has the names of each group's servers. Raises
@@ -125,7 +125,7 @@ class ShardConfig(_Indexed):
     def join(self, groups: Mapping[int, Iterable[str]]) -> ShardConfig:
         """Add these groups, and rebalance. `ValueError` if a group is a member already, or if another group uses a
         server's name."""
-        added: dict[int, tuple[str, ...]] = {gid: _listed(gid, names) for gid, names in _checked_gids(groups)}
+        added: dict[int, tuple[str, ...]] = {gid: _servers_tuple(gid, names) for gid, names in _checked_gids(groups)}
         for gid in sorted(added):
             if gid in self.groups:
                 raise ValueError(f"group {gid} is a member already")
@@ -175,7 +175,9 @@ class ShardConfig(_Indexed):
     def shards_of(self, gid: int) -> tuple[int, ...]:
         """Return the shards that `gid` owns, in order."""
         if not hasattr(self, "_owned"):
-            object.__setattr__(self, "_owned", {owner: tuple(its) for owner, its in _by_owner(self.shards).items()})
+            object.__setattr__(
+                self, "_owned", {owner: tuple(its) for owner, its in _shards_by_owner(self.shards).items()}
+            )
         return self._owned.get(gid, ())
 
     def is_member(self, gid: int) -> bool:
@@ -219,7 +221,9 @@ class ShardConfig(_Indexed):
         """Parse the text of `to_json`. Raises `ValueError`, which says what is wrong."""
         try:
             # Given bytes, `json` would also accept UTF-16 and UTF-32.
-            value = json.loads(text if isinstance(text, str) else text.decode(), object_pairs_hook=_unique)
+            value = json.loads(
+                text if isinstance(text, str) else text.decode(), object_pairs_hook=_dict_without_duplicates
+            )
         except json.JSONDecodeError as error:
             raise ValueError(f"not JSON: {error}") from error
         except UnicodeDecodeError as error:
@@ -233,13 +237,15 @@ class ShardConfig(_Indexed):
             raise ValueError(f"Shards must be an array of group numbers, not {shards!r:.60}")
         if type(groups) is not dict:
             raise ValueError(f"Groups must be an object with lists of servers, not {groups!r:.60}")
-        return cls(num, tuple(shards), {_gid_of(name): _array(name, names) for name, names in groups.items()})
+        return cls(
+            num, tuple(shards), {_parse_gid(name): _parse_servers(name, names) for name, names in groups.items()}
+        )
 
 
 # --- checks ----------------------------------------------------------------------------------------------------------
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     # `json` would silently keep the last one.
     if len(found) != len(pairs):
@@ -247,20 +253,20 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _gid_of(name: str) -> int:
+def _parse_gid(name: str) -> int:
     # Allow one spelling only, or "1" and "01" would be two keys for one group. `MAX_GID` has ten digits.
     if not (name.isdecimal() and len(name) <= 10 and str(int(name)) == name):
         raise ValueError(f"not a group's number: {name!r:.60}")
     return int(name)
 
 
-def _array(name: str, names: Any) -> tuple[str, ...]:
+def _parse_servers(name: str, names: Any) -> tuple[str, ...]:
     if type(names) is not list:
         raise ValueError(f"the servers of group {name} must be an array of names, not {names!r:.60}")
     return tuple(names)
 
 
-def _listed(gid: int, names: Iterable[str]) -> tuple[str, ...]:
+def _servers_tuple(gid: int, names: Iterable[str]) -> tuple[str, ...]:
     if isinstance(names, str | bytes):
         raise ValueError(f"the servers of group {gid} must be a list of names, not {names!r:.60}")
     return tuple(names)
@@ -274,7 +280,7 @@ def _checked_gids(groups: Mapping[int, Any]) -> list[tuple[int, Any]]:
 
 
 def _checked_servers(gid: int, servers: Iterable[str]) -> tuple[str, ...]:
-    names = _listed(gid, servers)
+    names = _servers_tuple(gid, servers)
     if not 1 <= len(names) <= MAX_SERVERS:
         raise ValueError(f"group {gid} has {len(names)} servers; there must be 1..{MAX_SERVERS}")
     for name in names:
@@ -295,7 +301,7 @@ def _check_names(groups: Mapping[int, tuple[str, ...]]) -> None:
 # --- balance ---------------------------------------------------------------------------------------------------------
 
 
-def _by_owner(shards: tuple[int, ...]) -> dict[int, list[int]]:
+def _shards_by_owner(shards: tuple[int, ...]) -> dict[int, list[int]]:
     """Return the shards of each owner, in order."""
     owned: dict[int, list[int]] = {}
     for shard, gid in enumerate(shards):
@@ -313,7 +319,7 @@ def _rebalanced(num: int, shards: tuple[int, ...], groups: Mapping[int, tuple[st
     """
     if not groups:
         return ShardConfig(num, (NOBODY,) * len(shards), groups)
-    owners, had = list(shards), _by_owner(shards)
+    owners, had = list(shards), _shards_by_owner(shards)
     owned = {gid: had.get(gid, []) for gid in groups}
     fewest = [(len(its), gid) for gid, its in owned.items()]
     heapify(fewest)

@@ -39,27 +39,27 @@ _STATELESS = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog
 """The parts of `raftlog` that only decode and send."""
 
 
-def _places(error: BaseException) -> list[tuple[str, int]]:
+def _traceback_locations(error: BaseException) -> list[tuple[str, int]]:
     """List the modules and lines that an error has come through, the innermost last."""
     return [(frame.f_globals.get("__name__", ""), line) for frame, line in walk_tb(error.__traceback__)]
 
 
-def ends_the_peer(error: BaseException) -> bool:
+def is_fatal_to_peer(error: BaseException) -> bool:
     """Return whether an error is a `StoreError`, or has come out of the code of Raft or of the store."""
-    modules = (f"{module}." for module, _ in _places(error))
+    modules = (f"{module}." for module, _ in _traceback_locations(error))
     if isinstance(error, StoreError) or any(m.startswith(_VITAL) and not m.startswith(_STATELESS) for m in modules):
         return True
-    return isinstance(error, BaseExceptionGroup) and any(map(ends_the_peer, error.exceptions))
+    return isinstance(error, BaseExceptionGroup) and any(map(is_fatal_to_peer, error.exceptions))
 
 
-def contain(error: BaseException, what: str, log: Log | None) -> str:
+def log_or_reraise(error: BaseException, what: str, log: Log | None) -> str:
     """Log an error that was caught while `what` was answered, and return the reason for the reply. Raises the error again if
     it must end the peer. Without a `log` every error does, so that a simulation fails."""
-    if log is None or ends_the_peer(error):
+    if log is None or is_fatal_to_peer(error):
         raise error
     first = leaves(error)[0]
     # The error's own text is left out: it may have a value or a token in it.
-    places = " < ".join(f"{module}:{line}" for module, line in reversed(_places(first)[-PLACES:]))
+    places = " < ".join(f"{module}:{line}" for module, line in reversed(_traceback_locations(first)[-PLACES:]))
     text = f"{FAILED} ({what}): {type(first).__name__} at {places}"
     log(text, error)
     if witnesses:

@@ -26,7 +26,7 @@ def main(words: list[str]) -> int:
     """Run a program as Python would, and return an exit code if it does not exit by itself."""
     import_module("shardkv.legacy")  # the tools look for this name when they start a process
     match words:
-        case ["-m", module, *arguments] if found := _module(module):
+        case ["-m", module, *arguments] if found := _runnable_module(module):
             sys.argv[1:] = arguments
             runpy.run_module(found, run_name="__main__", alter_sys=True)
         case [program, *_] if Path(program).is_file():
@@ -41,7 +41,7 @@ def main(words: list[str]) -> int:
     return 0
 
 
-def _module(name: str) -> str | None:
+def _runnable_module(name: str) -> str | None:
     """Return the name under which a module can be run; None if there is no such module."""
     try:
         spec = find_spec(name)

@@ -25,7 +25,7 @@ def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | S
     named: list[str] = []
     for name, given in options.items():
         named += _option_words(name, given)
-    texts = [_text(argument) for argument in arguments]
+    texts = [_word_text(argument) for argument in arguments]
     positional = [_quoted(text) for text in texts]
     if any(text.startswith("-") for text in texts):  # it would be taken for an option
         words = [*named, "--", *positional]
@@ -44,13 +44,13 @@ def _option_words(name: str, given: Word | Sequence[Word] | None) -> list[str]:
         if value is True:
             words.append(option)
         elif value is not None and value is not False:  # 0 and "" are values
-            text = _text(value)
+            text = _word_text(value)
             separator = "=" if text.startswith("-") else " "  # as a word of its own, it would look like an option
             words.append(option + separator + _quoted(text))
     return words
 
 
-def wrapped(text: str, width: int, first: str = "", rest: str = "") -> list[str]:
+def wrap_paragraph(text: str, width: int, first: str = "", rest: str = "") -> list[str]:
     """Wrap a paragraph into lines, indented by `first` and `rest`. A command between backticks stays in one line."""
     lines: list[str] = []
     for space, word in re.findall(r"(\s*)((?:(?<![^\s(])`[^`]*`|\S)+)", text):
@@ -64,7 +64,7 @@ def wrapped(text: str, width: int, first: str = "", rest: str = "") -> list[str]
     return lines
 
 
-def _text(word: Word) -> str:
+def _word_text(word: Word) -> str:
     if isinstance(word, int):
         return str(word)
     text = os.fsdecode(word)

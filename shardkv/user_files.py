@@ -49,7 +49,7 @@ _CHUNK_BYTES = 1 << 16
 def read_text(path: Path, limit: int) -> str:
     """Read the text of a file of at most `limit` bytes. Its lines end in LF. Raises `OSError` and `BadText`."""
     with path.open("rb") as stream:
-        return "".join(_pieces(stream, limit))
+        return "".join(_decoded_chunks(stream, limit))
 
 
 def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
@@ -58,7 +58,7 @@ def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
     A line has at most `line_limit` characters. Raises `OSError` and `BadText`."""
     begun: list[str] = []
     number, length = 1, 0
-    for piece in _pieces(stream, limit):
+    for piece in _decoded_chunks(stream, limit):
         for place, part in enumerate(piece.split("\n")):
             if place:
                 yield "".join(begun)
@@ -75,7 +75,7 @@ def exact_lines(stream: BinaryIO, line_limit: int) -> Iterator[str]:
     """Yield lines as `text_lines` does, for data of any size in which a line break may be part of a value: each line keeps
     its own end."""
     rest, number = "", 1
-    for piece in _pieces(stream, 1 << 63, translate=False):
+    for piece in _decoded_chunks(stream, 1 << 63, translate=False):
         if lines := io.StringIO(piece, newline="").readlines():  # the decoder never divides a CRLF
             lines[0] = rest + lines[0]
             if len(lines[0]) > line_limit:
@@ -87,16 +87,16 @@ def exact_lines(stream: BinaryIO, line_limit: int) -> Iterator[str]:
         yield rest
 
 
-def _line_ends(text: str) -> int:
+def _count_line_ends(text: str) -> int:
     return text.count("\n") + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
 
 
-def _pieces(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator[str]:
+def _decoded_chunks(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator[str]:
     too_large = BadText(f"larger than the limit of {_size_text(limit)} for such a file")
     if _known_size(stream) > limit:
         raise too_large
-    data = _chunk(stream)
-    while 0 < len(data) < len(codecs.BOM_UTF32) and (more := _chunk(stream)):  # a pipe without a buffer
+    data = _read_chunk(stream)
+    while 0 < len(data) < len(codecs.BOM_UTF32) and (more := _read_chunk(stream)):  # a pipe without a buffer
         data += more
     encoding = _encoding_of(data)
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate)
@@ -107,19 +107,19 @@ def _pieces(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator
         try:
             piece = decoder.decode(data, final=not data)
         except UnicodeDecodeError as error:
-            line += _line_ends(error.object[: error.start].decode(encoding, "replace"))
+            line += _count_line_ends(error.object[: error.start].decode(encoding, "replace"))
             raise BadLine(f"not {encoding[:6].upper()} text in line {line}: save it as UTF-8") from error
         if "\0" in piece:
-            line += _line_ends(piece[: piece.index("\0")])
+            line += _count_line_ends(piece[: piece.index("\0")])
             raise BadLine(f"not text: line {line} has a zero byte")
         yield piece if size else piece.lstrip("\ufeff")
         if not data:
             return
-        size, line = size + len(data), line + _line_ends(piece)
-        data = _chunk(stream)
+        size, line = size + len(data), line + _count_line_ends(piece)
+        data = _read_chunk(stream)
 
 
-def _chunk(stream: BinaryIO) -> bytes:
+def _read_chunk(stream: BinaryIO) -> bytes:
     """Wait for the next bytes.
 
     The parent process may have left a pipe non-blocking. Then `read` returns None while it is empty."""
@@ -161,7 +161,7 @@ def _size_text(size: int) -> str:
 def open_private(path: Path) -> TextIO:
     """Open a page or a report to write it anew. It may show keys and values, so a file has mode 0600 before it gets its first
     byte. A terminal or a pipe stays as it is. Raises `OSError`."""
-    return open(path, "w", encoding="utf-8", errors="backslashreplace", opener=_private)
+    return open(path, "w", encoding="utf-8", errors="backslashreplace", opener=_private_opener)
 
 
 def write_private(path: Path, text: str) -> None:
@@ -170,7 +170,7 @@ def write_private(path: Path, text: str) -> None:
         file.write(text)
 
 
-def _private(path: str, flags: int) -> int:
+def _private_opener(path: str, flags: int) -> int:
     with ExitStack() as undo:
         handle = os.open(path, flags & ~os.O_TRUNC, 0o600)
         undo.callback(os.close, handle)
@@ -217,7 +217,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except ValueError as error:  # also for a number with thousands of digits
-        raise BadText(f"not TOML: {without_secrets(str(error))}{_lookalike(text, str(error))}") from None
+        raise BadText(f"not TOML: {without_secrets(str(error))}{_pasted_text_hint(text, str(error))}") from None
 
 
 def without_secrets(text: str) -> str:
@@ -237,7 +237,7 @@ def without_secrets(text: str) -> str:
     return re.sub(rf"(?:[\w+/]|{re.escape(HIDDEN)})+", checked, re.sub(in_groups, HIDDEN, text))
 
 
-def _lookalike(text: str, message: str) -> str:
+def _pasted_text_hint(text: str, message: str) -> str:
     """Return a hint if the line that the parser names was copied from a page, or has a word processor's quotes and spaces."""
     at = re.search(r"at line (\d+)", message)  # tidy: tomllib's words
     line = text.split("\n")[int(at[1]) - 1] if at else ""

@@ -36,7 +36,7 @@ Disk space:
 
 Threads and processes, mostly for the embedded store:
 
-    turns           lets a program's own threads commit, although they can be interrupted at any line
+    caller_commits  lets a program's own threads commit, although they can be interrupted at any line
     multi_process   the engine for several processes that write to one database
     process_local   state that a forked process must not take over from its parent
     inherited       what a forked process does with the databases that its parent had open
@@ -47,6 +47,6 @@ Others:
     failpoints      named places at which a test can make a peer exit, wait or fail
     errors          the base class of all errors of storage
 
-This package imports nothing from the packages above it. Only `lmdb_engine`, `turns`, `data_file`, `lock_file` and `rescue`
-import `lmdb`, and only `writer` imports `trio`.
+This package imports nothing from the packages above it. Only `lmdb_engine`, `caller_commits`, `data_file`,
+`lock_file` and `rescue` import `lmdb`, and only `writer` imports `trio`.
 """

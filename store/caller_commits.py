@@ -4,7 +4,7 @@ A program's thread can be interrupted between any two lines: by Ctrl-C, by a sig
 raise, wait for another thread, or use the database themselves. So:
 
 **The rule of this module**: such a thread holds no lock while it runs Python code. It first collects its writes in a
-`Draft`, which reads the last commit. Then one call into C takes the turn, writes, commits, and passes the turn on. Python
+`DraftTxn`, which reads the last commit. Then one call into C takes the turn, writes, commits, and passes the turn on. Python
 runs signal handlers only before and after that call. If another commit came in between, the draft is void.
 """
 
@@ -24,7 +24,7 @@ import lmdb
 from shardkv.store.data_file import note_failure
 from shardkv.store.engine import MAX_KEY_BYTES, CommitFailed, EngineInfo, NumberedReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import DurableStep, Failpoint
-from shardkv.store.lmdb_engine import LmdbEngine, _words, _WriteTxn
+from shardkv.store.lmdb_engine import LmdbEngine, _format_lmdb_error, _WriteTxn
 from shardkv.store.records import open_record, seal
 
 _TXN: Any = lmdb.Transaction
@@ -32,7 +32,7 @@ IN_C = isinstance(_TXN.commit, MethodDescriptorType)
 """False if the package `lmdb` uses its variant in Python. Then the rule cannot be kept: make no drafts."""
 
 
-class _Turn:
+class _CommitTurn:
     """The right to make the next commit. It is taken once, with `take`, which raises `IndexError` for everybody else."""
 
     __slots__ = ("take", "until_passed")
@@ -43,13 +43,13 @@ class _Turn:
         self.until_passed.acquire()
 
 
-class Draft:
+class DraftTxn:
     """Writes that wait in memory, above one commit. It has `get`, `put` and `delete` of a `WriteTxn`. Call `end` before
     the commit, and also if there is none."""
 
     __slots__ = ("_dbs", "_txn", "_writes", "end", "new_bytes", "number", "turn")
 
-    def __init__(self, turn: _Turn, txn: Any, dbs: dict[str, Any]) -> None:
+    def __init__(self, turn: _CommitTurn, txn: Any, dbs: dict[str, Any]) -> None:
         self.turn = turn
         self.number: int = txn.id() + 1
         """The number of its commit."""
@@ -82,12 +82,12 @@ class Draft:
         self.new_bytes += _PAGE_BYTES
 
     def estimate(self) -> WriteTxn:
-        """Return a stand-in transaction with the sizes that `Reserve.lacks` needs."""
+        """Return a stand-in transaction with the sizes that `Reserve.commit_shortfall` needs."""
         txn = _WriteTxn(None, {})
         txn.changes, txn.new_bytes = len(self._writes), self.new_bytes
         return txn
 
-    def calls(self, txns: Iterator[Any]) -> list[Iterator[Any]]:
+    def write_iterators(self, txns: Iterator[Any]) -> list[Iterator[Any]]:
         """Return iterators that make the writes when they are read, one each, in the next of `txns`."""
         dbs = self._dbs
         return [
@@ -103,14 +103,14 @@ _PLAINLY = ((True,), (True,), (False,))
 """LMDB's defaults for `dupdata`, `overwrite` and `append`. `map` cannot name an argument."""
 
 
-def _if_set(point: Failpoint) -> Iterable[None]:
+def _failpoint_iterator(point: Failpoint) -> Iterable[None]:
     """Return an iterator that reaches the failpoint.
 
     A failpoint is Python code, so it is a part of the commit only while a test has set it."""
     return map(call, (point.reach,)) if point.spec else ()
 
 
-def _collect_if_due() -> None:
+def _run_gc_if_due() -> None:
     """Trigger a garbage collection now if one is nearly due.
 
     Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a limit.
@@ -132,20 +132,20 @@ class SharedEngine:
         self._dbs = dict(engine._dbs)
         self._begin = partial(engine._env.begin, None, None, True)
         self._close_s = close_s
-        self._turn = _Turn()
+        self._turn = _CommitTurn()
 
     # --- in a program's thread -----------------------------------------------------------------------------------
 
-    def draft(self) -> Draft:
+    def draft(self) -> DraftTxn:
         """Begin a draft above the last commit. Raises `StoreError`."""
         turn = self._turn  # first, so that the draft reads no commit that is older than the turn
         self._engine._check()
         try:
-            return Draft(turn, self._engine._env.begin(), self._dbs)
+            return DraftTxn(turn, self._engine._env.begin(), self._dbs)
         except lmdb.Error as error:
             raise StoreError(f"{self._engine.path}: {error}") from error
 
-    def commit(self, draft: Draft, step: DurableStep, before: Iterable[object]) -> bool:
+    def commit(self, draft: DraftTxn, step: DurableStep, before: Iterable[object]) -> bool:
         """Make a draft durable. False if it is void: then nothing has happened. `before` is read just before the commit,
         and must run no Python code. Raises `CommitFailed`; then the engine is fenced."""
         turn = draft.turn
@@ -155,34 +155,36 @@ class SharedEngine:
         # Nothing happens yet: these are iterators.
         calls = chain(
             map(call, (turn.take,)),
-            _if_set(step.begin),
+            _failpoint_iterator(step.begin),
             map(begun.append, map(call, (self._begin,))),
-            *draft.calls(txns),
-            _if_set(step.commit),
+            *draft.write_iterators(txns),
+            _failpoint_iterator(step.commit),
             before,
             map(_TXN.commit, begun),
-            _if_set(step.done),
-            map(setattr, (self,), ("_turn",), (_Turn(),)),
+            _failpoint_iterator(step.done),
+            map(setattr, (self,), ("_turn",), (_CommitTurn(),)),
             map(call, (turn.until_passed.release,)),
         )
-        _collect_if_due()
+        _run_gc_if_due()
         try:
             done.extend(calls)
         except BaseException as error:  # tidy: whatever stops a commit, the turn must be passed on
             if done and self._turn is turn:
                 self._engine._over = self._engine._over or "is fenced: a commit to it failed"
                 try:
-                    self._undo(begun, draft.number, error)
+                    self._abort_txns(begun, draft.number, error)
                 finally:
-                    self._pass(turn)
+                    self._pass_turn(turn)
                 if isinstance(error, Exception):
-                    raise CommitFailed(f"a commit to {self._engine.path} failed: {_words(error)}") from error
+                    raise CommitFailed(
+                        f"a commit to {self._engine.path} failed: {_format_lmdb_error(error)}"
+                    ) from error
             elif not done and isinstance(error, IndexError):
                 return False
             raise
         return True
 
-    def _undo(self, begun: list[Any], number: int, error: BaseException) -> None:
+    def _abort_txns(self, begun: list[Any], number: int, error: BaseException) -> None:
         for txn in begun:
             try:
                 txn.id()
@@ -191,7 +193,7 @@ class SharedEngine:
                     note_failure(self._engine.path, number)
             txn.abort()
 
-    def is_short(self) -> bool:
+    def is_file_short(self) -> bool:
         """Return whether the file needs a `write`, even an empty one, to get its full length.
 
         `commit` does not extend it: without the turn, that could cut off what a later commit has added."""
@@ -204,7 +206,7 @@ class SharedEngine:
 
     # --- as `Engine` ---------------------------------------------------------------------------------------------
 
-    def _take(self, wait_s: float = -1) -> _Turn | None:
+    def _take_turn(self, wait_s: float = -1) -> _CommitTurn | None:
         """Wait for a turn. None if one commit has lasted `wait_s`."""
         while True:
             turn = self._turn
@@ -215,20 +217,20 @@ class SharedEngine:
                 return None
             turn.until_passed.release()
 
-    def _pass(self, turn: _Turn) -> None:
-        self._turn = _Turn()
+    def _pass_turn(self, turn: _CommitTurn) -> None:
+        self._turn = _CommitTurn()
         turn.until_passed.release()
 
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
         """See `Engine.write`."""
-        turn = self._take()
+        turn = self._take_turn()
         assert turn is not None
         try:
             with self._engine.write() as txn:
                 yield txn
         finally:
-            self._pass(turn)
+            self._pass_turn(turn)
 
     def read(self) -> AbstractContextManager[NumberedReadTxn]:
         """See `Engine.read`."""
@@ -249,8 +251,8 @@ class SharedEngine:
     def close(self) -> None:
         """See `Engine.close`. If a commit hangs, the files stay open until the process ends."""
         self.fence()
-        if (turn := self._take(self._close_s)) is not None:
+        if (turn := self._take_turn(self._close_s)) is not None:
             try:
                 self._engine.close()
             finally:
-                self._pass(turn)
+                self._pass_turn(turn)

@@ -98,7 +98,7 @@ FAILPOINTS: dict[str, Failpoint] = {}
 OBSERVERS: list[Callable[[Failpoint, object], None]] = []
 """Called with the arguments of each `reach`. This is how a simulation, which has many peers in one process, crashes one, and
 how a real peer of a test gets a slow or failing disk."""
-LAST_WORDS: list[Callable[[str], object]] = []
+EXIT_HOOKS: list[Callable[[str], object]] = []
 """Called with the name of a failpoint just before it ends the process."""
 
 
@@ -129,7 +129,7 @@ UNNAMED = durable_step("job", "any other write")
 
 
 @dataclass
-class _Armed:
+class _ArmedAction:
     point: Failpoint
     action: str
     seconds: float
@@ -146,7 +146,7 @@ class _Armed:
         if self.times is not None:
             self.times -= 1
         if self.action in ("exit", "kill"):  # no code runs after these, not even that of `atexit`
-            for tell in LAST_WORDS:
+            for tell in EXIT_HOOKS:
                 tell(self.point.name)
         match self.action:
             case "exit":
@@ -178,7 +178,7 @@ def arm(text: Any, *, try_only: bool = False) -> Failpoint:
         point.set("", None)
         return point
     action, _, seconds = spec["action"].partition(":")
-    armed = _Armed(
+    armed = _ArmedAction(
         point,
         action,
         seconds=float(seconds or 0),

@@ -22,13 +22,13 @@ from shardkv.store.directory import (
     DATA_FILE,
     LOCK_FILE,
     OWNER_FILE,
-    are_gone,
+    close_on_fork,
     end_ownership,
     identity_at,
     inheriting_owner,
+    is_any_replaced,
     lock_range,
     locked_by_others,
-    owned,
 )
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lock_file import is_mapped
@@ -41,7 +41,7 @@ Identity = tuple[int, int] | None
 _HAS_RANGE_LOCKS = sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK")
 
 
-def places_of(path: Path) -> list[str]:
+def database_paths(path: Path) -> list[str]:
     """List a database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
     return [str(path / name) for name in ("", DATA_FILE, LOCK_FILE, OWNER_FILE)]
 
@@ -60,41 +60,41 @@ class HeldFiles:
         self.parent = identity_at(path.parent)
         """The directory in which the database was found."""
         directory = identity_at(path)
-        self.data = _hold(path / DATA_FILE, 0, until)
+        self.data = _hold_open(path / DATA_FILE, 0, until)
         """A descriptor of data.mdb, for reading."""
         with inheriting_owner(path / LOCK_FILE):
-            self._lock = _hold(path / LOCK_FILE, os.O_CREAT | (os.O_RDWR if HAS_SEMAPHORES else 0), until)
-        self.places = places_of(path)
+            self._lock = _hold_open(path / LOCK_FILE, os.O_CREAT | (os.O_RDWR if HAS_SEMAPHORES else 0), until)
+        self.places = database_paths(path)
         self.identities: list[Identity] = [directory, *map(file_identity, (self.data, self._lock, owner))]
         """Those of the `places`. No other file can get one of them while its descriptor is open."""
 
     def has_lost_any(self) -> bool:
         """Return whether the directory or one of its files was deleted, moved or replaced."""
-        return are_gone(self.places, self.identities)
+        return is_any_replaced(self.places, self.identities)
 
     def has_lost_data(self) -> bool:
         """Return whether the data file was deleted, moved or replaced."""
-        return are_gone(self.places[1:2], self.identities[1:2])
+        return is_any_replaced(self.places[1:2], self.identities[1:2])
 
     def has_lost_locks(self) -> bool:
         """Return whether a lock file was deleted, moved or replaced."""
-        return are_gone(self.places[2:], self.identities[2:])
+        return is_any_replaced(self.places[2:], self.identities[2:])
 
     def free_lmdb_locks(self) -> bool:
         """Free the locks of a killed process, where the kernel does not. Return False if lock.mdb must be replaced.
 
         Only for the owner, before LMDB opens the files. Raises `OSError` or `CannotOpen`."""
         if HAS_SEMAPHORES:
-            self._claim_alone()
+            self._claim_exclusive()
         return free_abandoned(self._lock)
 
-    def _claim_alone(self) -> None:
+    def _claim_exclusive(self) -> None:
         """Keep other writers off both files, on macOS. owner.lock does not, because it may have been replaced."""
         try:
             fcntl.flock(self.data, fcntl.LOCK_EX | fcntl.LOCK_NB)
             fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, CLAIMS)  # there `flock` would meet LMDB's locks
         except BlockingIOError:
-            raise self._used_with_other_files() from None
+            raise self._other_files_error() from None
 
     def hold_lmdb_locks(self, *shared: int) -> None:
         """Double LMDB's two locks on its lock file, and claim the files. Call it after the first read transaction, which
@@ -111,7 +111,7 @@ class HeldFiles:
                 lock_range(self._lock, fcntl.F_RDLCK, byte, 1)
             self._claim(self.data, self._lock, *shared)
         elif HAS_SEMAPHORES:
-            self._claim_alone()  # again, because a failed attempt of LMDB to open the lock file has closed it
+            self._claim_exclusive()  # again, because a failed attempt of LMDB to open the lock file has closed it
 
     def _claim(self, *handles: int) -> None:
         """Lock, in each file, the byte that stands for the inodes of all `places`.
@@ -122,9 +122,9 @@ class HeldFiles:
         for handle in handles:
             lock_range(handle, fcntl.F_RDLCK, byte, 1)
             if _has_other_claim(handle, byte):
-                raise self._used_with_other_files()
+                raise self._other_files_error()
 
-    def _used_with_other_files(self) -> CannotOpen:
+    def _other_files_error(self) -> CannotOpen:
         return CannotOpen(
             f"{self._path} is in use by another process, and some of its files were deleted or replaced since that "
             "one opened it: try again in a second, or stop that process"
@@ -145,7 +145,7 @@ class WriterFiles(Enum):
 def writer_files(path: Path) -> WriterFiles:
     """Tell by the claims on its data file which lock files the writer of a database has."""
     with suppress(OSError), (path / DATA_FILE).open("rb") as data:
-        byte = _claim_byte(list(map(identity_at, places_of(path))))
+        byte = _claim_byte(list(map(identity_at, database_paths(path))))
         if _has_other_claim(data.fileno(), byte):
             return WriterFiles.OTHER
         if locked_by_others(data.fileno(), byte, 1):
@@ -154,7 +154,7 @@ def writer_files(path: Path) -> WriterFiles:
 
 
 def _claim_byte(identities: list[Identity]) -> int:
-    """Return the byte for these `places_of`. Processes of older releases lock the same one."""
+    """Return the byte for these `database_paths`. Processes of older releases lock the same one."""
     return CLAIMS + 1 + crc32(repr([identity and identity[1] for identity in identities]).encode())
 
 
@@ -162,8 +162,8 @@ def _has_other_claim(handle: int, byte: int) -> bool:
     return locked_by_others(handle, CLAIMS, byte - CLAIMS) or locked_by_others(handle, byte + 1, 2 * CLAIMS - byte)
 
 
-def _hold(file: Path, flags: int, until: ExitStack) -> int:
-    handle = owned(os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | flags, 0o644))
+def _hold_open(file: Path, flags: int, until: ExitStack) -> int:
+    handle = close_on_fork(os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | flags, 0o644))
     until.callback(end_ownership, handle)
     if _HAS_RANGE_LOCKS:
         until.callback(lock_range, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it

@@ -33,7 +33,7 @@ def pin(env: object, until: ExitStack) -> None:
 
 
 @contextmanager
-def beside_abandoned(path: Path) -> Iterator[None]:
+def allow_reopen_after_fork(path: Path) -> Iterator[None]:
     """Let py-lmdb, in this block, open the path even if it is `abandoned`.
 
     Raises `CannotOpen` if a version that lists its files in another way refuses."""

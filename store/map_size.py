@@ -33,7 +33,11 @@ def map_size(file_bytes: int, wanted_bytes: int | None = None) -> int:
             raise CannotOpen(
                 f"{VARIABLE} must be a number of bytes from {LEAST_BYTES} to {MOST_BYTES}, not {text!r:.40}"
             )
-    return fitting_size(file_bytes) if wanted_bytes is None else _whole(max(wanted_bytes, file_bytes + ROOM_BYTES))
+    return (
+        fitting_size(file_bytes)
+        if wanted_bytes is None
+        else _round_up_to_pages(max(wanted_bytes, file_bytes + ROOM_BYTES))
+    )
 
 
 def fitting_size(file_bytes: int) -> int:
@@ -44,8 +48,8 @@ def fitting_size(file_bytes: int) -> int:
     room = max(DEFAULT_BYTES - file_bytes, file_bytes)
     limit, _ = resource.getrlimit(resource.RLIMIT_AS)
     if limit != resource.RLIM_INFINITY:
-        room = min(room, (limit - _used_bytes() - file_bytes) // 3)
-    return _whole(file_bytes + max(room, ROOM_BYTES))
+        room = min(room, (limit - _used_address_space() - file_bytes) // 3)
+    return _round_up_to_pages(file_bytes + max(room, ROOM_BYTES))
 
 
 def reader_size(file_bytes: int) -> int:
@@ -54,15 +58,15 @@ def reader_size(file_bytes: int) -> int:
     LMDB refuses new transactions once the file has outgrown the map, and cannot resize it while one is open. If the address
     space is limited, the reader needs it as memory."""
     is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
-    return _whole(file_bytes + ROOM_BYTES) if is_limited else fitting_size(file_bytes)
+    return _round_up_to_pages(file_bytes + ROOM_BYTES) if is_limited else fitting_size(file_bytes)
 
 
-def _whole(size_bytes: int) -> int:
+def _round_up_to_pages(size_bytes: int) -> int:
     """Round up to a multiple of every size of a page."""
     return -(-size_bytes >> 16) << 16
 
 
-def _used_bytes() -> int:
+def _used_address_space() -> int:
     """Return how much of its address space this process uses; 0 on a system that does not tell."""
     with suppress(OSError):
         return int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()

@@ -87,17 +87,17 @@ class MemoryTable:
             elif before is not None:
                 del records[key]
                 removed.append(key)
-        self._drop(removed)
-        self._add(added)
+        self._remove_keys(removed)
+        self._insert_keys(added)
 
-    def _drop(self, removed: list[bytes]) -> None:
+    def _remove_keys(self, removed: list[bytes]) -> None:
         if len(removed) <= _FEW:
             for key in removed:
                 del self.keys[bisect_left(self.keys, key)]
         else:
             self.keys = [key for key in self.keys if key in self.records]
 
-    def _add(self, added: list[bytes]) -> None:
+    def _insert_keys(self, added: list[bytes]) -> None:
         if len(added) <= _FEW:
             for key in added:
                 insort(self.keys, key)
@@ -158,7 +158,7 @@ class MemoryReadTxn:
                 raise self._over.error() from None
             raise StoreError(f"no table {name!r}; there are {', '.join(sorted(self._tables))}") from None
 
-    def replaced(self, name: str, key: bytes, record: bytes | None) -> None:
+    def keep_old_record(self, name: str, key: bytes, record: bytes | None) -> None:
         """Keep the old record of a key that a commit is about to change; None if the key does not exist yet."""
         layer = self._layers.get(name)
         if layer is None:
@@ -357,7 +357,7 @@ class MemoryEngine:
             table = disk.tables[name]
             for reader in disk.readers:
                 for key in writes:
-                    reader.replaced(name, key, table.records.get(key))
+                    reader.keep_old_record(name, key, table.records.get(key))
             table.apply(writes)
         disk.last_txnid += 1
         txn.end(ENDED)

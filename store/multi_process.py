@@ -32,18 +32,18 @@ from shardkv.store.directory import (
     DATA_FILE,
     LOCK_FILE,
     SHARERS,
+    close_on_fork,
     end_ownership,
     has_sharers,
     lock_range,
     locked_by_others,
-    owned,
     share_ownership,
-    whose,
+    wrong_owner_hint,
 )
 from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
 from shardkv.store.held_files import HeldFiles
 from shardkv.store.lmdb_engine import MAX_READERS as DEFAULT_READERS
-from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _opening, is_lock_file_stale
+from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _translate_open_errors, is_lock_file_stale
 from shardkv.store.lock_file import prepare_lock_file, shrink_lock_file
 from shardkv.store.map_size import map_size
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp
@@ -85,10 +85,10 @@ def why_not_shareable(path: Path) -> str:
     if _lacks_descriptor_locks():
         return "this kernel lacks open file description locks"
     try:
-        _system()
+        _system_identity()
         kind = _file_system(next(place for place in (path, *path.parents) if place.exists()))
     except OSError as error:
-        return f"{error.filename} cannot be read{whose(error)}"
+        return f"{error.filename} cannot be read{wrong_owner_hint(error)}"
     return f"it needs a local file system, and this one is {kind}" if kind.startswith(_REMOTE) else ""
 
 
@@ -110,7 +110,7 @@ def _file_system(path: Path) -> str:
     return ""  # such as a subvolume of Btrfs
 
 
-def _system() -> str:
+def _system_identity() -> str:
     """Return a text that is equal for processes that have the same process ids, which LMDB relies on, and the same boot
     clock."""
     spaces = [Path("/proc/self/ns", name) for name in ("pid", "time")]
@@ -119,7 +119,7 @@ def _system() -> str:
 
 
 def _open_directory(path: Path) -> int:
-    return owned(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+    return close_on_fork(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
 
 @contextmanager
@@ -127,7 +127,7 @@ def write_lock(path: Path, keep_waiting: Callable[[], bool] | None) -> Iterator[
     """Hold the write lock. Raises `OSError`, or `CannotOpen` as soon as `keep_waiting` returns False. None does not wait."""
     handle = _open_directory(path)
     try:
-        if not _locked(handle, keep_waiting):
+        if not _try_write_lock(handle, keep_waiting):
             raise CannotOpen(f"{path} is locked by another process")
         yield
     finally:
@@ -135,7 +135,7 @@ def write_lock(path: Path, keep_waiting: Callable[[], bool] | None) -> Iterator[
         end_ownership(handle)
 
 
-def _locked(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
+def _try_write_lock(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
     """Take the write lock, or return False.
 
     `flock` has no timeout, and polling would starve behind busy writers. So another thread waits, with a copy of the
@@ -154,7 +154,9 @@ def _locked(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
         if keep_waiting is None:
             return False
         ended = threading.Event()
-        threading.Thread(target=wait, args=(ended, owned(os.dup(handle))), name="shardkv lock", daemon=True).start()
+        threading.Thread(
+            target=wait, args=(ended, close_on_fork(os.dup(handle))), name="shardkv lock", daemon=True
+        ).start()
         while not ended.wait(ASK_S):
             if not keep_waiting():
                 return False
@@ -199,7 +201,7 @@ class MultiProcessEngine(LmdbEngine):
             if before._pid == os.getpid():
                 raise CannotOpen(f"{path} is open in this process already")
             before._abandon()
-        with _opening(path), ExitStack() as undo:
+        with _translate_open_errors(path), ExitStack() as undo:
             if not has_sharers(path):
                 check()
             elif not (path / DATA_FILE).exists():  # LMDB would create an empty one
@@ -277,14 +279,14 @@ class MultiProcessEngine(LmdbEngine):
         looks for others, so the last one always knows. Whoever else has the write lock then is joining, or trimming too."""
         self._lmdb_locks.close()
         lock_range(self.owner, fcntl.F_UNLCK, *SHARERS)
-        if self.has_company():
+        if self.has_other_sharers():
             return
         with write_lock(self.path, None):
-            if not self.has_company():
+            if not self.has_other_sharers():
                 super()._trim_for_closing(spare_bytes)
                 if os.fstat(self.owner).st_size > _CLOSED_OWNER_BYTES:
                     os.ftruncate(self.owner, _CLOSED_OWNER_BYTES)
-                shrink_lock_file(self.path, _table_bytes(CLOSED_READERS))
+                shrink_lock_file(self.path, _reader_table_bytes(CLOSED_READERS))
 
     def _close_directory(self) -> None:
         """Close the write lock's descriptor. If a thread is using the descriptor, that thread closes it afterwards."""
@@ -293,7 +295,7 @@ class MultiProcessEngine(LmdbEngine):
             self._using_directory.release()
             end_ownership(handle)
 
-    def has_company(self) -> bool:
+    def has_other_sharers(self) -> bool:
         """Return whether there is another sharer. None joins while the caller holds the write lock."""
         return locked_by_others(self.owner, *SHARERS)
 
@@ -325,12 +327,12 @@ class MultiProcessEngine(LmdbEngine):
                 raise
         return not data
 
-    def cut_scratch(self, length: int) -> None:
+    def truncate_scratch(self, length: int) -> None:
         """Drop all after these bytes. The caller holds the write lock. Raises `OSError`."""
         os.ftruncate(self.owner, _SCRATCH + length)
 
 
-def _table_bytes(readers: int) -> int:
+def _reader_table_bytes(readers: int) -> int:
     return _READER_BYTES * (readers + 2)
 
 
@@ -340,7 +342,7 @@ def _allocate_readers(path: Path) -> int:
     prepare_lock_file(path)
     try:
         with (path / LOCK_FILE).open("r+b") as table:
-            os.posix_fallocate(table.fileno(), 0, _table_bytes(MAX_READERS))  # type: ignore[attr-defined, unused-ignore]
+            os.posix_fallocate(table.fileno(), 0, _reader_table_bytes(MAX_READERS))  # type: ignore[attr-defined, unused-ignore]
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             return DEFAULT_READERS
@@ -353,14 +355,14 @@ def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
     The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""
     if is_first:
         os.ftruncate(owner, _PID_BYTES)  # it keeps its first block, which a full disk would not give back
-        choices = {"system": _system(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
+        choices = {"system": _system_identity(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
         os.pwrite(owner, json.dumps(choices).encode().ljust(_SCRATCH - _PID_BYTES), _PID_BYTES)
     try:
         found = json.loads(os.pread(owner, _SCRATCH - _PID_BYTES, _PID_BYTES))
         system, map_bytes = found["system"], int(found["map_bytes"])
     except (ValueError, KeyError, TypeError):
         raise CannotOpen(f"{path} has an unreadable owner.lock: close the store in all processes first") from None
-    if system != _system():
+    if system != _system_identity():
         raise CannotOpen(
             f"{path} is in use in another container or on another machine: to share data there, use a cluster"
         )

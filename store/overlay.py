@@ -70,7 +70,7 @@ class Layer:
         self._fresh += new
         return sum(map(len, new)) + sum(map(len, filter(None, new.values()))) + len(new) * ENTRY_OVERHEAD_BYTES
 
-    def _ordered(self) -> list[bytes]:
+    def _sorted_keys(self) -> list[bytes]:
         ordered, fresh = self._sorted, self._fresh
         if fresh:
             if len(fresh) <= _FEW:
@@ -85,7 +85,7 @@ class Layer:
 
     def keys(self, start: bytes, stop: bytes | None) -> list[bytes]:
         """Return the keys in start <= key < stop, in order."""
-        ordered = self._ordered()
+        ordered = self._sorted_keys()
         low = bisect_left(ordered, start)
         high = len(ordered) if stop is None else bisect_left(ordered, stop)
         return ordered[low:high]
@@ -94,7 +94,7 @@ class Layer:
         """Yield all (key, value or None) with start <= key < stop, in order or in reverse.
 
         Do not write to the layer while iterating."""
-        ordered, writes = self._ordered(), self.writes
+        ordered, writes = self._sorted_keys(), self.writes
         low = bisect_left(ordered, start)
         high = len(ordered) if stop is None else bisect_left(ordered, stop)
         for place in range(high - 1, low - 1, -1) if reverse else range(low, high):
@@ -105,7 +105,7 @@ class Layer:
         """Return whether the layer has a write in start <= key < stop."""
         if not self.writes:
             return False
-        ordered = self._ordered()
+        ordered = self._sorted_keys()
         low = bisect_left(ordered, start)
         return low < len(ordered) and (stop is None or ordered[low] < stop)
 
@@ -113,7 +113,7 @@ class Layer:
 Layers = dict[str, Layer]
 
 
-def overlaid(upper: Iterator[Item], lower: Iterator[Item], *, reverse: bool) -> Iterator[Item]:
+def merge_layers(upper: Iterator[Item], lower: Iterator[Item], *, reverse: bool) -> Iterator[Item]:
     """Merge two streams, both in order or in reverse order. If both have a key, the upper one's value is used."""
     above, below = next(upper, None), next(lower, None)
     while above is not None and below is not None:
@@ -181,13 +181,13 @@ class Overlay:
         self._old_room = OLD_BYTES_MAX
         self._seen: dict[str, dict[bytes, bytes]] = {}
         self._context: AbstractContextManager[ReadTxn] | None = None
-        self._base = self._renew()
+        self._base = self._renew_read_txn()
 
-    def _renew(self) -> ReadTxn:
+    def _renew_read_txn(self) -> ReadTxn:
         """Begin a new read transaction, then end the old one."""
         context = self._engine.read()
         base = context.__enter__()
-        self._end()
+        self._end_read_txn()
         self._context = context
         self._seen = {table: {} for table in self._active}
         return base
@@ -202,7 +202,7 @@ class Overlay:
         """Whether `freeze` was called, and `flushed` was not yet."""
         return self._flushing is not None
 
-    def _no_table(self, table: str) -> StoreError:
+    def _no_table_error(self, table: str) -> StoreError:
         return StoreError(f"no table {table!r}; there are {', '.join(sorted(self._active))}")
 
     def _layers(self, table: str) -> list[Layer]:
@@ -210,7 +210,7 @@ class Overlay:
         try:
             layers = [self._active[table]]
         except KeyError:
-            raise self._no_table(table) from None
+            raise self._no_table_error(table) from None
         if self._flushing is not None:
             layers.append(self._flushing[table])
         return layers
@@ -222,7 +222,7 @@ class Overlay:
         try:
             layer = self._active[table]
         except KeyError:
-            raise self._no_table(table) from None
+            raise self._no_table_error(table) from None
         # This is the layer's own value, so it must not get into `layer.old` below.
         if key in layer.writes:
             return layer.writes[key]
@@ -255,8 +255,8 @@ class Overlay:
             return base
         pending = layers[0].items(start, stop, reverse=reverse)
         if len(layers) == 2:
-            pending = overlaid(pending, layers[1].items(start, stop, reverse=reverse), reverse=reverse)
-        return _not_deleted(overlaid(pending, iter(base), reverse=reverse))
+            pending = merge_layers(pending, layers[1].items(start, stop, reverse=reverse), reverse=reverse)
+        return _not_deleted(merge_layers(pending, iter(base), reverse=reverse))
 
     def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
         """See `ReadTxn.last`."""
@@ -275,7 +275,7 @@ class Overlay:
         try:
             self._active_bytes += self._active[table].put(key, payload)
         except KeyError:
-            raise self._no_table(table) from None
+            raise self._no_table_error(table) from None
 
     def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """See `WriteTxn._put_rows`."""
@@ -342,19 +342,19 @@ class Overlay:
         """Read the newest commit and drop the frozen writes, which must be durable now."""
         if self._flushing is None:
             raise StoreError("no flush is under way")
-        self._base = self._renew()
+        self._base = self._renew_read_txn()
         self._flushing = None
         self._flushing_bytes = 0
 
     def refresh(self) -> None:
         """Read the newest commit. After that LMDB can reuse the pages that other transactions have freed."""
-        self._base = self._renew()
+        self._base = self._renew_read_txn()
 
-    def _end(self) -> None:
+    def _end_read_txn(self) -> None:
         if self._context is not None:
             self._context.__exit__(None, None, None)
             self._context = None
 
     def close(self) -> None:
         """End the read transaction. Pending writes are lost. May be called again."""
-        self._end()
+        self._end_read_txn()

@@ -6,7 +6,7 @@ A reader with another lock file than the last writer's may also be shown the com
 without locks.
 
 LMDB overwrites no page of the newest two commits, so a meta page changes before any page that is being read. And a new writer
-writes owner.lock before it opens LMDB. Both are in a database's `mark`.
+writes owner.lock before it opens LMDB. Both are in a database's `database_fingerprint`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from shardkv.store.directory import DATA_FILE, LOCK_FILE, identity_at, mark
+from shardkv.store.directory import DATA_FILE, LOCK_FILE, database_fingerprint, identity_at
 from shardkv.store.held_files import Identity, WriterFiles, writer_files
 from shardkv.store.lmdb_engine import LmdbEngine
 
@@ -28,7 +28,7 @@ class ReadGuard:
 
     def __init__(self, path: Path, *, lock: bool) -> None:
         self.path = path
-        self._mark = mark(path)
+        self._mark = database_fingerprint(path)
         self._data, lock_file = _identity(path / DATA_FILE), _identity(path / LOCK_FILE)
         self._writer = writer_files(path) if lock else WriterFiles.UNKNOWN
         self.lock = lock and self._writer is not WriterFiles.OTHER
@@ -41,25 +41,25 @@ class ReadGuard:
             engine = open_it(self.lock)
             undo.callback(engine.close)
             # A writer has checked its own lock file, and a slow commit of it would look like a stale one.
-            if not (self.lock and self._writer is WriterFiles.UNKNOWN and _lags(engine)):
+            if not (self.lock and self._writer is WriterFiles.UNKNOWN and _lock_file_lags(engine)):
                 self._lock_file = self._lock_file or _identity(self.path / LOCK_FILE)  # the opening may have made it
                 undo.pop_all()
                 return engine
         self.lock = False
         return open_it(False)
 
-    def holds(self) -> bool:
+    def is_valid(self) -> bool:
         """Return whether all that was read until now is valid."""
-        return self._is_spared() or mark(self.path) == self._mark
+        return self._are_pages_protected() or database_fingerprint(self.path) == self._mark
 
-    def _is_spared(self) -> bool:
+    def _are_pages_protected(self) -> bool:
         if not self.lock or self._lock_file is None:
             return False
         # A data file that has left the directory gets no new writer. That is the usual case after a shrink.
         return _identity(self.path / LOCK_FILE) == self._lock_file or _identity(self.path / DATA_FILE) != self._data
 
 
-def _lags(engine: LmdbEngine) -> bool:
+def _lock_file_lags(engine: LmdbEngine) -> bool:
     """Return whether the lock file names another commit than the data file, for longer than a commit takes."""
     before = engine.last_txnid()
     for _ in range(_LAG_LOOKS):

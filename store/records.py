@@ -71,7 +71,7 @@ def open_record(table: str, key: bytes, record: bytes) -> bytes:
     payload = record[OVERHEAD_BYTES:]
     computed = crc32(payload, crc32(key, _head_crc(table, len(key))))
     if record[:OVERHEAD_BYTES] != (_VERSION + computed).to_bytes(OVERHEAD_BYTES, "big"):
-        raise _damage(table, key, record, computed)
+        raise _corruption_error(table, key, record, computed)
     return payload
 
 
@@ -91,11 +91,11 @@ def open_records(
         payload = record[OVERHEAD_BYTES:]
         computed = crc32(payload, crc32(key, head))
         if record[:OVERHEAD_BYTES] != (_VERSION + computed).to_bytes(OVERHEAD_BYTES, "big"):
-            raise _damage(table, key, record, computed)
+            raise _corruption_error(table, key, record, computed)
         yield key, payload
 
 
-def _damage(table: str, key: bytes, record: bytes, computed: int) -> CorruptRecord:
+def _corruption_error(table: str, key: bytes, record: bytes, computed: int) -> CorruptRecord:
     if len(record) < OVERHEAD_BYTES:
         return CorruptRecord(table, key, f"it has {len(record)} bytes, which is too short")
     if record[0] != RECORD_VERSION:

@@ -5,10 +5,10 @@ refilled while the disk has space. It outlives its process.
 
 Two things give space back (`LmdbEngine._trim`). A commit that outgrows the reserve makes XFS allocate up to the file's size
 again, and XFS keeps that space in a file that has a reserve. And an embedded store that is closed keeps only
-`closed_reserve`. In both cases the reserve that stays becomes a part of the file's length.
+`reserve_when_closed`. In both cases the reserve that stays becomes a part of the file's length.
 
-**The rule of this module**: a commit begins only if `Reserve.lacks` finds space for it. LMDB does not tell how many pages a
-commit will write, so that is an estimate (`_need`). A commit that fails all the same is fatal.
+**The rule of this module**: a commit begins only if `Reserve.commit_shortfall` finds space for it. LMDB does not tell
+how many pages a commit will write, so that is an estimate (`_needed_bytes`). A commit that fails all the same is fatal.
 
 Where a file system cannot allocate ahead, only its free space counts.
 """
@@ -39,7 +39,7 @@ _LEAST_SLACK_BYTES = 16 << 10
 _KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 
 
-def closed_reserve(size_bytes: int, used_bytes: int) -> int:
+def reserve_when_closed(size_bytes: int, used_bytes: int) -> int:
     """Return how much of a reserve of `size_bytes` a closed database keeps: enough for a copy of each of its pages."""
     return min(size_bytes, max(CLOSED_BYTES, used_bytes))
 
@@ -65,7 +65,7 @@ class Reserve:
     """The `size_bytes` that stay allocated for an engine that is open for writing. Any thread may call it."""
 
     def __init__(self, engine: LmdbEngine, size_bytes: int = RESERVE_BYTES, *, may_be_small: bool = False) -> None:
-        """`may_be_small` lets a database that has only its `closed_reserve` commit on a full disk."""
+        """`may_be_small` lets a database that has only its `reserve_when_closed` commit on a full disk."""
         self._engine, self._size_bytes, self._may_be_small = engine, size_bytes, may_be_small
         engine.most_spare_bytes = size_bytes
         self._file = engine.path / DATA_FILE
@@ -74,37 +74,37 @@ class Reserve:
         """How much space the file had on the disk at the last look, without a surplus that another process may give back."""
         self._low = True
         """Whether the last look could not refill the reserve."""
-        self._room()
+        self._refill()
 
-    def lacks(self, txn: WriteTxn) -> int:
+    def commit_shortfall(self, txn: WriteTxn) -> int:
         """Return how many bytes must be freed before this open transaction may commit; 0 if it may."""
         used = self._engine.used_bytes()
-        need, owned = self._need(txn, used), self._allocated - used
-        if owned >= max(need, self._size_bytes * 7 // 8) or (room := self._room()) >= need:
+        need, owned = self._needed_bytes(txn, used), self._allocated - used
+        if owned >= max(need, self._size_bytes * 7 // 8) or (room := self._refill()) >= need:
             return 0
         # Pages that a reader or the last commit holds look free too, so free pages never replace all of the room.
         info = self._engine.info()
         freed = info.free_pages * info.page_size_bytes // 2
         least = self._size_bytes // 4
         if self._may_be_small:
-            least = min(least, closed_reserve(self._size_bytes, used) * 3 // 8)
+            least = min(least, reserve_when_closed(self._size_bytes, used) * 3 // 8)
         return max(0, need - freed - room, min(need, least) - room)
 
-    def missing(self) -> int:
+    def missing_bytes(self) -> int:
         """Return how many bytes must be freed before the database takes new work, even deletes; 0 if it does.
 
         The second half of the reserve is for work that has begun, and for votes."""
-        return max(0, self._size_bytes // 2 - self._room()) if self._low else 0
+        return max(0, self._size_bytes // 2 - self._refill()) if self._low else 0
 
-    def _need(self, txn: WriteTxn, used_bytes: int) -> int:
-        new_bytes, copied_bytes = self._engine.written(txn)
+    def _needed_bytes(self, txn: WriteTxn, used_bytes: int) -> int:
+        new_bytes, copied_bytes = self._engine.estimate_write_bytes(txn)
         copied_bytes = min(copied_bytes, used_bytes, SCATTERED_BYTES)
         # A small database has few upper pages and free pages, so it needs less slack.
         return min(
             max(new_bytes, copied_bytes) + SLACK_BYTES, new_bytes + copied_bytes + _LEAST_SLACK_BYTES + used_bytes // 8
         )
 
-    def _room(self) -> int:
+    def _refill(self) -> int:
         """Refill the reserve if the disk allows it. Returns by how many bytes the file can grow."""
         try:
             used, free = self._engine.used_bytes(), disk_free(self._file)

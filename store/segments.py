@@ -59,7 +59,7 @@ class DiskFiles:
             handle = os.open(path, flags)
         except FileNotFoundError:
             for finished in (number - 2, number - 1):
-                self._release(finished)
+                self._release_page_cache(finished)
             with inheriting_owner(self._folder, path):
                 self._folder.mkdir(0o700, exist_ok=True)
                 handle = os.open(path, flags | os.O_CREAT, 0o600)
@@ -69,7 +69,7 @@ class DiskFiles:
         finally:
             os.close(handle)
 
-    def _release(self, number: int) -> None:
+    def _release_page_cache(self, number: int) -> None:
         """Start the writeback of a finished file, without waiting for it. A second call frees its page cache. Otherwise the
         kernel writes all files in one burst, and the log's syncs wait behind them."""
         if hasattr(os, "posix_fadvise"):

@@ -100,7 +100,7 @@ def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
             else:  # a copy was written over the file, so hide its names from a process that waits
                 os.pwrite(handle, os.pread(handle, _HEAD_BYTES, 0).replace(now, own), 0)
         for name in names:
-            _library().sem_unlink(name)
+            _load_libc().sem_unlink(name)
 
 
 def free_abandoned(lock_file: int) -> bool:
@@ -140,14 +140,14 @@ def _open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
 
 def _free(name: bytes) -> bool:
     """Leave a semaphore free, and return whether it had stayed taken. A running reader holds one only for a moment."""
-    with _opened(name) as semaphore:
+    with _open_semaphore(name) as semaphore:
         if semaphore is None:
             return False
         for _ in range(_TAKE_TRIES):  # macOS has neither `sem_timedwait` nor `sem_getvalue`
-            if not (is_taken := bool(_library().sem_trywait(semaphore))):
+            if not (is_taken := bool(_load_libc().sem_trywait(semaphore))):
                 break
             time.sleep(_TAKE_PAUSE_S)
-        _library().sem_post(semaphore)
+        _load_libc().sem_post(semaphore)
         return is_taken
 
 
@@ -160,18 +160,18 @@ def _ending_in(lock_file: int) -> bytes:
 def _existing_names(ending: bytes) -> list[bytes]:
     names = []
     for name in (b"/MDBr" + ending, b"/MDBw" + ending) if ending else ():
-        with _opened(name) as semaphore:
+        with _open_semaphore(name) as semaphore:
             if semaphore is not None:
                 names.append(name)
     return names
 
 
 @contextmanager
-def _opened(name: bytes) -> Iterator[int | None]:
+def _open_semaphore(name: bytes) -> Iterator[int | None]:
     import ctypes
 
     ctypes.set_errno(0)
-    semaphore = _library().sem_open(name, 0)
+    semaphore = _load_libc().sem_open(name, 0)
     # On macOS the result is a descriptor, which may be 0, or else -1. The C library of the tests' imitation fails with 0.
     if semaphore in (-1, 0) and (number := ctypes.get_errno()):
         if number in (errno.EMFILE, errno.ENFILE):  # the semaphore may well exist
@@ -181,11 +181,11 @@ def _opened(name: bytes) -> Iterator[int | None]:
     try:
         yield semaphore
     finally:
-        _library().sem_close(semaphore)
+        _load_libc().sem_close(semaphore)
 
 
 @cache
-def _library() -> Any:
+def _load_libc() -> Any:
     import ctypes  # slow to load
 
     library = ctypes.CDLL(None, use_errno=True)
@@ -245,7 +245,7 @@ def _is_made_for(name: bytes, lock_file: int) -> bool:
     initialized, so the name cannot be computed. Instead, this runs the hash forwards over the device and backwards over the
     inode, and looks for a padding that joins the two."""
     status = os.fstat(lock_file)
-    before, after = _FNV_START, _hash_in(name)
+    before, after = _FNV_START, _decode_name_hash(name)
     for byte in (status.st_dev & 0xFFFF_FFFF).to_bytes(4, sys.byteorder):
         before = (before ^ byte) * _FNV_PRIME & _MASK
     for byte in reversed(status.st_ino.to_bytes(8, sys.byteorder)):
@@ -256,7 +256,7 @@ def _is_made_for(name: bytes, lock_file: int) -> bool:
     return any(((start ^ second) * _FNV_PRIME & _MASK) >> 8 in ends for start in starts for second in range(256))
 
 
-def _hash_in(name: bytes) -> int:
+def _decode_name_hash(name: bytes) -> int:
     """Decode a name. It ends with the five lowest base-85 digits of the hash, and those of the hash's upper half."""
     number = sum(_DIGITS.find(digit) * 85**place for place, digit in enumerate(name[-10:]))
     upper, remainder = divmod(number, 85**5)

@@ -74,7 +74,7 @@ def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHR
     return disk_free_bytes < DISK_ENOUGH_BYTES and freed >= least_bytes and copy + COPY_SPARE_BYTES <= disk_free_bytes
 
 
-def shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
+def format_shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     """Tell the operator how much space must be freed, and how. Return "" if there is enough.
 
     The last of `spaces` is that of the keys. `missing_bytes` is what the writers lack for any work
@@ -125,7 +125,7 @@ def _mib_rounded_up(size_bytes: int) -> int:
 
 
 class SpaceMonitor:
-    """The monitor of the free space of one database. Call `look` every second, on the engine's thread.
+    """The monitor of the free space of one database. Call `poll` every second, on the engine's thread.
 
     Free pages inside the file count as free space, because the next commits use them.
     """
@@ -146,7 +146,7 @@ class SpaceMonitor:
         self._disk_free_bytes = disk_free_bytes
         self._alarm = False
 
-    def look(self) -> Space:
+    def poll(self) -> Space:
         """Measure the free space, and update the alarm.
 
         Raises `EngineFenced` after the engine's end, and `OSError` if the directory is gone."""

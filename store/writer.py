@@ -46,7 +46,7 @@ class CommitStalled(StoreError):
 class StallDetector:
     """The detector of a job that takes too long.
 
-    Call `look` every `look_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for a
+    Call `poll` every `look_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for a
     slow disk."""
 
     def __init__(self, limit_s: float, look_s: float) -> None:
@@ -55,8 +55,8 @@ class StallDetector:
         self._job: int | None = None
         self._waited_s = 0.0
 
-    def look(self, job: int | None) -> None:
-        """Count one look. `job` is the number of the present job, None if there is none. Raises `CommitStalled`."""
+    def poll(self, job: int | None) -> None:
+        """Count one poll. `job` is the number of the present job, None if there is none. Raises `CommitStalled`."""
         self._waited_s = self._waited_s + self._look_s if job is not None and job == self._job else 0.0
         self._job = job
         if self._waited_s >= self._limit_s:
@@ -79,9 +79,9 @@ THREAD_ONLY_S = 60.0
 THREAD_ONLY_MAX_S = 3600.0
 WAIT_S = 0.01
 """Meanwhile, the event loop waits at most this long for a short job on a fast disk."""
-LOOK_S = 0.5
+POLL_S = 0.5
 """How often the writer thread looks at the commit on the event loop's thread."""
-SPACE_LOOK_S = 0.1
+SPACE_POLL_S = 0.1
 """How often a job that waits for space looks again."""
 
 
@@ -143,7 +143,7 @@ class ThreadWriter:
         self.before_commit: Callable[[], Any] = lambda: None
         """Called before a commit stops the event loop, so that waiting output can leave first."""
         self._drainers = trio.lowlevel.ParkingLot()
-        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run_thread, name=name, daemon=True)
         self._thread.start()
 
     @property
@@ -168,7 +168,7 @@ class ThreadWriter:
 
     def missing_bytes(self) -> int:
         """See `Writer.missing_bytes`."""
-        return 0 if self._reserve is None else self._lacks_bytes or self._reserve.missing()
+        return 0 if self._reserve is None else self._lacks_bytes or self._reserve.missing_bytes()
 
     def submit(
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
@@ -205,7 +205,7 @@ class ThreadWriter:
             return self._wait_for_thread(job)
         self._inline_number = self._reported
         try:
-            result = self._do(job)
+            result = self._run_job(job)
         except _NoSpace:
             self._jobs.put(job)
             return False
@@ -215,7 +215,7 @@ class ThreadWriter:
         finally:
             self._inline_number = None
         self._done.append((job.on_done, result))
-        self._report()
+        self._report_done()
         return True
 
     def _wait_for_thread(self, job: _Job) -> bool:
@@ -227,22 +227,22 @@ class ThreadWriter:
         self._awaited = False  # before the look at `_done`: the thread changes and reads the two in the other order
         if not self._done:
             return False
-        self._report()
+        self._report_done()
         return True
 
     # --- on either thread ----------------------------------------------------------------------------------------
 
-    def _do(self, job: _Job) -> Any:
+    def _run_job(self, job: _Job) -> Any:
         begun = perf_counter()
         with self._engine.write() as txn:
             job.step.begin.reach()
             result = job.work(txn)
-            if self._reserve is not None and self._reserve.lacks(txn):
+            if self._reserve is not None and self._reserve.commit_shortfall(txn):
                 begun += self._wait_for_space(self._reserve, txn)
             job.step.commit.reach()
         job.step.done.reach()
         if job.short:
-            self._learn(perf_counter() - begun)
+            self._record_commit_time(perf_counter() - begun)
         return result
 
     def _wait_for_space(self, reserve: Reserve, txn: WriteTxn) -> float:
@@ -250,16 +250,16 @@ class ThreadWriter:
         if threading.current_thread() is not self._thread:
             raise _NoSpace
         begun = perf_counter()
-        while lacks_bytes := reserve.lacks(txn):
+        while lacks_bytes := reserve.commit_shortfall(txn):
             self._lacks_bytes, self._looks = lacks_bytes, self._looks + 1
             self._call_soon(self._drainers.unpark_all)
-            sleep(SPACE_LOOK_S)
+            sleep(SPACE_POLL_S)
             if self._closing or self._fenced:
                 raise _NoSpace
         self._lacks_bytes = 0
         return perf_counter() - begun
 
-    def _learn(self, took_s: float) -> None:
+    def _record_commit_time(self, took_s: float) -> None:
         self.commit_s += (took_s - self.commit_s) / MEMORY
         if took_s > SLOW_COMMIT_S:
             self._thread_only_until = perf_counter() + self._thread_only_s
@@ -267,10 +267,10 @@ class ThreadWriter:
 
     # --- on the thread -------------------------------------------------------------------------------------------
 
-    def _work(self) -> None:
-        while (job := self._next()) is not None and not (self._closing or self._fenced):
+    def _run_thread(self) -> None:
+        while (job := self._next_job()) is not None and not (self._closing or self._fenced):
             try:
-                result = self._do(job)
+                result = self._run_job(job)
             except _NoSpace:
                 return
             except BaseException as error:  # noqa: BLE001  # tidy: whatever stops a commit is fatal to the peer
@@ -279,20 +279,20 @@ class ThreadWriter:
             self._done.append((job.on_done, result))
             if self._awaited:
                 self._ended.put(None)
-            elif not self._call_soon(self._report_guarded):
+            elif not self._call_soon(self._report_done_guarded):
                 return
 
-    def _next(self) -> _Job | None:
+    def _next_job(self) -> _Job | None:
         """Wait for the next job. Meanwhile, watch the commit on the event loop's thread."""
         if self._stall_s is None:
             return self._jobs.get()
-        patience = StallDetector(self._stall_s, LOOK_S)
+        patience = StallDetector(self._stall_s, POLL_S)
         while True:
             try:
-                return self._jobs.get(timeout=LOOK_S)
+                return self._jobs.get(timeout=POLL_S)
             except queue.Empty:
                 try:
-                    patience.look(self._inline_number)
+                    patience.poll(self._inline_number)
                 except CommitStalled as error:
                     self._on_fatal(error)
                     return None
@@ -307,7 +307,7 @@ class ThreadWriter:
 
     # --- on the loop ---------------------------------------------------------------------------------------------
 
-    def _report(self) -> None:
+    def _report_done(self) -> None:
         while self._done and not (self._fenced or self._closing):
             on_done, result = self._done.popleft()
             self._submitted.popleft()
@@ -316,16 +316,16 @@ class ThreadWriter:
                 self._drainers.unpark_all()
             on_done(result)
 
-    def _report_guarded(self) -> None:
-        """Run `_report` outside of any task. There Trio would take an exception for a bug of its own, and hide it."""
+    def _report_done_guarded(self) -> None:
+        """Run `_report_done` outside of any task. There Trio would take an exception for a bug of its own, and hide it."""
         try:
-            self._report()
+            self._report_done()
         except Exception as error:  # noqa: BLE001  # tidy: the peer's state may be half changed, so this is fatal
             self.fence()
             self._on_fatal(error)
 
     def _fail(self, error: BaseException) -> None:
-        self._report_guarded()
+        self._report_done_guarded()
         if self._fenced:
             return  # the peer is ending already, and the job may have failed because of that
         self.fence()

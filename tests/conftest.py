@@ -18,7 +18,7 @@ from shardkv.compiled import libraries
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import PORTS_VARIABLE
-from shardkv.tools.pytest_plugin.items import half_of
+from shardkv.tools.pytest_plugin.items import real_or_sim_case
 from shardkv.tools.pytest_plugin.sweep import SUMMARY
 from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
@@ -110,7 +110,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         fixtures = getattr(item, "fixturenames", ())
         if SLOW_FIXTURES.intersection(fixtures):
             item.add_marker(pytest.mark.slow)
-        if "used_disks" in fixtures or half_of(item).kind == "real":
+        if "used_disks" in fixtures or real_or_sim_case(item).kind == "real":
             item.add_marker(pytest.mark.process)
         if item.get_closest_marker("virtual") and not any(map(item.get_closest_marker, ("process", "system"))):
             assert "cluster_directory" not in fixtures, f"{item.nodeid} starts real peers, so it cannot be `virtual`"
@@ -149,15 +149,15 @@ class ForkedPrograms:
     """Lets the commands and peers that tests start be forks of one process: see `tests.support.forks`."""
 
     def __init__(self) -> None:
-        from tests.support.forks import OF_TESTS, Forks
+        from tests.support.forks import OF_TESTS, PopenForker
 
-        self.forks = Forks(OF_TESTS)
+        self.forks = PopenForker(OF_TESTS)
         self.forks.install()
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
         self.forks.enabled = not item.get_closest_marker("real_starts")
-        self.forks.follow_changes()
+        self.forks.reset_baseline()
 
     def pytest_unconfigure(self) -> None:
         self.forks.enabled = False

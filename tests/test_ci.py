@@ -16,7 +16,7 @@ import pytest
 from _pytest.mark.expression import Expression
 
 from shardkv.tools.cluster.processes import PORTS, PORTS_VARIABLE, ROOT, free_ports
-from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.parameters import draw_parameters
 
 MAKE = """#!/bin/sh
 echo "$@" >>calls
@@ -78,7 +78,7 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
 
 def test_half_of_the_seeds_run_the_real_peer() -> None:
     first, count = map(int, re.findall(r"FIRST_SEED=(\d+) SEEDS=(\d+)", (ROOT / ".ci/run").read_text())[0])
-    assert sorted(draw(seed).tcp for seed in range(first, first + count)) == [False] * 5 + [True] * 5
+    assert sorted(draw_parameters(seed).tcp for seed in range(first, first + count)) == [False] * 5 + [True] * 5
 
 
 @pytest.mark.medium

@@ -22,7 +22,7 @@ NOTHING_LOST = """
 import shardkv
 from pathlib import Path
 from typing import get_args
-from shardkv import protocol
+from shardkv.wire import protocol
 assert Path(shardkv.__file__).is_relative_to(Path.cwd())
 assert set(get_args(protocol.Step)) == set(protocol.STEPS), "Step and STEPS differ"
 """

@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.cluster.processes import child_environment, open_process
-from tests.support.clusters import running
+from shardkv.tools.cluster.processes import child_environment, open_pidfd
+from tests.support.clusters import running_cluster
 from tests.support.forks import ROOT, SCRIPT
-from tests.support.pages import Shell, words_of
+from tests.support.pages import Shell, argv_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux("/proc")]
 
@@ -85,7 +85,7 @@ def test_a_marked_test_gets_real_starts(tmp_path):
 
 @pytest.mark.process
 async def test_a_restarted_peer_is_a_fork_with_an_exit_code(tmp_path):
-    async with running(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
+    async with running_cluster(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
         await cluster.kill("server-1-0")
         await cluster.start("server-1-0")
         peer = cluster.process("server-1-0")
@@ -109,7 +109,7 @@ def test_a_forked_command_forks_its_peers_and_they_outlive_it(tmp_path):
 
 @pytest.mark.parametrize("rest", ["$HOME", '"$HOME"', "*", "~", "a; b", "a > b", "a # b", "a\\ b", "{a,b}", "`a`"])
 def test_a_line_that_needs_a_shell_gets_one(rest):
-    assert words_of(f"shardkv get {rest}")[0] == "bash"
+    assert argv_for(f"shardkv get {rest}")[0] == "bash"
 
 
 INNER = """
@@ -135,7 +135,7 @@ async def test_the_preloaded_process_ends_with_pytest(end, tmp_path):
     with os.fdopen(held), os.fdopen(holding, "w"), subprocess.Popen(command, **options) as inner:
         preloaded = int(inner.stdout.readline())
         assert is_fork(preloaded)
-        with os.fdopen(open_process(preloaded)) as ended, trio.fail_after(120):
+        with os.fdopen(open_pidfd(preloaded)) as ended, trio.fail_after(120):
             if end == "passes":
                 inner.stdin.close()
                 assert inner.wait() == 0 and not Path(f"/proc/{preloaded}").exists()

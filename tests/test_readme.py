@@ -13,7 +13,7 @@ import pytest
 from tests.measure import demo_picture
 from tests.mutants.recovery import failure_with
 from tests.mutants.recovery_bugs import RESTART_BUGS
-from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, typed
+from tests.support.pages import ROOT, SAVED, Shell, code_blocks, commands, typed_commands
 from tests.support.samples import RUN, assert_is_excerpt
 from tests.tools.installed import copy_without_links
 
@@ -38,7 +38,7 @@ def shell_in(folder: Path) -> Shell:
 @pytest.mark.system  # several real processes, for ten seconds
 def test_what_the_readme_says_works(tmp_path: Path) -> None:
     page = (ROOT / "README.md").read_text()
-    lines = typed(page)
+    lines = typed_commands(page)
     made = [line for line in lines if line.startswith("make ")]
     targets = (ROOT / "Makefile").read_text()
     assert made and all(f"\n{line.split()[1]}:" in targets for line in made)  # run by .ci/run and test_setup
@@ -50,7 +50,7 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
         (tmp_path / name).write_text(text)
     try:
         printed = "".join(shell.run(line, code=int("verdict.html" in line or "test_orders" in line)) for line in lines)
-        for sample in blocks(page, "text"):
+        for sample in code_blocks(page, "text"):
             assert_is_excerpt(sample, printed, RUN)
         assert "server-1-2" in (tmp_path / "verdict.html").read_text()
     finally:
@@ -108,7 +108,7 @@ def test_it_leads_from_an_empty_folder_to_the_demo_and_its_examples(tmp_path: Pa
     (folder := tmp_path / "mine").mkdir()
     shell = shell_in(folder)
     shell.environment.pop("PYTHONPATH", None)
-    (block,) = blocks(page, "console")
+    (block,) = code_blocks(page, "console")
     make, activate, *lines = commands(block)
     shell.run(make)
     for name, text in SAVED.findall(page):

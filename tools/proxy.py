@@ -142,7 +142,7 @@ class Handshake:
     def __init__(self) -> None:
         self.frames = 1
 
-    def look_at(self, answer: bytes) -> None:
+    def observe_server_frame(self, answer: bytes) -> None:
         """The server has sent this frame."""
         with suppress(FrameError):
             self.frames += decode_welcome(answer).answer is Answer.PROVE
@@ -182,7 +182,7 @@ class Flow:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._deliver)
             with suppress(trio.BrokenResourceError):
-                await self._take()
+                await self._read_source()
             self._ended = True
             self._wake()
 
@@ -190,7 +190,7 @@ class Flow:
         self._moved.set()
         self._moved = trio.Event()
 
-    async def _take(self) -> None:
+    async def _read_source(self) -> None:
         deframer = Deframer(MAX_FRAME_BYTES)
         link = self._link
         greetings = 0
@@ -200,15 +200,15 @@ class Flow:
                     await link.wait_open()
                     greetings += 1
                     if self._answers and greetings == 1:
-                        self._handshake.look_at(body)
+                        self._handshake.observe_server_frame(body)
                 elif link.conditions.drops(link.rng):
                     link.dropped += 1
                     continue
-                self._send_off(len(body).to_bytes(4, "big") + body)
+                self._schedule_frame(len(body).to_bytes(4, "big") + body)
             while self.size_bytes > TRAVELLING_BYTES_MAX:
                 await self._moved.wait()
 
-    def _send_off(self, frame: bytes, *, resent: bool = False, ordered: bool = False) -> None:
+    def _schedule_frame(self, frame: bytes, *, resent: bool = False, ordered: bool = False) -> None:
         conditions = self._link.conditions
         at = trio.current_time() + conditions.takes_s(self._link.rng) + (RESENT_S if resent else 0.0)
         if ordered or not conditions.reordered:
@@ -225,7 +225,7 @@ class Flow:
             while self._travelling and self._travelling[0][0] <= now:
                 due.append(heapq.heappop(self._travelling)[2])
             if due:
-                await self._arrive(due)
+                await self._write_to_target(due)
             elif self._travelling:
                 with trio.move_on_at(self._travelling[0][0]):
                     await self._moved.wait()
@@ -234,7 +234,7 @@ class Flow:
             else:
                 await self._moved.wait()
 
-    async def _arrive(self, frames: list[bytes]) -> None:
+    async def _write_to_target(self, frames: list[bytes]) -> None:
         """Deliver frames. If the link was cut meanwhile, they are lost, except the handshake. A connection that swallows
         loses all."""
         link = self._link
@@ -252,15 +252,15 @@ class Flow:
 class ByteFlow(Flow):
     """The same for plain bytes."""
 
-    async def _take(self) -> None:
+    async def _read_source(self) -> None:
         link = self._link
         while data := await self._source.receive_some(RECEIVE_BYTES):
             lost = link.conditions.loss > 0 and link.rng.random() < link.conditions.loss
-            self._send_off(bytes(data), resent=lost, ordered=True)
+            self._schedule_frame(bytes(data), resent=lost, ordered=True)
             while self.size_bytes > TRAVELLING_BYTES_MAX:
                 await self._moved.wait()
 
-    async def _arrive(self, frames: list[bytes]) -> None:
+    async def _write_to_target(self, frames: list[bytes]) -> None:
         await self._link.carry(b"".join(frames), self._target)
         self._link.passed += len(frames)
         self.size_bytes -= sum(map(len, frames))
@@ -319,7 +319,7 @@ class Proxy:
             if target != host and address not in routes:
                 listeners = await trio.open_tcp_listeners(0, host=HOST)
                 routes[address] = f"{HOST}:{listeners[0].socket.getsockname()[1]}"
-                handler = partial(self._connection, host, target, address, _carry)
+                handler = partial(self._serve_connection, host, target, address, _relay_frames)
                 self._nursery.start_soon(trio.serve_listeners, handler, listeners)
         return dict(routes)
 
@@ -330,7 +330,7 @@ class Proxy:
         listeners = await trio.open_tcp_listeners(0, host=HOST)
 
         async def serve(near: trio.SocketStream) -> None:
-            await self._connection(caller(near), host, f"{HOST}:{port}", _carry_bytes, near)
+            await self._serve_connection(caller(near), host, f"{HOST}:{port}", _relay_bytes, near)
 
         self._nursery.start_soon(trio.serve_listeners, serve, listeners)
         return int(listeners[0].socket.getsockname()[1])
@@ -390,7 +390,9 @@ class Proxy:
 
     # --- connections -------------------------------------------------------------------------------------------------
 
-    async def _connection(self, source: str, target: str, address: str, carry: Carry, near: trio.SocketStream) -> None:
+    async def _serve_connection(
+        self, source: str, target: str, address: str, carry: Carry, near: trio.SocketStream
+    ) -> None:
         """Serve one connection that `source` has made to a port for `target`, which listens at `address`."""
         scopes = self._scopes.setdefault((source, target), set())
         there, back = self.link(source, target), self.link(target, source)
@@ -417,7 +419,7 @@ async def _dial(address: str) -> trio.SocketStream | None:
     return None
 
 
-async def _carry(there: ProxyLink, back: ProxyLink, near: trio.SocketStream, far: trio.SocketStream) -> None:
+async def _relay_frames(there: ProxyLink, back: ProxyLink, near: trio.SocketStream, far: trio.SocketStream) -> None:
     """Carry frames both ways until one side ends the connection and the other one can notice it."""
     async with trio.open_nursery() as nursery:
         handshake = Handshake()
@@ -435,7 +437,7 @@ async def _carry(there: ProxyLink, back: ProxyLink, near: trio.SocketStream, far
         await flow(back, there, far, near)
 
 
-async def _carry_bytes(there: ProxyLink, back: ProxyLink, near: trio.SocketStream, far: trio.SocketStream) -> None:
+async def _relay_bytes(there: ProxyLink, back: ProxyLink, near: trio.SocketStream, far: trio.SocketStream) -> None:
     """Carry bytes both ways. One side may end its direction, and still receive."""
     async with trio.open_nursery() as nursery:
 

@@ -50,7 +50,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import leaves
-from shardkv.peer.first_format import old_data_elsewhere
+from shardkv.peer.first_format import old_directory_advice
 from shardkv.peer.output import run_with_queued_output, wait_for_output
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
@@ -58,7 +58,7 @@ from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner
 from shardkv.systems import end_on_sigint, end_on_sigterm, raise_on_sigint
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
-from shardkv.tools.cluster.files.toml_file import SettingsError, exposure
+from shardkv.tools.cluster.files.toml_file import SettingsError, permission_warning
 
 if TYPE_CHECKING:
     import trio
@@ -142,7 +142,7 @@ class EventWriter:
         now = time.time()
         if self.as_json:
             stamped = {"time": int(now * 1000), "monotonic": time.monotonic(), "name": self.name, **event}
-            line = json.dumps(stamped, default=_plain, separators=(",", ":"))
+            line = json.dumps(stamped, default=_json_default, separators=(",", ":"))
         else:
             line = f"{time.strftime('%H:%M:%S', time.localtime(now))}.{int(now * 1000) % 1000:03} {event_text(event)}"
         return f"{line}\n"
@@ -163,21 +163,21 @@ def _error_line(text: str) -> str:
 def event_text(event: dict[str, Any]) -> str:
     """An event as text for people."""
     rest = {key: value for key, value in event.items() if key not in ("event", "text")}
-    told = [f"{key} {_short(value)}" for key, value in rest.items() if value is not None]
+    told = [f"{key} {_format_value(value)}" for key, value in rest.items() if value is not None]
     words = [str(event.get("event", "?")), *([str(event["text"])] if "text" in event else []), *told]
     return words[0] + (": " + ", ".join(words[1:]) if len(words) > 1 else "")
 
 
-def _short(value: Any) -> str:
+def _format_value(value: Any) -> str:
     match value:
         case [int() as term, int() as index]:
             return f"{term}:{index}"
         case dict() | list():
-            return json.dumps(value, default=_plain)
+            return json.dumps(value, default=_json_default)
     return str(value)
 
 
-def _plain(value: Any) -> Any:
+def _json_default(value: Any) -> Any:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
@@ -199,13 +199,13 @@ def serve(
     """
     report = EventWriter(as_json, file.stem if isinstance(file, Path) else "")
     run = partial(_check_and_serve, file, report, new, failpoints, host)
-    with _signals_of_a_peer():
+    with _peer_signal_handlers():
         return run_with_queued_output(run, lambda text: report.line({"event": "trouble", "text": text}), _error_line)
 
 
 @contextmanager
-def _signals_of_a_peer() -> Iterator[None]:
-    """Let SIGINT end the process at once, as SIGTERM does, while `_until_told` does not receive them.
+def _peer_signal_handlers() -> Iterator[None]:
+    """Let SIGINT end the process at once, as SIGTERM does, while `_run_until_signal` does not receive them.
 
     Ignore SIGHUP, unless the process has a terminal that could hang up. Otherwise the signal comes from a hook that means
     "reload", and systemd would take the peer's death for a clean exit."""
@@ -228,7 +228,7 @@ def _check_and_serve(
     if failpoints is None:
         failpoints = os.environ.get("SHARDKV_FAILPOINTS")
     try:
-        settings, warnings = _read(file)
+        settings, warnings = _load_settings(file)
         settings = replace(
             settings, view_command=VIEW_COMMAND, export_command=EXPORT_COMMAND, failpoints=failpoints is not None
         )
@@ -238,16 +238,18 @@ def _check_and_serve(
     except (SettingsError, OSError, ValueError) as error:
         return report.fail(str(error), USAGE)
     report.name = settings.name
-    if isinstance(file, Path) and (old := old_data_elsewhere(file, settings.name, settings.directory)):
+    if isinstance(file, Path) and (old := old_directory_advice(file, settings.name, settings.directory)):
         return report.fail(f"{settings.name}: {old}", STORAGE)
     if failpoints is not None and not is_loopback(settings.listen[0]):
         return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", USAGE)
     insecure = INSECURE if settings.encrypt is False and not is_loopback(settings.listen[0]) else ""
     warnings = [text for text in (*warnings, insecure) if text]
-    return _serve(settings, report, file if isinstance(file, Path) else None, new, failpoints, host or _host, warnings)
+    return _serve(
+        settings, report, file if isinstance(file, Path) else None, new, failpoints, host or _peer_kind, warnings
+    )
 
 
-def _read(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
+def _load_settings(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
     """The settings, and warnings about them."""
     if not isinstance(file, Path):
         from shardkv.tools.cluster.files.peer_options import read_options
@@ -255,7 +257,7 @@ def _read(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
         return read_options(file, os.environ, os.uname().nodename)
     settings = read_settings(file)
     refuse_other_shards(file, settings)
-    return settings, [exposure(file)]
+    return settings, [permission_warning(file)]
 
 
 def _serve(
@@ -276,7 +278,7 @@ def _serve(
     from shardkv.tools.cluster.cut_file import obey_cuts
     from shardkv.tools.testkit.audit.processes import audit_if_asked
 
-    if failpoints is not None and (wrong := _arm(failpoints, report)):
+    if failpoints is not None and (wrong := _arm_failpoints(failpoints, report)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
     if failpoints is not None:
         warnings = [*warnings, f"{HAS_FAILPOINTS}; set now: {failpoints or 'none'}"]
@@ -297,7 +299,7 @@ def _serve(
     try:
         if new and file is not None:
             _create_first_disk(settings, create)
-        trio.run(_until_told, partial(_start, run, file), settings, report)
+        trio.run(_run_until_signal, partial(_start, run, file), settings, report)
     except* StoreError as group:
         code = report.fail(f"{settings.name}: {leaves(group)[0]}", STORAGE)
     except* OSError as group:
@@ -316,7 +318,12 @@ async def _start(
     from shardkv.peer.put_back import put_back
     from shardkv.peer.rescue import rescuing_after_errors
     from shardkv.peer.rescue_marker import consume_marker
-    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty, require_database, sole_process
+    from shardkv.tools.cluster.files.peer_directory import (
+        is_empty,
+        require_database,
+        single_process_lock,
+        with_disk_incarnation,
+    )
 
     # 1. An empty directory may be a lost disk, which knew the peer's votes. So the peer never just makes a new one: with a
     #    settings file the operator decides (`--new`, `peer replace`), and without one the peer's group does.
@@ -329,7 +336,7 @@ async def _start(
             on_event({"event": "stopped"})
             return
 
-    with sole_process(settings.directory):
+    with single_process_lock(settings.directory):
         # 2. If the last process has rescued its deleted files, that copy is the disk. From here on it would be stale.
         if done := put_back(settings.directory):
             on_event({"event": "repaired", "text": done})
@@ -337,7 +344,7 @@ async def _start(
         consume_marker(settings.directory)
 
         # 3. The disk must not be one that the group has replaced. It may be newer than the settings.
-        on_disk = as_on_disk(settings)
+        on_disk = with_disk_incarnation(settings)
 
         if settings.found:
             on_event({"event": "trouble", "text": STILL_FOUNDS})
@@ -374,12 +381,12 @@ def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], 
     create(settings)
 
 
-def _arm(failpoints: str, report: EventWriter) -> str:
+def _arm_failpoints(failpoints: str, report: EventWriter) -> str:
     """Set the failpoints. Returns what is wrong, or ""."""
-    from shardkv.store.failpoints import LAST_WORDS, BadFailpoint, arm
+    from shardkv.store.failpoints import EXIT_HOOKS, BadFailpoint, arm
     from shardkv.tools.legacy.names import failpoint_setting
 
-    LAST_WORDS[:] = [lambda point: report({"event": "failpoint", "point": point}), lambda point: wait_for_output()]
+    EXIT_HOOKS[:] = [lambda point: report({"event": "failpoint", "point": point}), lambda point: wait_for_output()]
     try:
         for one in filter(None, failpoints.split(",")):
             arm(failpoint_setting(one))
@@ -388,19 +395,19 @@ def _arm(failpoints: str, report: EventWriter) -> str:
     return ""
 
 
-def _host(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], None]]:
+def _peer_kind(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], None]]:
     """How to run a peer of these settings, and how to create its directory."""
     if settings.gid == 0:
         from shardkv.ctrler.service import create_controller, run_controller
 
-        return run_controller, partial(_create, create_controller)
+        return run_controller, partial(_create_directory, create_controller)
     from shardkv.peer.host import run_peer
     from shardkv.peer.raft_replica import create_peer
 
-    return run_peer, partial(_create, create_peer)
+    return run_peer, partial(_create_directory, create_peer)
 
 
-def _create(create: Callable[..., None], settings: PeerSettings) -> None:
+def _create_directory(create: Callable[..., None], settings: PeerSettings) -> None:
     """The first peers of a group form it together. One that was added asks its group."""
     if not settings.added:
         create(settings, forming=True)
@@ -416,7 +423,7 @@ def _create(create: Callable[..., None], settings: PeerSettings) -> None:
     create(admitted, recover_to=at)
 
 
-async def _until_told(run: RunPeer, settings: PeerSettings, report: EventWriter) -> None:
+async def _run_until_signal(run: RunPeer, settings: PeerSettings, report: EventWriter) -> None:
     """Run the peer. The first signal asks it to end, the second ends it at once."""
     import trio
 
@@ -464,7 +471,7 @@ def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> in
         return USAGE
     for word in words:
         if word.startswith("--pid-fd="):
-            _hold(int(word.partition("=")[2]))
+            _write_own_pid(int(word.partition("=")[2]))
     failpoints = next((word.partition("=")[2] for word in words if word.partition("=")[0] == "--failpoints"), None)
     return serve(Path(files[0]), as_json="--json" in words, new="--new" in words, failpoints=failpoints, host=host)
 
@@ -472,7 +479,7 @@ def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> in
 _OPTIONS = ("--json", "--new", "--failpoints", "--pid-fd")
 
 
-def _hold(descriptor: int) -> None:
+def _write_own_pid(descriptor: int) -> None:
     """Write this process's id into the locked pid file that it inherited. The launcher does this too, but may be
     killed before."""
     from shardkv.tools.cluster.processes import write_pid

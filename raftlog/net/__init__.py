@@ -7,26 +7,26 @@ A *sign of life* is a reply to no request, by which a caller tells a slow connec
 
 Both sides use these modules:
 
-    base               defines the interface and its errors. The simulator implements it too. Begin to read here
-    address            parses and writes `host:port`
-    frames             encodes handshakes, messages, requests and replies, without I/O
-    access             defines tokens, roles and their proofs, without I/O
-    tls                encrypts a connection, and loads certificates
-    life               defines the signs of life, and notices their absence
-    tcp_link           dials, sets socket options, and queues what waits to be sent
+    base                 defines the interface and its errors. The simulator implements it too. Begin to read here
+    address              parses and writes `host:port`
+    frames               encodes handshakes, messages, requests and replies, without I/O
+    access               defines tokens, roles and their proofs, without I/O
+    tls                  encrypts a connection, and loads certificates
+    keepalive            defines the signs of life, and notices their absence
+    tcp_link             dials, sets socket options, and queues what waits to be sent
 
 The caller's side:
 
-    tcp_client         keeps the connections to other peers, and makes calls
-    tcp_shared         lends a client's connections to other threads
-    resolver           looks up host names, and remembers the answers
+    tcp_client           keeps the connections to other peers, and makes calls
+    tcp_shared           lends a client's connections to other threads
+    resolver             looks up host names, and remembers the answers
 
 The server's side:
 
-    tcp_server         runs a peer's port
-    server_limits      defines its limits
-    newcomers          limits the connections that have not proved a token yet
-    server_handshake   answers a handshake, and checks the proof
-    admission          decides which clients get a place at a full port
-    client_connection  tracks a client's open requests, its unsent replies, and the quota of its token
+    tcp_server           runs a peer's port
+    server_limits        defines its limits
+    pending_connections  limits the connections that have not proved a token yet
+    server_handshake     answers a handshake, and checks the proof
+    admission            decides which clients get a place at a full port
+    client_connection    tracks a client's open requests, its unsent replies, and the quota of its token
 """

@@ -17,7 +17,7 @@ from shardkv.raftlog.net.frames import Hello
 from shardkv.raftlog.net.server_limits import ServerLimits
 
 
-def _client_of(hello: Hello) -> tuple[bytes, int | None, bytes]:
+def _client_key(hello: Hello) -> tuple[bytes, int | None, bytes]:
     return hello.token, hello.gid, hello.client
 
 
@@ -34,18 +34,18 @@ class Admission:
         """Close spare connections until this caller has a place. Returns why it has none, or ""."""
         while True:
             reason, rivals = self._limit_reached(hello, role)
-            if not reason or (hello.client and any(_client_of(one.hello) == _client_of(hello) for one in rivals)):
+            if not reason or (hello.client and any(_client_key(one.hello) == _client_key(hello) for one in rivals)):
                 return reason
-            if (spare := _spare(rivals)) is None:
+            if (spare := _idlest_spare_connection(rivals)) is None:
                 self._refused[hello.token] = hello, role
                 return reason
             spare.close_spare()
 
-    def refusing(self) -> str:
+    def current_refusal(self) -> str:
         """Say why a client that was refused would be refused again now; "" if none would."""
         for token, caller in list(self._refused.items()):
             reason, rivals = self._limit_reached(*caller)
-            if reason and _spare(rivals) is None:
+            if reason and _idlest_spare_connection(rivals) is None:
                 return reason
             del self._refused[token]
         return ""
@@ -75,8 +75,8 @@ class Admission:
         return "", clients
 
 
-def _spare(connections: list[ClientConnection]) -> ClientConnection | None:
+def _idlest_spare_connection(connections: list[ClientConnection]) -> ClientConnection | None:
     """Return the spare connection that has been idle for the longest time."""
-    counts = Counter(_client_of(one.hello) for one in connections if one.hello.client)
-    idle = (one for one in connections if counts[_client_of(one.hello)] > 1 and one.is_idle)
+    counts = Counter(_client_key(one.hello) for one in connections if one.hello.client)
+    idle = (one for one in connections if counts[_client_key(one.hello)] > 1 and one.is_idle)
     return min(idle, key=lambda one: one.heard_at, default=None)

@@ -32,7 +32,7 @@ class CallFailed(NetworkError):
         self.sent = sent
 
 
-class StillOut(CallFailed):
+class ReplyPending(CallFailed):
     """A call that was made with `keep` has no reply yet, and the request is still out: `reply(timeout_s)` waits on for it,
     and then raises `CallFailed`. It must be called, or the client keeps the request in mind."""
 
@@ -167,13 +167,13 @@ class RpcClient(Protocol):
     ) -> Any:
         """Send a request, and return its reply's body. `gid` is the group that is meant; without it a server answers only
         calls about itself. Raises `CallFailed`, and `WrongServer` if another cluster's or group's server is there.
-        Cancellable at any time; the request may then still take effect. With `keep` a time-out raises `StillOut`. The
+        Cancellable at any time; the request may then still take effect. With `keep` a time-out raises `ReplyPending`. The
         time-out is for silence: it begins again while bytes move for which the call may be waiting."""
         ...
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run a task beside the calls, until the client is closed. Does nothing if the client is closed already. The task
-        should give its errors to whoever waits for it. If it raises, only this task ends (`contained`)."""
+        should give its errors to whoever waits for it. If it raises, only this task ends (`run_reporting_errors`)."""
         ...
 
 
@@ -184,7 +184,7 @@ def report(what: str, error: BaseException) -> None:
     logging.getLogger("shardkv").error("shardkv: %s", what, exc_info=error)
 
 
-async def contained(work: Callable[[], Awaitable[None]]) -> None:
+async def run_reporting_errors(work: Callable[[], Awaitable[None]]) -> None:
     """Run `work`, and report its error instead of raising it. In a nursery it would end the client."""
     try:
         await work()

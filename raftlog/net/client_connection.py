@@ -17,9 +17,9 @@ from shardkv.raftlog.net.frames import (
     Hello,
     encode_reply,
 )
-from shardkv.raftlog.net.keepalive import Arrivals
+from shardkv.raftlog.net.keepalive import SlowArrivalTimer
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.net.tcp_link import Outbox, Troubles
+from shardkv.raftlog.net.tcp_link import Outbox, ProblemRateLimiter
 from shardkv.raftlog.net.tls import Stream
 
 PAUSE_S = 0.1
@@ -120,7 +120,7 @@ class ClientConnection:
         hello: Hello,
         role: Role,
         limits: ServerLimits,
-        troubles: Troubles,
+        troubles: ProblemRateLimiter,
         counts: PortCounts,
         scope: trio.CancelScope,
         answered: Callable[[ClientConnection, int], None],
@@ -136,7 +136,7 @@ class ClientConnection:
         self.outstanding = 0
         self.outstanding_bytes = 0
         self.resting = 0
-        self.arrivals = Arrivals() if hello.signs else None
+        self.arrivals = SlowArrivalTimer() if hello.signs else None
         """None if it has not asked for signs of life."""
         self.queued = False
         """Whether the client has sent something that waits for its token's turn."""
@@ -155,7 +155,7 @@ class ClientConnection:
         self._answered = answered
         self._moved = trio.Event()
 
-    def take(self, count: int, size: int) -> None:
+    def count_requests(self, count: int, size: int) -> None:
         """Count requests that arrived. With negative numbers: that were answered."""
         self.outstanding += count
         self.outstanding_bytes += size
@@ -169,7 +169,7 @@ class ClientConnection:
         the connection is closed, so that the call fails instead of waiting for ever."""
         if self._left:
             return
-        self.take(-1, -size)
+        self.count_requests(-1, -size)
         self._moved.set()
         try:
             if not self.closed and self._send(encode_reply(number, body), size):
@@ -177,7 +177,7 @@ class ClientConnection:
         except CodecError as error:
             self.cut(f"a reply can't be sent: {error}")
 
-    def say(self, sign: bytes) -> None:
+    def send_keepalive(self, sign: bytes) -> None:
         """Give a sign of life."""
         if not self.closed:
             self._send(sign, 0)
@@ -185,7 +185,7 @@ class ClientConnection:
     def _send(self, data: bytes, size: int) -> bool:
         """Queue a reply. If that is impossible, close the connection and return False."""
         self._piled_bytes = self._piled_bytes + len(data) if self.outbox.size_bytes and self.full else 0
-        if self._piled_bytes > PILED_BYTES and self._token_keeps_too_much():
+        if self._piled_bytes > PILED_BYTES and self._token_has_excess_unread():
             self.cut("too many replies are unread, and its token has the most", about="unread")
             return False
         if not self.outbox.put(data):
@@ -194,7 +194,7 @@ class ClientConnection:
         self._answered(self, size)
         return True
 
-    def _token_keeps_too_much(self) -> bool:
+    def _token_has_excess_unread(self) -> bool:
         """Return whether all clients together have too many unread bytes, and this client's token has the most."""
         by_token: Counter[bytes] = Counter()
         for client in self._counts.open:
@@ -202,7 +202,7 @@ class ClientConnection:
         most = self._limits.unread_all_max + self._limits.unread_bytes_max
         return by_token.total() > most and by_token[self.token] == max(by_token.values())
 
-    def limit_time(self, deadline: float) -> None:
+    def set_deadline(self, deadline: float) -> None:
         """Close the connection at this time."""
         self._scope.deadline = deadline
 
@@ -234,7 +234,7 @@ class ClientConnection:
             size >= LARGE_BYTES and self._counts.unread_bytes() >= limits.unread_all_max
         )
 
-    async def wait_room(self) -> None:
+    async def wait_below_limits(self) -> None:
         """Wait until the client is below all limits."""
         limits = self._limits
         while (
@@ -259,7 +259,7 @@ class ClientConnection:
         """See `Request.rest`."""
         if not self._left:
             self.resting += 1 if resting else -1
-            self.take(-1 if resting else 1, -size if resting else size)
+            self.count_requests(-1 if resting else 1, -size if resting else size)
             self._moved.set()
 
     def close(self) -> None:
@@ -268,25 +268,25 @@ class ClientConnection:
         self.outbox = Outbox(0)  # a request that waits keeps this client in memory, but must not keep its replies
         share = self.share
         share.new_clients_from = max(share.new_clients_from, trio.current_time()) + self.outstanding * ABANDONED_S
-        self.take(-self.outstanding, -self.outstanding_bytes)
-        self._go_on()
+        self.count_requests(-self.outstanding, -self.outstanding_bytes)
+        self._resume_postponed()
 
-    def _go_on(self) -> None:
+    def _resume_postponed(self) -> None:
         postponed, self._postponed = self._postponed, []
         self.share.unanswered += len(postponed)
         self.share.unanswered_bytes += sum(size for _, size in postponed)
         for again, _ in postponed:
             again()
 
-    def _wrote(self) -> None:
+    def _on_written(self) -> None:
         self._moved.set()
         if self._postponed and not self.full:
-            self._go_on()
+            self._resume_postponed()
 
     async def write(self, stream: Stream) -> None:
         """Send replies until the connection breaks."""
         with suppress(trio.BrokenResourceError):
-            await self.outbox.write_to(stream, self._wrote)
+            await self.outbox.write_to(stream, self._on_written)
         self._scope.cancel()
 
 

@@ -23,9 +23,9 @@ from shardkv.raftlog.codec import (
     decode_message,
     dumps,
     dumps_plain,
+    encode_head,
     encode_message,
     find_end,
-    head,
     loads,
     read_head,
     shown,
@@ -130,7 +130,7 @@ class Hello:
     address: str = ""
     """Where a peer listens. Programs that do not offer level 4 neither send nor read it."""
     signs: bool = False
-    """The caller asks for signs of life (`life`)."""
+    """The caller asks for signs of life (`keepalive`)."""
     client: bytes = b""
     """Random bytes that all connections of one client have, if it may make several (`admission`)."""
 
@@ -151,10 +151,10 @@ class Hello:
 
 def decode_hello(body: bytes) -> Hello:
     """Decode a caller's handshake. Raises `FrameError`, or `WrongProtocol` if only the version is not ours."""
-    row = _handshake(body)
+    row = _decode_handshake(body)
     # The version comes first: a caller of another one may send fewer fields, and must still be told why it is refused.
     protocol = common_version(row[1] if row[1:] else None)
-    kind, cluster, gid, sender, incarnation, to, token, nonce = _fields(row, 10)
+    kind, cluster, gid, sender, incarnation, to, token, nonce = _known_fields(row, 10)
     level = row[10] if row[10:] else FIRST_LEVEL  # a program from before feature levels sends none
     numbers = (kind, 0 if gid is None else gid, sender, incarnation, to, level)  # a client need not name a group
     are_numbers_valid = all(type(number) is int and 0 <= number < MAX_INT for number in numbers)
@@ -167,14 +167,14 @@ def decode_hello(body: bytes) -> Hello:
         raise FrameError("no handshake: a peer names its group")
     # These fields were added later. One that is missing, or has another type, is ignored like an unknown field.
     address = row[11] if row[11:] and type(row[11]) is str else ""
-    signs = _is_true(row, 12)
+    signs = _is_flag_set(row, 12)
     client = row[13] if row[13:] and type(row[13]) is bytes else b""
     return Hello(
         Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address, signs, client
     )
 
 
-def _is_true(row: list[Any], place: int) -> bool:
+def _is_flag_set(row: list[Any], place: int) -> bool:
     return len(row) > place and row[place] is True
 
 
@@ -214,19 +214,19 @@ _FIRST_RELEASE_FIELDS = 4
 
 def decode_welcome(body: bytes) -> Welcome:
     """Decode a server's answer to a handshake. Raises `FrameError`."""
-    row = _handshake(body)
+    row = _decode_handshake(body)
     if len(row) == _FIRST_RELEASE_FIELDS:
         raise FrameError("the peer runs the first release: stop its cluster, and run `shardkv upgrade --dir DIR` there")
-    answer, reason, cluster, nonce, proof = _fields(row, 7)
+    answer, reason, cluster, nonce, proof = _known_fields(row, 7)
     if type(answer) is not int or type(reason) is not str or any(type(t) is not bytes for t in (cluster, nonce, proof)):
         raise FrameError("no answer to a handshake")
     if answer == Answer.WELCOME and row[1] not in range(PROTOCOLS[0], PROTOCOLS[1] + 1):
         raise FrameError(f"the server chose protocol {shown(row[1])}, which was not offered")
     known = Answer(answer) if answer in tuple(Answer) else Answer.REFUSED
-    return Welcome(known, reason, cluster, nonce, proof, _limits(row[7:]), _is_true(row, 8))
+    return Welcome(known, reason, cluster, nonce, proof, _decode_limits(row[7:]), _is_flag_set(row, 8))
 
 
-def _limits(rest: list[Any]) -> FrameLimits:
+def _decode_limits(rest: list[Any]) -> FrameLimits:
     match rest:
         case [[int(size_bytes), int(items)], *_] if size_bytes >= LOWEST_FRAME_BYTES and items >= 1:
             limits = FrameLimits(min(size_bytes, MAX_FRAME_BYTES), min(items, BATCH_ITEMS))
@@ -235,7 +235,7 @@ def _limits(rest: list[Any]) -> FrameLimits:
     return PROTOCOL_LIMITS
 
 
-def _handshake(body: bytes) -> list[Any]:
+def _decode_handshake(body: bytes) -> list[Any]:
     try:
         row = array(loads(body))
     except CodecError as error:
@@ -245,7 +245,7 @@ def _handshake(body: bytes) -> list[Any]:
     return row
 
 
-def _fields(row: list[Any], length: int) -> list[Any]:
+def _known_fields(row: list[Any], length: int) -> list[Any]:
     """Return the fields after the version, as far as this program knows them."""
     if len(row) < length:
         raise FrameError(f"a handshake of {len(row)} fields, not {length}")
@@ -273,7 +273,7 @@ class Deframer:
         return self._wanted
 
     @property
-    def in_a_frame(self) -> bool:
+    def has_partial_frame(self) -> bool:
         """Whether a frame has begun to arrive, and is incomplete."""
         return bool(self._buffer)
 
@@ -340,14 +340,14 @@ def encode_batch(
 
 
 def _batch_frame(batch: list[bytes], size: int) -> bytes:
-    array_head = head(4, len(batch))
+    array_head = encode_head(4, len(batch))
     length = len(array_head) + size
     if length > MAX_FRAME_BYTES:
         raise FrameError(f"a frame of {length} bytes; at most {MAX_FRAME_BYTES}")
     return b"".join((length.to_bytes(4, "big"), array_head, *batch))
 
 
-def _items(body: bytes) -> list[Any]:
+def _decode_items(body: bytes) -> list[Any]:
     items = array(loads(body))
     _check_count(len(items))
     return items
@@ -360,7 +360,7 @@ def _check_count(items: int, most: int = BATCH_ITEMS) -> None:
 
 def decode_messages(body: bytes) -> list[Message]:
     """Decode the messages of a frame. Raises `CodecError`."""
-    messages = [decode_message(item) for item in _items(body)]
+    messages = [decode_message(item) for item in _decode_items(body)]
     for message in messages:
         if message.term > MAX_TERM:
             raise FrameError(f"a message of term {message.term}; at most {MAX_TERM}")
@@ -372,37 +372,45 @@ def decode_messages(body: bytes) -> list[Message]:
 
 def encode_request(call: int, method: int, args: list[Any]) -> bytes:
     """Encode one request. Raises `CodecError` for what CBOR can't hold or a frame can't."""
-    return _checked([call, method, args])
+    return _encode_within_limit([call, method, args])
 
 
 def encode_reply(call: int, body: Any) -> bytes:
     """Encode one reply to a request of `decode_requests`. Raises `CodecError`. Those to a write and to a GET take a third
     of the usual time."""
     if type(body) is bytes:
-        return _fitting(b"".join((b"\x82", head(0, call), head(2, len(body)), body)))
+        return _check_item_size(b"".join((b"\x82", encode_head(0, call), encode_head(2, len(body)), body)))
     if type(body) is list and [*map(type, body)] == [int, bytes, int]:
         code, value, version = body
         if 0 <= code | version < MAX_CALL:
-            parts = b"\x82", head(0, call), b"\x83", head(0, code), head(2, len(value)), value, head(0, version)
-            return _fitting(b"".join(parts))
-    return _checked([call, body])
+            parts = (
+                b"\x82",
+                encode_head(0, call),
+                b"\x83",
+                encode_head(0, code),
+                encode_head(2, len(value)),
+                value,
+                encode_head(0, version),
+            )
+            return _check_item_size(b"".join(parts))
+    return _encode_within_limit([call, body])
 
 
-def _checked(row: list[Any]) -> bytes:
+def _encode_within_limit(row: list[Any]) -> bytes:
     try:
         encoded = dumps_plain(row)
     except (cbor2.CBOREncodeError, TypeError, ValueError, RecursionError) as error:
         raise CodecError(f"not CBOR: {error}") from error
-    return _fitting(encoded)
+    return _check_item_size(encoded)
 
 
-def _fitting(encoded: bytes) -> bytes:
+def _check_item_size(encoded: bytes) -> bytes:
     if len(encoded) > MAX_ITEM_BYTES:
         raise CodecError(f"{len(encoded)} bytes; a frame holds {MAX_ITEM_BYTES}")
     return encoded
 
 
-def in_parts(
+def split_request_frame(
     body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS, most: int = BATCH_ITEMS
 ) -> Iterator[bytes]:
     """Divide a longer frame of requests into frames of about this size, or of one longer request. To decode 16 KiB of
@@ -425,7 +433,7 @@ def in_parts(
             at = find_end(body, at, REQUEST_ITEMS)
             taken += 1
         left -= taken
-        yield body if taken == whole else b"".join((head(4, taken), body[first:at]))
+        yield body if taken == whole else b"".join((encode_head(4, taken), body[first:at]))
     if at != len(body):
         raise CodecError("there are bytes after the requests")
 
@@ -433,7 +441,7 @@ def in_parts(
 def decode_requests(body: bytes) -> list[tuple[int, int, list[Any]]]:
     """Return (call id, method, args) of each request of a frame. Raises `CodecError`."""
     found = []
-    for item in _items(body):
+    for item in _decode_items(body):
         call, method, args = array(item, 3)
         if type(call) is not int or type(method) is not int or not 0 <= call < MAX_CALL:
             raise CodecError(f"no request: number {shown(call)}, method {shown(method)}")
@@ -444,7 +452,7 @@ def decode_requests(body: bytes) -> list[tuple[int, int, list[Any]]]:
 def decode_replies(body: bytes) -> list[tuple[int, Any]]:
     """Return (call id, body) of each reply of a frame. Raises `CodecError`."""
     found = []
-    for item in _items(body):
+    for item in _decode_items(body):
         call, reply = array(item, 2)
         if type(call) is not int:
             raise CodecError(f"no reply: number {shown(call)}")

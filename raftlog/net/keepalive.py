@@ -1,4 +1,4 @@
-"""Signs of life, by which a caller tells a slow connection from a dead one.
+"""Keepalives (*signs of life*), by which a caller tells a slow connection from a dead one.
 
 A caller asks for them in the handshake. They are replies to no call, also on the connection of a peer. `ALIVE` says that the
 connection works. `WORKING` also says that the server is busy with what the caller waits for, so its time-outs begin again.
@@ -29,7 +29,7 @@ MOVING_EVERY_S = 0.05
 SILENT = f"no sign of life for {SILENT_ROUNDS * SIGN_S:g} s"
 
 
-class Arrivals:
+class SlowArrivalTimer:
     """A timer that tells a server when the bytes of one connection are worth a `MOVING`."""
 
     __slots__ = ("_due",)

@@ -31,21 +31,21 @@ PASS_HANDSHAKES = 16
 go on at the same time."""
 
 
-class _Queue:
-    """The newcomers that have named the same token."""
+class _TokenQueue:
+    """The pending connections that have named the same token."""
 
     def __init__(self) -> None:
-        self.members: dict[Newcomer, None] = {}
+        self.members: dict[PendingConnection, None] = {}
         """The oldest one is first."""
         self.next_tls = -math.inf
         self.steps = trio.Semaphore(PASS_HANDSHAKES)
 
 
-class Newcomers:
-    """All newcomers of one port."""
+class PendingConnections:
+    """All connections of one port that have not proved a token."""
 
     def __init__(self) -> None:
-        self.queues: defaultdict[bytes | None, _Queue] = defaultdict(_Queue)
+        self.queues: defaultdict[bytes | None, _TokenQueue] = defaultdict(_TokenQueue)
         """By the id of the token. Under None are those that have not named one yet."""
 
     def close_one(self) -> bool:
@@ -61,10 +61,10 @@ class Newcomers:
         return True
 
 
-class Newcomer:
+class PendingConnection:
     """One connection, until `leave`. Cancelling `scope` closes it."""
 
-    def __init__(self, port: Newcomers, scope: trio.CancelScope) -> None:
+    def __init__(self, port: PendingConnections, scope: trio.CancelScope) -> None:
         self.scope = scope
         self._queues = port.queues
         self._queue = self._queues[None]

@@ -25,7 +25,7 @@ _NO_ADDRESS = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAM
 
 
 @dataclass
-class _Name:
+class _CachedLookup:
     """What is known of a host name. `done` exists while a lookup runs."""
 
     ips: Sequence[str] = ()
@@ -42,7 +42,7 @@ class Resolver:
 
     def __init__(self, start_soon: Callable[[Callable[[], Awaitable[None]]], None]) -> None:
         self._start_soon = start_soon
-        self._names: dict[str, _Name] = {}
+        self._names: dict[str, _CachedLookup] = {}
 
     async def resolve(self, host: str) -> Sequence[str]:
         """Return the IP addresses of a host. If no lookup has ever found one, raises `ConnectionError` if there is no such
@@ -50,7 +50,7 @@ class Resolver:
         with suppress(OSError, ValueError):
             socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
             return (host,)
-        name = self._names.setdefault(host, _Name())
+        name = self._names.setdefault(host, _CachedLookup())
         if name.done is None:
             name.done, name.began = trio.Event(), trio.current_time()
             self._start_soon(partial(_look_up, host, name, name.done))
@@ -66,7 +66,7 @@ class Resolver:
         """Return whether the last lookup of this name has failed."""
         return host in self._names and bool(self._names[host].failure)
 
-    def note_on(self, host: str) -> str:
+    def stale_address_note(self, host: str) -> str:
         """Return what to append to an error if the host's address may be outdated; otherwise ""."""
         name = self._names.get(host)
         if name is None or not name.ips or (not name.failure and name.done is None):
@@ -76,7 +76,7 @@ class Resolver:
         )
 
 
-async def _look_up(host: str, name: _Name, done: trio.Event) -> None:
+async def _look_up(host: str, name: _CachedLookup, done: trio.Event) -> None:
     try:
         with trio.fail_after(LOOKUP_S):
             found = await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)

@@ -24,16 +24,24 @@ from shardkv.raftlog.net.frames import (
     WrongProtocol,
     decode_hello,
 )
-from shardkv.raftlog.net.pending_connections import STRANGER, Newcomer
+from shardkv.raftlog.net.pending_connections import STRANGER, PendingConnection
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.net.tcp_link import NO_TLS, Troubles
-from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
+from shardkv.raftlog.net.tcp_link import NO_TLS, ProblemRateLimiter
+from shardkv.raftlog.net.tls import (
+    FIRST_BYTE,
+    NAME_WITHIN_BYTES,
+    Certificate,
+    Stream,
+    TlsStream,
+    is_same_machine,
+    token_id_from_sni,
+)
 
 STRANGER_BYTES = 8 << 10
 """The most bytes that a caller may send with TLS before it has proved its token."""
 
 
-async def _proves(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:
+async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:
     """Challenge the caller, and return whether it proves the token with this verifier, see `access`."""
     nonce = os.urandom(NONCE_BYTES)
     said = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
@@ -55,7 +63,7 @@ async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
 
 
 @dataclass
-class Handshake:
+class ServerHandshake:
     """The handshakes of one port. `answer` decides whether a caller with this role is let in, and says why not.
     `TcpServer` describes the other fields."""
 
@@ -65,23 +73,23 @@ class Handshake:
     encrypt: bool | None
     limits: ServerLimits
     counts: PortCounts
-    troubles: Troubles
+    troubles: ProblemRateLimiter
     answer: Callable[[Hello, Role], tuple[Answer, str]]
 
-    async def encrypted(self, raw: trio.SocketStream, newcomer: Newcomer) -> Stream:
+    async def negotiate_tls(self, raw: trio.SocketStream, newcomer: PendingConnection) -> Stream:
         """Return the connection, encrypted if the caller wants that. Its first byte says so."""
         first_bytes = await raw.socket.recv(NAME_WITHIN_BYTES, MSG_PEEK)
         if first_bytes.startswith(FIRST_BYTE):
-            return await self._begin_tls(raw, newcomer, named_token(first_bytes))
+            return await self._begin_tls(raw, newcomer, token_id_from_sni(first_bytes))
         if self.encrypt:
             await raw.send_all(Welcome(Answer.DENIED, "this cluster wants TLS: put `tls:` before the token").encode())
             raise FrameError("it does not use TLS")
-        if self.encrypt is None and not is_near(raw):
+        if self.encrypt is None and not is_same_machine(raw):
             await raw.send_all(Welcome(Answer.REFUSED, "this cluster wants TLS from other machines").encode())
             raise FrameError("it is on another machine and does not use TLS")
         return raw
 
-    async def _begin_tls(self, raw: trio.SocketStream, newcomer: Newcomer, token: bytes) -> TlsStream:
+    async def _begin_tls(self, raw: trio.SocketStream, newcomer: PendingConnection, token: bytes) -> TlsStream:
         if self.certificate is None:
             await raw.send_all(NO_TLS)
             raise FrameError("it wants TLS, and this server has no certificate")
@@ -101,7 +109,7 @@ class Handshake:
         return stream
 
     async def shake_hands(
-        self, stream: Stream, deframer: Deframer, who: str, newcomer: Newcomer
+        self, stream: Stream, deframer: Deframer, who: str, newcomer: PendingConnection
     ) -> tuple[Hello, Role] | None:
         """Do the handshake. Returns the caller's handshake and its role, or None if it was refused."""
         body = await _next_frame(stream, deframer)
@@ -113,7 +121,7 @@ class Handshake:
             protocol, signs = hello.protocol, hello.signs
             if self.access is not None and (found := self.access.find(hello.token)) is not None:
                 newcomer.set_token(hello.token)
-                role = found[1] if await _proves(stream, deframer, body, found[0]) else Role.NOBODY
+                role = found[1] if await _challenge_caller(stream, deframer, body, found[0]) else Role.NOBODY
             answer, reason = self.answer(hello, role)
         except WrongProtocol as error:
             answer, reason = Answer.WRONG_PROTOCOL, str(error)

@@ -39,7 +39,7 @@ class ServerLimits:
     places is only for the role `admin` and for the calls of peers, so that a token can always be removed."""
     connections_max: int = 960
     """The most connections, of clients and peers. Each further one closes a connection that has not proved a
-    token (see `newcomers`). Most systems allow a process 1024 open files."""
+    token (see `pending_connections`). Most systems allow a process 1024 open files."""
     outstanding_max: int = 1024
     """Unanswered requests of one client."""
     outstanding_bytes_max: int = 8 << 20

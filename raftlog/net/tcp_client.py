@@ -32,13 +32,13 @@ from shardkv.raftlog.net.base import (
     REDIALS_TOLD,
     CallFailed,
     Denied,
-    StillOut,
+    ReplyPending,
     TooLong,
     TurnedAway,
     Unresolved,
     Untrusted,
     WrongServer,
-    contained,
+    run_reporting_errors,
 )
 from shardkv.raftlog.net.frames import (
     AT_WORK,
@@ -62,7 +62,7 @@ from shardkv.raftlog.net.tcp_link import (
     RECEIVE_BYTES,
     HandshakeRefused,
     Outbox,
-    Troubles,
+    ProblemRateLimiter,
     cross_link,
     dial,
     is_cut,
@@ -88,7 +88,7 @@ UNREACHED_TOLD = 8
 """After so many failed attempts in a row (a few seconds) the problem is reported."""
 
 
-class _Link:
+class _PeerLink:
     """The connection to one peer. `outbox` is None while there is none and none is being made."""
 
     def __init__(self, address: Address) -> None:
@@ -128,21 +128,21 @@ class TcpTransport:
         self._tell_clients: Callable[[], None] = lambda: None
         self.address = ""
         """Where this peer listens, as it tells the others."""
-        self._troubles = Troubles(lambda text: self.on_trouble(text))
+        self._troubles = ProblemRateLimiter(lambda text: self.on_trouble(text))
         self._cluster = cluster
         self._gid = gid
         self._me = me
         self._incarnation = incarnation
         self._rng = rng
         self._token = token
-        self._links = {peer: _Link(address) for peer, address in peers.items() if peer != me}
+        self._links = {peer: _PeerLink(address) for peer, address in peers.items() if peer != me}
         self._nursery: trio.Nursery | None = None
 
     def use_port(self, port: TcpServer) -> None:
         """Connect the transport to this peer's own port. What arrives there slowly goes to `on_moving`. Its clients are
         told while messages leave slowly, because their writes and reads wait for those."""
         port.on_moving = lambda peer: self.on_moving(peer)
-        self._tell_clients = partial(port.say_at_work, MOVING)
+        self._tell_clients = partial(port.notify_still_working, MOVING)
 
     def set_address(self, peer: int, address: Address) -> None:
         """Use this address for the peer from now on. It may be a new peer."""
@@ -153,9 +153,9 @@ class TcpTransport:
             link.address, link.redials = address, 0
             link.scope.cancel()
             return
-        link = self._links[peer] = _Link(address)
+        link = self._links[peer] = _PeerLink(address)
         if self._nursery is not None:
-            self._nursery.start_soon(self._keep, peer, link)
+            self._nursery.start_soon(self._keep_connected, peer, link)
 
     def dial_now(self, peer: int) -> None:
         """End the pause before the next dial, because this peer has shown that it runs."""
@@ -180,7 +180,7 @@ class TcpTransport:
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """See `Transport.send`. A message shared by several envelopes is encoded once."""
         encoded: dict[int, bytes] = {}
-        touched: dict[_Link, Outbox] = {}
+        touched: dict[_PeerLink, Outbox] = {}
         self.messages_sent += len(envelopes)
         for _, to, message in envelopes:
             if isinstance(message, PeerRequest):
@@ -194,14 +194,14 @@ class TcpTransport:
             if len(data) > MAX_ITEM_BYTES:
                 self._troubles(f"a {type(message).__name__} of {len(data)} bytes is dropped: above {MAX_ITEM_BYTES}")
                 continue
-            if not (CUT_RULES and self._holds_back(link, data)):
+            if not (CUT_RULES and self._inject_link_fault(link, data)):
                 link.outbox.put(data)  # without room it is dropped: the core sends again what is not answered
             touched[link] = link.outbox
         for link, outbox in touched.items():
             outbox.flush()
             link.silence.asked.set()
 
-    def _holds_back(self, link: _Link, data: bytes) -> bool:
+    def _inject_link_fault(self, link: _PeerLink, data: bytes) -> bool:
         """Drop or delay the message if a test's fault of the link says so. Return whether it does."""
         delay_s = link_delay_s(link.address)
         if not (delay_s or link.delayed):
@@ -211,7 +211,7 @@ class TcpTransport:
             self._nursery.start_soon(self._send_delayed, link, delay_s)
         return True
 
-    async def _send_delayed(self, link: _Link, delay_s: float) -> None:
+    async def _send_delayed(self, link: _PeerLink, delay_s: float) -> None:
         await trio.sleep(delay_s)
         data = link.delayed.popleft()  # the oldest, because Trio wakes tasks in any order
         if link.outbox is not None and link_delay_s(link.address) != float("inf"):
@@ -223,16 +223,16 @@ class TcpTransport:
         async with trio.open_nursery() as nursery:
             self._nursery, self._resolver = nursery, Resolver(nursery.start_soon)
             for peer, link in sorted(self._links.items()):
-                nursery.start_soon(self._keep, peer, link)
+                nursery.start_soon(self._keep_connected, peer, link)
             await trio.sleep_forever()
 
-    async def _keep(self, peer: int, link: _Link) -> None:
+    async def _keep_connected(self, peer: int, link: _PeerLink) -> None:
         pause_s, longest_s = BACKOFF_S
         while self._links.get(peer) is link:
             with trio.CancelScope() as link.scope:
                 began = trio.current_time()
                 try:
-                    if await self._use(peer, link):
+                    if await self._connect_and_send(peer, link):
                         pause_s, link.redials = BACKOFF_S[0], REDIALS_TOLD
                         self.on_broken(peer)
                         if trio.current_time() - began > pause_s:
@@ -242,7 +242,7 @@ class TcpTransport:
                 await trio.sleep(pause_s * self._rng.uniform(0.5, 1.0))
             pause_s = BACKOFF_S[0] if link.scope.cancelled_caught else min(2 * pause_s, longest_s)
 
-    async def _use(self, peer: int, link: _Link) -> bool:
+    async def _connect_and_send(self, peer: int, link: _PeerLink) -> bool:
         """Connect once, and send messages until the connection ends. Returns whether there was one, and it broke."""
         where = address_text(link.address)
         outbox = link.outbox = Outbox(EARLY_BYTES_MAX)
@@ -261,7 +261,7 @@ class TcpTransport:
             link.failures += 1
             if link.failures == UNREACHED_TOLD:
                 self._troubles(
-                    f"peer {peer} at {where} can't be reached: {error}{self._resolver.note_on(link.address[0])}"
+                    f"peer {peer} at {where} can't be reached: {error}{self._resolver.stale_address_note(link.address[0])}"
                 )
             link.redials = 0 if isinstance(error, TimeoutError | WrongCertificate) else link.redials
             if link.redials:
@@ -282,14 +282,14 @@ class TcpTransport:
 
         async with stream, trio.open_nursery() as nursery:
             nursery.start_soon(write)
-            nursery.start_soon(self._read_signs, peer, link, stream, nursery.cancel_scope)
+            nursery.start_soon(self._read_keepalives, peer, link, stream, nursery.cancel_scope)
             await (silence.wait() if welcome.signs else trio.sleep_forever())
             self._troubles(f"peer {peer} at {where} is dialled again: {SILENT}")
             is_silent, link.redials = True, 0  # it may live, so this is no reason for a fast fail-over
             nursery.cancel_scope.cancel()
         return not is_silent and not is_cut(link.address)
 
-    async def _read_signs(self, peer: int, link: _Link, stream: Stream, scope: trio.CancelScope) -> None:
+    async def _read_keepalives(self, peer: int, link: _PeerLink, stream: Stream, scope: trio.CancelScope) -> None:
         """Cancel `scope` when the other side closes the connection, or sends what is no sign of life."""
         deframer = Deframer(MAX_HANDSHAKE_BYTES)
         with suppress(trio.BrokenResourceError, CodecError):
@@ -321,7 +321,7 @@ _REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: Wro
 
 class _Call:
     """A call that waits for its reply until `deadline`. With `keep`, the caller may go on waiting after that
-    (`StillOut`); in between, `task` is None. If it is `firm`, too, nothing gives it more time before that: its
+    (`ReplyPending`); in between, `task` is None. If it is `firm`, too, nothing gives it more time before that: its
     caller makes only a first attempt, and leaves a late call to the client's loop (`shardkv.client.drivers`)."""
 
     __slots__ = ("body", "deadline", "failed", "firm", "keep", "out_bytes", "task", "timeout_s")
@@ -344,7 +344,9 @@ class _Call:
             self.task, self.deadline = None, float("inf")
 
 
-def disown(inherited: socket.socket | trio.socket.SocketType, local_addresses: Container[object]) -> None:
+def abandon_inherited_socket(
+    inherited: socket.socket | trio.socket.SocketType, local_addresses: Container[object]
+) -> None:
     """Give up a socket of the parent in a forked process, so that nothing closes its descriptor later.
 
     The descriptor is replaced by another file. It is not closed, because parent and child share the event queue that it is
@@ -384,7 +386,7 @@ class _Connection:
         self.why = ""
         """Why it is closed."""
         self.is_hung_up = False
-        """See `shardkv.raftlog.net.tcp_shared.Wire`."""
+        """See `shardkv.raftlog.net.tcp_shared.SharedConnection`."""
         self.is_resolving = False
         self.waits_for_dns = False
         """Timeouts begin after the lookup. This is for questions about one peer, which no other peer can answer."""
@@ -402,7 +404,7 @@ class _Connection:
         """Stop using the socket in a forked process, since it belongs to the parent."""
         self.forked = True
         if self.stream is not None:
-            disown(self.stream.socket, [self.local_address])
+            abandon_inherited_socket(self.stream.socket, [self.local_address])
 
     def put(self, number: int, data: bytes) -> None:
         """Queue a request."""
@@ -426,7 +428,7 @@ class _Connection:
                 call.out_bytes = size
                 # The time in the queue does not count against the server, unless the caller wants a `firm` deadline.
                 if not call.firm:
-                    call.deadline = max(call.deadline, now + call.timeout_s + self.unseen_s())
+                    call.deadline = max(call.deadline, now + call.timeout_s + self.transit_allowance_s())
         # A reply is due now, so start watching for the silence of a dead connection.
         if taken:
             self.silence.asked.set()
@@ -436,7 +438,7 @@ class _Connection:
             self.unsent = {number: data for number, data in self.unsent.items() if number not in taken}
         return list(taken.values())
 
-    def unseen_s(self) -> float:
+    def transit_allowance_s(self) -> float:
         """See `UNSEEN_BYTES_PER_S`."""
         return 0.0 if self.has_signs else self._out_bytes / UNSEEN_BYTES_PER_S
 
@@ -476,7 +478,7 @@ class _Connection:
             raise call.failed
         return call.body
 
-    def end_late(self, now: float) -> float:
+    def expire_calls(self, now: float) -> float:
         """Fail the calls whose time is over. Returns the next deadline. Unsent requests have more time as long as the
         server answers anything, and sent ones as long as it is working on them or on earlier ones."""
         overdue = [(number, call) for number, call in self.calls.items() if call.deadline <= now]
@@ -499,7 +501,7 @@ class _Connection:
             if call.keep:
                 # The call stays in `calls`, so that its caller can wait once more, with an ordinary timeout.
                 call.keep = call.firm = False
-                call.end(None, StillOut(text, partial(self._wait, self, number, call)))
+                call.end(None, ReplyPending(text, partial(self._wait, self, number, call)))
                 continue
             self.drop(number)
             # `sent` tells the caller whether the request may have taken effect.
@@ -522,7 +524,7 @@ class _Connection:
         self.close(SILENT)
         self.scope.cancel()
 
-    def replies_in(self, data: bytes, now: float) -> list[tuple[int, Any]]:
+    def parse_replies(self, data: bytes, now: float) -> list[tuple[int, Any]]:
         """Take data that has arrived. Return the number and the body of each reply that it completes. Raises
         `CodecError`."""
         bodies = self._deframer.feed(data)
@@ -552,12 +554,12 @@ class _Connection:
         self.unsent.clear()
 
 
-def _let_go(clients: WeakSet[TcpRpcClient]) -> None:
+def _abandon_after_fork(clients: WeakSet[TcpRpcClient]) -> None:
     for client in clients:
         client.let_go()
 
 
-_clients = ProcessLocal(WeakSet["TcpRpcClient"], _let_go)
+_clients = ProcessLocal(WeakSet["TcpRpcClient"], _abandon_after_fork)
 """The clients that have dialled in this process."""
 
 _dialling = trio.lowlevel.RunVar["WeakValueDictionary[Address, trio.Semaphore]"]("dialling")
@@ -609,7 +611,7 @@ class TcpRpcClient:
         token = None if self._token is None else replace(self._token, secret=secret, second=b"")
         other = TcpRpcClient(self._cluster, self._routes, token)
         other._nursery, other._resolver = self._nursery, self._resolver
-        other.start_soon(other._end_late)
+        other.start_soon(other._expire_calls)
         self._others.append(other)
         return other
 
@@ -621,7 +623,7 @@ class TcpRpcClient:
     async def __aenter__(self) -> TcpRpcClient:
         self._manager = trio.open_nursery()
         self._nursery = await self._manager.__aenter__()
-        self._nursery.start_soon(self._end_late)
+        self._nursery.start_soon(self._expire_calls)
         return self
 
     async def __aexit__(
@@ -673,23 +675,23 @@ class TcpRpcClient:
         self.start_soon(partial(self._serve, connection))
         return connection
 
-    def _id_for(self, connection: _Connection) -> bytes:
+    def _client_id_for(self, connection: _Connection) -> bytes:
         """See `Hello.client`."""
         return b""
 
-    def _all(self) -> Iterable[_Connection]:
+    def _all_connections(self) -> Iterable[_Connection]:
         return self._connections.values()
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
         """See `RpcClient.start_soon`."""
         if self._nursery is not None:
-            self._nursery.start_soon(contained, work)
+            self._nursery.start_soon(run_reporting_errors, work)
 
     def resume(self, connection: _Connection, number: int, call: _Call, timeout_s: float, keep: bool) -> Awaitable[Any]:
         """Wait as `call` does, for a request that was queued or sent before."""
         call.keep = keep
         connection.silence.asked.set()
-        return self._reply(connection, number, call, timeout_s + connection.unseen_s())
+        return self._reply(connection, number, call, timeout_s + connection.transit_allowance_s())
 
     def is_moving(self, address: str, gid: int | None) -> bool:
         """Return whether bytes have just moved for which the calls to this server may be waiting. Then they are slow, not
@@ -708,13 +710,15 @@ class TcpRpcClient:
             if connection.slow_at > began:
                 note_slow_bytes(connection.slow_at)
 
-    async def _end_late(self) -> None:
+    async def _expire_calls(self) -> None:
         """Fail every call at its deadline."""
         while True:
             with self._next_late:
                 await trio.sleep_forever()
             now = trio.current_time()
-            next_late = min((connection.end_late(now) for connection in self._all()), default=float("inf"))
+            next_late = min(
+                (connection.expire_calls(now) for connection in self._all_connections()), default=float("inf")
+            )
             self._next_late = trio.CancelScope(deadline=next_late)
 
     async def _serve(self, connection: _Connection) -> None:
@@ -726,8 +730,10 @@ class TcpRpcClient:
             with connection.scope:
                 address = parse_address(self._routes.get(connection.address, connection.address))
                 ips = await self._resolve_for(connection, address[0])
-                dns_note = self._resolver.note_on(address[0])
-                hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._id_for(connection))
+                dns_note = self._resolver.stale_address_note(address[0])
+                hello = Hello(
+                    Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._client_id_for(connection)
+                )
                 async with _dial_slot(address):
                     stream, welcome = await dial(address, hello, self._token, ips)
                 connection.limits = welcome.limits
@@ -742,7 +748,7 @@ class TcpRpcClient:
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"
                     raise HandshakeRefused(why, Answer.WRONG_SERVER)
-                await self._talk(connection, stream)
+                await self._send_and_receive(connection, stream)
         except HandshakeRefused as refused:
             why = f"refused: {refused}"
             failure = _REFUSALS.get(refused.answer, TurnedAway)
@@ -778,11 +784,13 @@ class TcpRpcClient:
         # a second connection open. A connection without a gid calls no group.
         if ended.gid is None or is_failed_dial_of_controller:
             return
-        to_same_peer = (other for other in self._all() if (other.address, other.gid) == (ended.address, ended.gid))
+        to_same_peer = (
+            other for other in self._all_connections() if (other.address, other.gid) == (ended.address, ended.gid)
+        )
         if all(other.closed or not other.stream for other in to_same_peer):  # without a stream, it is still dialling
             self.peers_lost += 1
 
-    async def _talk(self, connection: _Connection, stream: Stream) -> None:
+    async def _send_and_receive(self, connection: _Connection, stream: Stream) -> None:
         async with stream, trio.open_nursery() as nursery:
             if connection.has_signs:
                 nursery.start_soon(connection.close_if_silent)
@@ -807,7 +815,7 @@ class TcpRpcClient:
             while data := await stream.receive_some(RECEIVE_BYTES):
                 if CUT_RULES:
                     await cross_link(connection.address, inbound=True)
-                for number, reply in connection.replies_in(bytes(data), trio.current_time()):
+                for number, reply in connection.parse_replies(bytes(data), trio.current_time()):
                     connection.answered(number, reply)
         except trio.BrokenResourceError as error:
             why = f"the connection was lost: {error.__cause__ or error}"

@@ -28,7 +28,7 @@ from shardkv.raftlog.net.frames import (
     frame,
 )
 from shardkv.raftlog.net.resolver import connect_to_any
-from shardkv.raftlog.net.tls import Stream, TlsStream, encrypted
+from shardkv.raftlog.net.tls import Stream, TlsStream, encrypt_if_wanted
 
 CONNECT_S = 2.0
 """How long connecting may take, with the handshake. A lost first packet is sent again after one second."""
@@ -88,7 +88,7 @@ async def receive(stream: Stream, missing: int = 0) -> bytes:
             raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
 
 
-CUT_LOOK_S = 0.02
+CUT_POLL_S = 0.02
 
 CUT_RULES: list[Callable[[str, bool], float]] = []
 """The faults of a test. They say by how many seconds the data that this process sends to an address is late, or with True
@@ -113,7 +113,7 @@ async def cross_link(address: Address | str, *, inbound: bool = False) -> None:
     """Wait as long as a test's faults hold up a message to `address`, or from it if `inbound`: until a cut has ended, and
     then for the delay of a slow link. Without a fault, this returns without yielding to other tasks."""
     while (delay_s := link_delay_s(address, inbound=inbound)) == inf:
-        await trio.sleep(CUT_LOOK_S)
+        await trio.sleep(CUT_POLL_S)
     if delay_s:
         await trio.sleep(delay_s)
 
@@ -142,7 +142,7 @@ async def dial(
         is_welcome = False
         try:
             tune(raw, SILENCE_S)
-            stream = await encrypted(raw, token)
+            stream = await encrypt_if_wanted(raw, token)
             welcome = await _shake_hands(stream, hello, token)
             if welcome.answer is not Answer.WELCOME:
                 raise HandshakeRefused(welcome.reason or "refused", welcome.answer)
@@ -165,16 +165,16 @@ async def dial(
 
 async def _shake_hands(stream: Stream, hello: Hello, token: Token | None) -> Welcome:
     """Do the caller's part of the handshake. Returns the server's last answer."""
-    meeting = Meeting(hello, token, stream.certificate if isinstance(stream, TlsStream) else b"")
+    meeting = ClientHandshake(hello, token, stream.certificate if isinstance(stream, TlsStream) else b"")
     await stream.send_all(meeting.hello)
-    welcome = decode_welcome(await _one_frame(stream))
+    welcome = decode_welcome(await _read_one_frame(stream))
     if (proof := meeting.answer_to(welcome)) is not None:
         await stream.send_all(proof)
-        welcome = decode_welcome(await _one_frame(stream))
+        welcome = decode_welcome(await _read_one_frame(stream))
     return welcome
 
 
-class Meeting:
+class ClientHandshake:
     """What the caller sends in a handshake. `certificate` is the hash of the server's certificate, if the connection
     is encrypted."""
 
@@ -198,7 +198,7 @@ class Meeting:
         raise HandshakeRefused("the server does not prove that it belongs to the cluster", Answer.DENIED)
 
 
-async def _one_frame(stream: Stream) -> bytes:
+async def _read_one_frame(stream: Stream) -> bytes:
     deframer = Deframer(MAX_HANDSHAKE_BYTES)
     while True:
         data = await stream.receive_some(MAX_HANDSHAKE_BYTES)
@@ -245,7 +245,7 @@ class Outbox:
             return
         assert self._stream is not None
         try:
-            data = self._taken()
+            data = self._take_encoded()
         except trio.BrokenResourceError:  # the task finds that out, too, and ends the connection
             self._busy = True
             self._wake.set()
@@ -255,19 +255,19 @@ class Outbox:
         except OSError:  # it takes nothing now, or is broken: the task finds out which
             sent = 0
         if sent == len(data):
-            self._drop()
+            self._release_written()
         else:
             self._rest, self._busy = data[sent:], True
             self._wake.set()
 
-    def _taken(self) -> bytes:
+    def _take_encoded(self) -> bytes:
         data = b"".join(encode_batch(self._items, most_bytes=SENT_BYTES))
         if self._seal is not None:
             data = self._seal(data)
         self._items.clear()
         return data
 
-    def _drop(self) -> None:
+    def _release_written(self) -> None:
         """Stop counting the items that were taken from the queue, now that they are written."""
         items = self._items
         self.size_bytes = sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(items) if items else 0
@@ -280,15 +280,15 @@ class Outbox:
         self._stream, self._wrote = raw, wrote
         while True:
             while self._rest or self._items:
-                data, self._rest = self._rest + self._taken(), b""
+                data, self._rest = self._rest + self._take_encoded(), b""
                 await raw.send_all(data)
-                self._drop()
+                self._release_written()
             self._busy = False
             self._wake = trio.Event()
             await self._wake.wait()
 
 
-class Troubles:
+class ProblemRateLimiter:
     """A rate limit on the problems that are reported to the operator: see `QUIET_S` and `TROUBLES_MAX`."""
 
     def __init__(self, tell: Callable[[str], None]) -> None:

@@ -45,13 +45,13 @@ from shardkv.raftlog.net.frames import (
     decode_messages,
     decode_requests,
     encode_batch,
-    in_parts,
+    split_request_frame,
 )
-from shardkv.raftlog.net.keepalive import ALIVE, MOVING, SIGN_S, WORKING, Arrivals
-from shardkv.raftlog.net.pending_connections import Newcomer, Newcomers
-from shardkv.raftlog.net.server_handshake import Handshake
+from shardkv.raftlog.net.keepalive import ALIVE, MOVING, SIGN_S, WORKING, SlowArrivalTimer
+from shardkv.raftlog.net.pending_connections import PendingConnection, PendingConnections
+from shardkv.raftlog.net.server_handshake import ServerHandshake
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles, receive, tune
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter, receive, tune
 from shardkv.raftlog.net.tls import Certificate, Stream, TlsStream
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
@@ -79,7 +79,7 @@ NO_TOKEN = (
 )
 
 
-class _Pass:
+class _LoopPassBudget:
     """The time that all clients together have had since everything else had its turn. See `PASS_S`."""
 
     def __init__(self) -> None:
@@ -157,10 +157,10 @@ class TcpServer:
         self._certificate = certificate
         self._envelopes = envelopes
         self._refusal = refusal
-        self._troubles = Troubles(on_trouble)
+        self._troubles = ProblemRateLimiter(on_trouble)
         self._limits = limits or ServerLimits()
-        self._handshake = Handshake(
-            cluster, access, certificate, encrypt, self._limits, self.counts, self._troubles, self._answer
+        self._handshake = ServerHandshake(
+            cluster, access, certificate, encrypt, self._limits, self.counts, self._troubles, self._answer_handshake
         )
         self._answered: dict[ClientConnection, None] = {}
         self._giving = False
@@ -168,9 +168,9 @@ class TcpServer:
         self._open = self.counts.open
         self._without_clients = trio.lowlevel.ParkingLot()
         self._admission = Admission(self._limits, self.counts)
-        self._newcomers = Newcomers()
+        self._newcomers = PendingConnections()
         self._arriving: dict[ClientConnection, int] = {}
-        self._pass = _Pass()
+        self._pass = _LoopPassBudget()
         self._say_at_work_from = 0.0
         self._shares: dict[bytes, Quota] = {}
         self._last_served: bytes | None = None
@@ -187,8 +187,8 @@ class TcpServer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._flush_answers)
             nursery.start_soon(self._close_idle)
-            nursery.start_soon(self._show_life)
-            await trio.serve_listeners(self._connection, listeners)
+            nursery.start_soon(self._send_keepalives)
+            await trio.serve_listeners(self._handle_connection, listeners)
 
     async def _close_idle(self) -> None:
         while True:
@@ -197,25 +197,25 @@ class TcpServer:
             for client in self._open:
                 if client.heard_at <= since and not client.outstanding and not client.outbox.size_bytes:
                     self.counts.cut["idle"] += 1
-                    client.limit_time(since)
+                    client.set_deadline(since)
 
-    async def _show_life(self) -> None:
+    async def _send_keepalives(self) -> None:
         while True:
             if not self._open:
                 await self._without_clients.park()
             await trio.sleep(SIGN_S)
             for client in self._open:
                 if client.arrivals and (client.outstanding or client.resting or client.queued):
-                    client.say(ALIVE)
+                    client.send_keepalive(ALIVE)
 
     def _note_answered(self, client: ClientConnection, size: int) -> None:
         self._answered[client] = None
         if size >= LARGE_BYTES:
-            self.say_at_work()
+            self.notify_still_working()
         if not self._giving:
             self._flush.set()
 
-    def _give(self, sink: Callable[[Sequence[T]], None], batch: Sequence[T]) -> None:
+    def _dispatch_batch(self, sink: Callable[[Sequence[T]], None], batch: Sequence[T]) -> None:
         """Pass a batch to `sink`, and send what it answers immediately."""
         self._giving = True
         try:
@@ -231,7 +231,7 @@ class TcpServer:
             self._flush = trio.Event()
             self.flush()
 
-    def say_at_work(self, sign: bytes = WORKING) -> None:
+    def notify_still_working(self, sign: bytes = WORKING) -> None:
         """Tell the clients that wait that the server is working on their requests. Otherwise they would time out and send
         them again, which takes even longer."""
         now = trio.current_time()
@@ -239,7 +239,7 @@ class TcpServer:
             self._say_at_work_from = now + AT_WORK_S
             for client in self._open:
                 if client.outstanding_bytes >= LARGE_BYTES or client.queued or (client.arrivals and client.outstanding):
-                    client.say(sign if client.arrivals else WORKING)
+                    client.send_keepalive(sign if client.arrivals else WORKING)
 
     def status(self) -> dict[str, Any]:
         """Return the key `port` of PEER_STATUS (`shardkv.peer.status`)."""
@@ -249,7 +249,7 @@ class TcpServer:
             "clients": self.clients,
             "waiting": counts.waiting,
             "refused": counts.refused,
-            "refusing": (self._certificate and self._certificate.rejection()) or self._admission.refusing(),
+            "refusing": (self._certificate and self._certificate.rejection()) or self._admission.current_refusal(),
             "cut": dict(counts.cut),
             "answered": counts.answered,
             "answered_s": round(counts.answered_s, 6),
@@ -271,16 +271,16 @@ class TcpServer:
             if found is None or found[1] is not client.role:
                 client.cut("its token was revoked")
 
-    def _note_arriving(self, client: ClientConnection, wanted: int, *, another: bool) -> None:
+    def _track_partial_request(self, client: ClientConnection, wanted: int, *, another: bool) -> None:
         """Count a client's incomplete request of `wanted` bytes, and enforce `arriving_s` and `arriving_bytes_max`.
 
         `another` says that the request before it is complete."""
         if another and self._arriving.pop(client, None) is not None:
-            client.limit_time(math.inf)
+            client.set_deadline(math.inf)
         # Only a request that is longer than one read can hold much memory while it arrives.
         if wanted > RECEIVE_BYTES and client not in self._arriving:
             self._arriving[client] = wanted
-            client.limit_time(trio.current_time() + self._limits.arriving_s)
+            client.set_deadline(trio.current_time() + self._limits.arriving_s)
             while sum(self._arriving.values()) > self._limits.arriving_bytes_max:
                 by_token: Counter[bytes] = Counter()
                 for one, size in self._arriving.items():
@@ -299,7 +299,7 @@ class TcpServer:
         for client in answered:
             client.outbox.flush()
 
-    async def _connection(self, stream: trio.SocketStream) -> None:
+    async def _handle_connection(self, stream: trio.SocketStream) -> None:
         who = "?"
         try:
             async with stream:
@@ -308,10 +308,10 @@ class TcpServer:
                     if not self._make_room():
                         return
                     with suppress(OSError):  # it may be gone already: then reading says so
-                        who = _name(stream)
+                        who = _caller_address(stream)
                         tune(stream, self._limits.silence_s)
                     with suppress(trio.BrokenResourceError, OSError):
-                        await self._talk(stream, who)
+                        await self._handshake_and_serve(stream, who)
                 finally:
                     self.connections -= 1  # before `aclose` yields, or a closed connection would keep a new one out
         except FrameError as error:
@@ -325,14 +325,14 @@ class TcpServer:
         self._troubles(f"more than {self._limits.connections_max} connections: one is closed", "connections")
         return self._newcomers.close_one()
 
-    async def _talk(self, raw: trio.SocketStream, who: str) -> None:
+    async def _handshake_and_serve(self, raw: trio.SocketStream, who: str) -> None:
         deframer = Deframer(MAX_HANDSHAKE_BYTES)
         caller: tuple[Hello, Role] | None = None
         stream: Stream = raw
         with trio.move_on_after(self._limits.handshake_s) as scope:
-            newcomer = Newcomer(self._newcomers, scope)
+            newcomer = PendingConnection(self._newcomers, scope)
             try:
-                stream = await self._handshake.encrypted(raw, newcomer)
+                stream = await self._handshake.negotiate_tls(raw, newcomer)
                 caller = await self._handshake.shake_hands(stream, deframer, who, newcomer)
             finally:
                 newcomer.leave()
@@ -348,14 +348,14 @@ class TcpServer:
             self._peers.append(hello)
             self.on_peer(hello.sender, hello.address)
             try:
-                await self._from_peer(stream, deframer, hello)
+                await self._serve_peer(stream, deframer, hello)
             finally:
                 self._peers.remove(hello)
         else:
             sink = self._about_peer if hello.gid is None else self._requests
-            await self._from_client(stream, deframer, who, hello, role, sink)
+            await self._serve_client(stream, deframer, who, hello, role, sink)
 
-    def _answer(self, hello: Hello, role: Role) -> tuple[Answer, str]:
+    def _answer_handshake(self, hello: Hello, role: Role) -> tuple[Answer, str]:
         """Return the answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns nothing
         about this server."""
         if role is Role.NOBODY:
@@ -372,18 +372,18 @@ class TcpServer:
         # Raft's messages are for one member, whereas a client may call any peer of the group.
         if is_peer and hello.to != self._me:
             return Answer.WRONG_SERVER, f"this is peer {self._me} of group {self._gid}, not peer {hello.to}"
-        reason = self._reason_against_member(hello) if is_peer else self._reason_against_client(hello, role)
+        reason = self._member_refusal(hello) if is_peer else self._client_refusal(hello, role)
         return (Answer.REFUSED, reason) if reason else (Answer.WELCOME, "")
 
-    def _reason_against_client(self, hello: Hello, role: Role) -> str:
+    def _client_refusal(self, hello: Hello, role: Role) -> str:
         if hello.gid is None and self._about_peer is None:
             return "the caller does not say which group it means"
         return self._admission.make_room(hello, role)
 
-    def _reason_against_member(self, hello: Hello) -> str:
+    def _member_refusal(self, hello: Hello) -> str:
         if self._envelopes is None:
             return "this server takes no peers: it has no disk yet, or no log"
-        # True asks about its requests. If only its replies are refused, it may connect, and `_from_peer` drops those.
+        # True asks about its requests. If only its replies are refused, it may connect, and `_serve_peer` drops those.
         if reason := self._refusal(_sender(hello), True):
             return reason
         if self.is_stranger(hello.sender, hello.incarnation):
@@ -395,12 +395,12 @@ class TcpServer:
             )
         return ""
 
-    async def _from_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
+    async def _serve_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
         """Pass on a peer's messages, and give it signs of life. Raises `FrameError` to close the connection."""
         assert self._envelopes is not None
         checked_members: object = None
         takes_replies = False
-        arrivals = Arrivals()
+        arrivals = SlowArrivalTimer()
         next_sign_at = -math.inf
         in_a_frame = False
         # The rest of a long frame may be read in one piece.
@@ -416,7 +416,7 @@ class TcpServer:
 
             if (members := self.members()) != checked_members:  # the membership may have changed since the handshake
                 checked_members = members
-                if reason := self._reason_against_member(hello):
+                if reason := self._member_refusal(hello):
                     raise FrameError(reason)
                 takes_replies = not self._refusal(_sender(hello), False)
             if not takes_replies:
@@ -424,10 +424,10 @@ class TcpServer:
                 # entry may still be overwritten, so its requests pass (`shardkv.raftlog.incarnations`).
                 batch = [envelope for envelope in batch if isinstance(envelope.message, PeerRequest)]
             if batch:  # an empty one would cost the node a turn for nothing
-                self._give(self._envelopes, batch)
+                self._dispatch_batch(self._envelopes, batch)
 
             now = trio.current_time()
-            in_a_frame = deframer.in_a_frame
+            in_a_frame = deframer.has_partial_frame
             if in_a_frame:  # heartbeats wait behind a long message, so its bytes must show that the sender lives
                 self.on_moving(hello.sender)
             # A sender that has asked for signs gets ALIVE regularly, and MOVING while a frame takes long to arrive. So it
@@ -437,7 +437,7 @@ class TcpServer:
                 next_sign_at = now + SIGN_S
                 await stream.send_all(encode_batch([MOVING if is_slow else ALIVE])[0])
 
-    async def _from_client(
+    async def _serve_client(
         self,
         stream: Stream,
         deframer: Deframer,
@@ -447,7 +447,7 @@ class TcpServer:
         sink: RequestSink | None,
     ) -> None:
         assert sink is not None
-        if reason := self._reason_against_client(hello, role):  # others may have come in since the handshake
+        if reason := self._client_refusal(hello, role):  # others may have come in since the handshake
             raise FrameError(reason)
         self.clients += 1
         try:
@@ -495,15 +495,15 @@ class TcpServer:
                     await self._take_requests(data, deframer, client, sink)
                 finally:
                     share.held_bytes -= held
-                client.is_sending = deframer.in_a_frame
-                await client.wait_room()
+                client.is_sending = deframer.has_partial_frame
+                await client.wait_below_limits()
 
     async def _take_requests(
         self, data: bytes, deframer: Deframer, client: ClientConnection, sink: RequestSink
     ) -> None:
         """Pass on the requests that `data` completes, a batch in each of the client's turns."""
-        serves_others = self._serves_others(client)  # a token that has the server to itself needs no quota
-        batches = self._decoded(client, deframer, data, serves_others)
+        serves_others = self._serves_other_tokens(client)  # a token that has the server to itself needs no quota
+        batches = self._decode_batches(client, deframer, data, serves_others)
         while True:
             if serves_others:
                 # While it waits for its token's turn, it gets signs of life, so that its calls do not time out.
@@ -527,18 +527,18 @@ class TcpServer:
                     raise
                 batch, more = [], False
             if batch:
-                client.take(len(batch), sum(request.size for request in batch))
-                self._give(sink, batch.copy())
+                client.count_requests(len(batch), sum(request.size for request in batch))
+                self._dispatch_batch(sink, batch.copy())
                 batch.clear()  # or answered requests would take memory while the client waits
             self._pass.spent_s += trio.current_time() - began
             if serves_others:
                 client.share.spend(thread_time() - cpu_began)
             if not more:
                 return
-            await client.wait_room()
+            await client.wait_below_limits()
             await trio.lowlevel.checkpoint()
 
-    def _serves_others(self, client: ClientConnection) -> bool:
+    def _serves_other_tokens(self, client: ClientConnection) -> bool:
         """Note that this client is served. Return whether clients with another token were served a moment ago. Peers do not
         count."""
         if client.role is Role.PEER:
@@ -550,16 +550,16 @@ class TcpServer:
             self._last_served = client.token
         return now < self._others_until
 
-    def _decoded(
+    def _decode_batches(
         self, client: ClientConnection, deframer: Deframer, data: bytes, others: bool
     ) -> Iterator[tuple[list[TcpRequest], bool]]:
         """Yield the requests in `data`, in batches, and whether there are more. The last batch may be empty. If there are
         `others`, a batch takes about a millisecond. Raises `CodecError`."""
         now = client.heard_at = trio.current_time()
         bodies = deframer.feed(data)
-        self._note_arriving(client, deframer.wanted, another=bool(bodies))
-        if client.arrivals and client.arrivals.are_slow(now, deframer.in_a_frame):
-            client.say(MOVING)
+        self._track_partial_request(client, deframer.wanted, another=bool(bodies))
+        if client.arrivals and client.arrivals.are_slow(now, deframer.has_partial_frame):
+            client.send_keepalive(MOVING)
         # All clients together must leave time for the peers, whose messages wait for the end of this pass.
         most, most_bytes = (
             min(self._limits.outstanding_max, max(CLIENT_PASS_REQUESTS, PASS_REQUESTS // len(self._open))),
@@ -570,25 +570,28 @@ class TcpServer:
         requests: list[TcpRequest] = []
         taken_bytes = 0
         for body in bodies:
-            for part in in_parts(body, most_bytes, most, client.frame_requests_max):
+            for part in split_request_frame(body, most_bytes, most, client.frame_requests_max):
                 # A part is an array, whose head gives the number of its requests before they are decoded.
-                # An empty frame has no head, and `_requests_in` refuses it.
+                # An empty frame has no head, and `_parse_requests` refuses it.
                 if requests and (taken_bytes > most_bytes or len(requests) + read_head(part or b"\0", 0)[1] > most):
                     yield requests, True
                     requests, taken_bytes = [], 0
-                requests += _requests_in(part, client, now)
+                requests += _parse_requests(part, client, now)
                 taken_bytes += len(part)
         yield requests, False
 
 
-def _requests_in(part: bytes, client: ClientConnection, now: float) -> list[TcpRequest]:
+def _parse_requests(part: bytes, client: ClientConnection, now: float) -> list[TcpRequest]:
     """Decode the requests in a part of a frame. Raises `CodecError`."""
     found = decode_requests(part)
     average = len(part) // max(1, len(found))
-    return [TcpRequest(client, number, method, args, _size(args, average), now) for number, method, args in found]
+    return [
+        TcpRequest(client, number, method, args, _estimate_request_bytes(args, average), now)
+        for number, method, args in found
+    ]
 
 
-def _size(args: list[Any], average: int) -> int:
+def _estimate_request_bytes(args: list[Any], average: int) -> int:
     """Estimate the bytes of a request. `average` is the average in its frame. Only the last argument is measured: in a
     request that can wait, no other one is long."""
     last = args[-1] if args else None
@@ -599,7 +602,7 @@ def _size(args: list[Any], average: int) -> int:
     return average
 
 
-def _name(stream: trio.SocketStream) -> str:
+def _caller_address(stream: trio.SocketStream) -> str:
     """Return the address of the caller, for messages."""
     host, port = stream.socket.getpeername()[:2]
     return address_text((host, port))

@@ -2,7 +2,7 @@
 
 `SharedRpcClient` is a `TcpRpcClient`: its loop dials, shakes hands, and makes calls as usual. But a connection without calls
 is free. A caller in another thread may take it, write a request and read the reply, without waking the loop. Such a call is a
-`Guest`. If its reply is late, the loop gets the connection, and takes the call over (`Guest.resume`).
+`DirectCall`. If its reply is late, the loop gets the connection, and takes the call over (`DirectCall.resume`).
 
 **The rules**:
 
@@ -26,7 +26,7 @@ import trio
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.frames import SENT_BYTES, encode_batch, encode_request
-from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection, disown
+from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection, abandon_inherited_socket
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.raftlog.net.tls import Stream, TlsStream
 
@@ -35,21 +35,21 @@ LENT_MAX = 3
 FULL_S = 5.0
 """If a peer takes no further connection, the loop needs those that there are. For so long, none is lent."""
 REST_S = 1.0
-"""The loop does not watch a connection that it does not hold, until the guests have stayed away for this long."""
+"""The loop does not watch a connection that it does not hold, until direct calls have paused for this long."""
 CLOSED = "the connection was closed"
 
 Peer = tuple[str, int | None]
 """An address and a group."""
 
 
-class Guest:
+class DirectCall:
     """A call that is made outside the loop. It has a `wire` just before its caller takes that."""
 
     __slots__ = ("answered", "began", "body", "number", "peer", "request", "sent", "until", "wait_s", "wire")
 
     def __init__(self, rpc: SharedRpcClient, peer: Peer) -> None:
         self.peer = peer
-        self.wire: Wire | None = None
+        self.wire: SharedConnection | None = None
         self.number = next(rpc._numbers)
         self.began = 0.0
         self.body: Any = None
@@ -61,7 +61,7 @@ class Guest:
         return len(self.request)
 
     @property
-    def late_at(self) -> float:
+    def give_up_time(self) -> float:
         """When its caller stops waiting."""
         return min(self.began + self.wait_s, self.until)
 
@@ -86,7 +86,7 @@ class Guest:
         return await wire.rpc.resume(wire.connection, self.number, call, timeout_s, keep)
 
 
-class Wire:
+class SharedConnection:
     """An open connection. Its holder is a caller or, for the loop, `rpc`. `guests` have no reply yet.
 
     Invariant: unless the loop holds it, `connection` has no calls. While it is free, it has no guests either.
@@ -98,7 +98,7 @@ class Wire:
         self.peer = connection.address, connection.gid
         self.socket = socket.socket(fileno=stream.socket.detach())
         self.socket.setblocking(False)
-        self.guests: dict[int, Guest] = {}
+        self.guests: dict[int, DirectCall] = {}
         self.why = ""
         """Why the connection has ended; "" while it is open."""
         self.is_hung_up = False
@@ -138,19 +138,19 @@ class Wire:
 
     # --- for its holder ----------------------------------------------------------------------------------------------
 
-    def send(self, guests: Sequence[Guest]) -> None:
+    def send(self, guests: Sequence[DirectCall]) -> None:
         """Send their requests in one write, unless the connection has ended."""
-        self._work(self._send, guests)
+        self._run_guarded(self._send, guests)
 
-    def read(self) -> list[Guest] | None:
-        """Return the guests whose replies have arrived. None if there was nothing to read.
+    def read(self) -> list[DirectCall] | None:
+        """Return the direct calls whose replies have arrived. None if there was nothing to read.
 
         Read before a write is sent. The server may have closed the connection while nobody watched it, and a write that is
         not sent has surely no effect."""
-        answered: list[Guest] | None = self._work(self._read)
+        answered: list[DirectCall] | None = self._run_guarded(self._read)
         return answered
 
-    def _work(self, work: Callable[..., Any], *args: Any) -> Any:
+    def _run_guarded(self, work: Callable[..., Any], *args: Any) -> Any:
         """Return the result of `work`, or None if the connection has ended. Any error ends it."""
         if self.why or self._is_torn:
             self.why = self.why or "a call was interrupted while it used the connection"
@@ -172,7 +172,7 @@ class Wire:
             return result
         return None
 
-    def _send(self, guests: Sequence[Guest]) -> None:
+    def _send(self, guests: Sequence[DirectCall]) -> None:
         for guest in guests:
             guest.sent = True
             self.guests[guest.number] = guest
@@ -183,16 +183,16 @@ class Wire:
         data = b"".join(encode_batch(requests, self.connection.limits, SENT_BYTES))
         if self._tls is not None:
             data = self._tls.seal(data)
-        if (sent := self._some_of(data)) < len(data):
+        if (sent := self._send_nonblocking(data)) < len(data):
             self.rest += memoryview(data)[sent:]
 
-    def _some_of(self, data: bytes | bytearray) -> int:
+    def _send_nonblocking(self, data: bytes | bytearray) -> int:
         try:
             return self.socket.send(data)
         except BlockingIOError:
             return 0
 
-    def _read(self) -> list[Guest] | None:
+    def _read(self) -> list[DirectCall] | None:
         try:
             data = self.socket.recv(RECEIVE_BYTES)
         except BlockingIOError:
@@ -204,7 +204,7 @@ class Wire:
         if self._tls is not None:
             data = self._tls.unseal(data)
         answered = []
-        for number, body in self.connection.replies_in(data, self.rpc.now()):
+        for number, body in self.connection.parse_replies(data, self.rpc.now()):
             if (guest := self.guests.pop(number, None)) is None:
                 self.connection.answered(number, body)
             else:
@@ -233,23 +233,23 @@ class Wire:
             self.connection.wake = trio.Event()
             if self.is_held_by(self.rpc):
                 self._wanted.set()
-                self._work(self._send_own)
+                self._run_guarded(self._send_loop_requests)
                 if self.rest and not self.why:
                     await trio.lowlevel.wait_writable(self.socket)
                     continue
                 self.free_if_idle()
             await self.connection.wake.wait()
 
-    def _send_own(self) -> None:
+    def _send_loop_requests(self) -> None:
         if self.rest:
-            del self.rest[: self._some_of(self.rest)]
+            del self.rest[: self._send_nonblocking(self.rest)]
         if self.connection.unsent and not self.rest:
             self._read()  # see `read`
             if not self.why and (batch := self.connection.take(self.rpc.now())):
                 self._write(batch)
 
     async def keep_reading(self) -> None:
-        """Watch the socket, unless guests use it: each of their replies would wake this thread."""
+        """Watch the socket, unless direct calls use it: each of their replies would wake this thread."""
         while True:
             await trio.lowlevel.wait_readable(self.socket)
             if self.is_held_by(self.rpc) or (not self._visited and self.take(self.rpc)):
@@ -276,7 +276,7 @@ class Wire:
 class SharedRpcClient(TcpRpcClient):
     """A `TcpRpcClient` that lends its connections. It dials a further one when a caller has found none free."""
 
-    wires: dict[Peer, tuple[Wire, ...]]
+    wires: dict[Peer, tuple[SharedConnection, ...]]
     """The open connections, the oldest first."""
     now: Callable[[], float]
     """The clock of the loop, for any thread."""
@@ -294,13 +294,13 @@ class SharedRpcClient(TcpRpcClient):
 
     # --- for any thread ----------------------------------------------------------------------------------------------
 
-    def lends(self, peer: Peer) -> bool:
+    def may_lend(self, peer: Peer) -> bool:
         """See `FULL_S`."""
         return peer not in self._full_until or self._full_until[peer] < self.now()
 
-    def free_wire(self, peer: Peer) -> Wire | None:
+    def find_free_connection(self, peer: Peer) -> SharedConnection | None:
         """Return a connection that a caller may try to `take`."""
-        if (wires := self.wires.get(peer)) and self.lends(peer):
+        if (wires := self.wires.get(peer)) and self.may_lend(peer):
             for wire in wires[:LENT_MAX]:
                 if not wire.holder:
                     return wire
@@ -314,7 +314,7 @@ class SharedRpcClient(TcpRpcClient):
             for wire in wires:
                 wire.why = "this process was forked"
             for one in (*self.copies, *(wire.socket for wire in wires)):
-                disown(one, [wire.connection.local_address for wire in wires])
+                abandon_inherited_socket(one, [wire.connection.local_address for wire in wires])
 
     # --- in the loop -------------------------------------------------------------------------------------------------
 
@@ -343,7 +343,7 @@ class SharedRpcClient(TcpRpcClient):
             newest = self._dial(address, gid)
         return newest if taken is None else taken.connection
 
-    def _id_for(self, connection: _Connection) -> bytes:
+    def _client_id_for(self, connection: _Connection) -> bytes:
         """Return the id for `Hello.client`.
 
         A first connection gets a new id. The peer may still count one that was given up, and take this for a spare."""
@@ -352,8 +352,8 @@ class SharedRpcClient(TcpRpcClient):
             self._ids[peer] = os.urandom(8)
         return self._ids[peer]
 
-    def _all(self) -> Iterable[_Connection]:
-        return [*super()._all(), *(wire.connection for wires in self.wires.values() for wire in wires)]
+    def _all_connections(self) -> Iterable[_Connection]:
+        return [*super()._all_connections(), *(wire.connection for wires in self.wires.values() for wire in wires)]
 
     def is_moving(self, address: str, gid: int | None) -> bool:
         """See `TcpRpcClient.is_moving`. All connections to a peer share the link."""
@@ -380,8 +380,8 @@ class SharedRpcClient(TcpRpcClient):
                 wire.why = connection.why
                 wire.free_if_idle()
 
-    async def _talk(self, connection: _Connection, stream: Stream) -> None:
-        wire = Wire(self, connection, stream)
+    async def _send_and_receive(self, connection: _Connection, stream: Stream) -> None:
+        wire = SharedConnection(self, connection, stream)
         self.wires[wire.peer] = (*self.wires.get(wire.peer, ()), wire)
         try:
             async with trio.open_nursery() as nursery:

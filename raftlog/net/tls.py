@@ -85,18 +85,18 @@ class TlsStream(trio.abc.AsyncResource):
             except ssl.SSLWantReadError:
                 pass
             except ssl.SSLCertVerificationError as error:
-                raise WrongCertificate(f"its certificate is not accepted: {_reason(error)}") from error
+                raise WrongCertificate(f"its certificate is not accepted: {_rejection_reason(error)}") from error
             except ssl.SSLError as error:
                 raise ConnectionError(f"no TLS: {error.reason or error}") from error
             if reply := self._outgoing.read():
                 await self.raw.send_all(reply)
-            if not ready and not await self._take_in():
+            if not ready and not await self._receive_ciphertext():
                 raise ConnectionError("closed during the handshake of TLS")
         if not self.certificate:  # a server was given the hash of its own, and a caller learns it only now
             # A server always shows a certificate here. The empty default is for the type checker.
             self.certificate = sha256(self._tls.getpeercert(binary_form=True) or b"").digest()
 
-    async def _take_in(self) -> bool:
+    async def _receive_ciphertext(self) -> bool:
         data = await self.read_raw()
         self.allowed_bytes -= len(data)
         # A server limits what a caller may send before it has proved a token.
@@ -145,7 +145,7 @@ class TlsStream(trio.abc.AsyncResource):
         """Like `trio.SocketStream.receive_some`, but it may return more than `max_bytes`."""
         while True:
             pieces, has_ended = self._decrypted(max_bytes)
-            if pieces or has_ended or not await self._take_in():
+            if pieces or has_ended or not await self._receive_ciphertext():
                 return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     async def aclose(self) -> None:
@@ -156,7 +156,7 @@ class TlsStream(trio.abc.AsyncResource):
 Stream = trio.SocketStream | TlsStream
 
 
-class _Reloading(Generic[T]):
+class _ReloadingFiles(Generic[T]):
     """What `read` makes of some files. It is called again when one has changed. If that fails, the last result is used,
     `problem` says why, and it is tried again after `RETRY_S`. Only the first call raises `ValueError`."""
 
@@ -187,7 +187,7 @@ class _Reloading(Generic[T]):
         return self._value
 
 
-class _Served(NamedTuple):
+class _LoadedCertificate(NamedTuple):
     context: ssl.SSLContext
     hash: bytes
     expires_s: int
@@ -205,7 +205,7 @@ class Certificate:
 
     def __init__(self, cert: Path, key: Path | None = None, ca: Path | None = None) -> None:
         paths = [path for path in (cert, key, ca) if path is not None]
-        self._served = _Reloading(paths, partial(_read_served, cert, key, ca))
+        self._served = _ReloadingFiles(paths, partial(_load_certificate, cert, key, ca))
         self._ca = ca
 
     def serve(self, raw: trio.SocketStream) -> TlsStream:
@@ -228,9 +228,9 @@ class Certificate:
         try:
             # Only a handshake can tell: what has expired may be an old authority that nobody needs.
             if self.problem or served.expires_s <= time.time():
-                _shown_certificate(caller, served.context)
+                _presented_certificate(caller, served.context)
         except ssl.SSLError as error:
-            return f"its certificate is not accepted: {_reason(error)}"
+            return f"its certificate is not accepted: {_rejection_reason(error)}"
         return ""
 
     def status(self) -> dict[str, Any]:
@@ -239,10 +239,10 @@ class Certificate:
         return {"expires_s": served.expires_s, "file": served.file, "problem": self.problem}
 
 
-def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
+def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedCertificate:
     chain = _read_authority(cert)  # only to count and list its certificates
     _pem_text(key or cert)  # the errors of OpenSSL do not name the file
-    context = _context(ssl.PROTOCOL_TLS_SERVER)
+    context = _new_context(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # they would be written between our own bytes
     try:
         context.load_cert_chain(cert, key, password="")  # without a password, OpenSSL may ask for one at the terminal
@@ -250,22 +250,24 @@ def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
         raise ValueError(_why_unusable(cert, key or cert, chain.cert_store_stats()["x509"], error)) from error
     caller = _read_authority(ca)
     try:
-        own = _shown_certificate(caller, context)
+        own = _presented_certificate(caller, context)
     except ssl.SSLError as error:
-        raise ValueError(f"{cert} is not accepted: {_reason(error)}{_skipped(cert, ca)}") from error
+        raise ValueError(
+            f"{cert} is not accepted: {_rejection_reason(error)}{_skipped_block_hint(cert, ca)}"
+        ) from error
     ends = [(_expires_s(one), cert.name) for one in (own, *chain.get_ca_certs(binary_form=True))]
     if ca is not None:
         ends += [(_expires_s(one), ca.name) for one in caller.get_ca_certs(binary_form=True)]
-    return _Served(context, sha256(own).digest(), *min(ends), caller)
+    return _LoadedCertificate(context, sha256(own).digest(), *min(ends), caller)
 
 
 def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError) -> str:
     """Say why OpenSSL takes no certificate and key from these files, although `cert` has some certificates."""
     if error.reason in (None, "PEM_LIB"):  # it has found nothing that it can read as a key
-        return f"{key} has no key that fits the certificate, or the key needs a password{_skipped(key)}"
+        return f"{key} has no key that fits the certificate, or the key needs a password{_skipped_block_hint(key)}"
     if error.reason not in _OTHER_KEY:
         return f"{cert} is not accepted: {error.reason}"
-    if skipped := _skipped(cert):
+    if skipped := _skipped_block_hint(cert):
         return f"{cert} does not begin with the certificate of its key{skipped}"
     if certificates > 1:
         return (
@@ -274,7 +276,7 @@ def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError)
     return f"{key} has no key that fits the certificate in {cert}"
 
 
-def _skipped(*paths: Path | None) -> str:
+def _skipped_block_hint(*paths: Path | None) -> str:
     """Return a hint for an error, if one of these files has a block that OpenSSL does not see."""
     for path in filter(None, paths):
         text = _pem_text(path)
@@ -284,7 +286,7 @@ def _skipped(*paths: Path | None) -> str:
     return ""
 
 
-def _reason(error: ssl.SSLError) -> str:
+def _rejection_reason(error: ssl.SSLError) -> str:
     """Say why a certificate is not accepted."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return str(error.reason or error)
@@ -310,9 +312,9 @@ def _expires_s(certificate: bytes) -> int:
     """Return when a certificate expires, in unix seconds (RFC 5280, section 4.1). `ssl` tells this only after a
     handshake."""
     try:
-        fields = _parts(_parts(_parts(certificate)[0])[0])
+        fields = _split_der(_split_der(_split_der(certificate)[0])[0])
         validity = fields[4 if len(fields[0]) == 3 and fields[0][:2] == b"\2\1" else 3]  # version 1 is left out
-        text = _parts(validity)[1].decode("ascii")
+        text = _split_der(validity)[1].decode("ascii")
         if len(text) != len("YYYYMMDDHHMMSSZ"):  # a UTCTime, whose two digits mean a year from 1950 to 2049
             text = ("20" if text < "50" else "19") + text
         return int(datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
@@ -320,7 +322,7 @@ def _expires_s(certificate: bytes) -> int:
         raise ValueError("a certificate does not say when it expires") from error
 
 
-def _parts(der: bytes) -> list[bytes]:
+def _split_der(der: bytes) -> list[bytes]:
     """Return the contents of DER values that follow each other."""
     found, at = [], 0
     while at < len(der):
@@ -332,7 +334,7 @@ def _parts(der: bytes) -> list[bytes]:
     return found
 
 
-def _shown_certificate(caller: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
+def _presented_certificate(caller: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
     """Return the certificate that the caller gets in a handshake, in DER. Raises `ssl.SSLError`."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     calling = caller.wrap_bio(back, there)
@@ -342,7 +344,7 @@ def _shown_certificate(caller: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
     return calling.getpeercert(binary_form=True) or b""
 
 
-def _context(protocol: int) -> ssl.SSLContext:
+def _new_context(protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -350,7 +352,7 @@ def _context(protocol: int) -> ssl.SSLContext:
 
 
 def _read_authority(ca: Path | None) -> ssl.SSLContext:
-    context = _context(ssl.PROTOCOL_TLS_CLIENT)
+    context = _new_context(ssl.PROTOCOL_TLS_CLIENT)
     if ca is None:
         context.verify_mode = ssl.CERT_NONE  # the proofs of the token cover the certificate
         return context
@@ -361,21 +363,21 @@ def _read_authority(ca: Path | None) -> ssl.SSLContext:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
         if error.reason != "NO_CERTIFICATE_OR_CRL_FOUND":
-            raise ValueError(f"{ca} has a damaged certificate or key{_skipped(ca)}") from error
+            raise ValueError(f"{ca} has a damaged certificate or key{_skipped_block_hint(ca)}") from error
     if not context.cert_store_stats()["x509"]:
-        raise ValueError(f"{ca} has no certificate: no line is -----BEGIN CERTIFICATE-----{_skipped(ca)}")
+        raise ValueError(f"{ca} has no certificate: no line is -----BEGIN CERTIFICATE-----{_skipped_block_hint(ca)}")
     return context
 
 
 @cache
-def _authority(ca: Path | None) -> _Reloading[ssl.SSLContext]:
-    return _Reloading([] if ca is None else [ca], partial(_read_authority, ca))
+def _reloading_ca_context(ca: Path | None) -> _ReloadingFiles[ssl.SSLContext]:
+    return _ReloadingFiles([] if ca is None else [ca], partial(_read_authority, ca))
 
 
 def caller_context(ca: Path | None) -> ssl.SSLContext:
     """Return the context for callers that accept only certificates of the authorities in this file, or with None any
     certificate. Raises `ValueError` if the file cannot be used."""
-    return _authority(ca).current()
+    return _reloading_ca_context(ca).current()
 
 
 def server_name(token: bytes) -> str:
@@ -384,13 +386,13 @@ def server_name(token: bytes) -> str:
     return f"{token.hex()}.shardkv"
 
 
-def named_token(first_bytes: bytes) -> bytes:
+def token_id_from_sni(first_bytes: bytes) -> bytes:
     """Return the id in the `server_name` at the beginning of a connection; b"" if there is none."""
     found = _SERVER_NAME.search(first_bytes)
     return bytes.fromhex(found[1].decode()) if found else b""
 
 
-def is_near(stream: trio.SocketStream) -> bool:
+def is_same_machine(stream: trio.SocketStream) -> bool:
     """Return whether the other side is on this machine."""
     address = ip_address(stream.socket.getpeername()[0].partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
@@ -398,10 +400,10 @@ def is_near(stream: trio.SocketStream) -> bool:
     return address.is_loopback
 
 
-async def encrypted(raw: trio.SocketStream, token: Token | None) -> Stream:
+async def encrypt_if_wanted(raw: trio.SocketStream, token: Token | None) -> Stream:
     """Encrypt a connection that this process made, if `Token.encrypt` says so. Raises `OSError`."""
     encrypt, ca = (None, None) if token is None else (token.encrypt, token.ca)
-    if encrypt is False or (encrypt is None and is_near(raw)):
+    if encrypt is False or (encrypt is None and is_same_machine(raw)):
         return raw
     name = None if token is None else server_name(token_id(token.verifier))
     try:

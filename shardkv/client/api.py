@@ -22,18 +22,18 @@ from shardkv.client import many
 from shardkv.client.controller_caller import router_of
 from shardkv.client.core import _DEFAULT, RELEASE_S, ClientCore
 from shardkv.client.group_caller import GroupCaller
-from shardkv.client.lock import Holds, Lock
+from shardkv.client.lock import ActiveHolds, Lock
 from shardkv.client.options import Options as Options
 from shardkv.client.options import Where as Where
-from shardkv.client.options import _located as _located
+from shardkv.client.options import _resolve_cluster as _resolve_cluster
 from shardkv.client.options import find_token as find_token
 from shardkv.client.router import Router, SingleGroupRouter
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
 from shardkv.client.session import get_result, read_result
 from shardkv.client.sync_lock import SyncLock
-from shardkv.client.watch import Lookouts, Watch
-from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _advise
+from shardkv.client.watch import LeaderMonitors, Watch
+from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _add_retry_advice
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
@@ -71,8 +71,8 @@ class Client(ClientCore):
         self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
         """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
         self.deadline_s = deadline_s
-        self._lookouts = Lookouts()
-        self._holds = Holds()
+        self._lookouts = LeaderMonitors()
+        self._holds = ActiveHolds()
 
     def _use(self, runtime: Runtime) -> None:
         """Set where the calls run. Call it once, before the first call."""
@@ -137,7 +137,7 @@ class Client(ClientCore):
             if ttl is None and lock is None:
                 return await self._run_write(command, deadline_s)
             step = SetStep(command.key, command.value, ttl_ms(ttl))
-            return await self._guarded(step, version, lock, deadline_s)
+            return await self._run_under_lock(step, version, lock, deadline_s)
         except NoKey:
             hint = f". {NO_TTL}" if ttl is None else ""
             raise NoKey(f"no such key: {key!r}, but the put asks for version {version}{hint}") from None
@@ -146,7 +146,7 @@ class Client(ClientCore):
                 mismatch.add_note(f"The put asks for version {version}. {NO_TTL}")
             raise
         except Maybe as unknown:
-            _advise(unknown)
+            _add_retry_advice(unknown)
             raise
 
     async def delete(
@@ -165,18 +165,18 @@ class Client(ClientCore):
         try:
             if lock is None:
                 return await self._run_write(command, deadline_s)
-            if deleted := await self._guarded(DeleteStep(command.key), version, lock, deadline_s):
+            if deleted := await self._run_under_lock(DeleteStep(command.key), version, lock, deadline_s):
                 return deleted
         except NoKey:
             pass
         except Maybe as unknown:
-            _advise(unknown)
+            _add_retry_advice(unknown)
             raise
         if missing_ok:
             return 0
         raise NoKey(f"no such key: {key!r}")
 
-    async def _guarded(
+    async def _run_under_lock(
         self, step: SetStep | DeleteStep, version: int | None, lock: Lock | SyncLock | None, deadline_s: Any
     ) -> int:
         """Do one step if its key has the version and this client holds the lock. Otherwise raise what has failed."""
@@ -265,7 +265,7 @@ class Client(ClientCore):
         try:
             done = await self._run_transact(command, deadline_s)
         except Maybe as unknown:
-            _advise(unknown)
+            _add_retry_advice(unknown)
             raise
         return txn.TxnResult(done.held, [_step_result(result) for result in done.results])
 
@@ -366,11 +366,11 @@ class Client(ClientCore):
 
     async def _before_close(self) -> None:
         """Leave nothing at the servers, if they answer soon. A block on Trio that is cancelled does not wait."""
-        await self._holds.wait_until_given(RELEASE_S)
-        if self._kept_values():
-            await self._release_values()
+        await self._holds.wait_until_released(RELEASE_S)
+        if self._sessions_with_values():
+            await self._release_cached_replies()
 
-    async def _old_page(
+    async def _legacy_page(
         self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any
     ) -> tuple[list[Row], bool]:
         """Read a page as `page` of the first release did. Return the rows, and whether more follow."""
@@ -382,18 +382,18 @@ class Client(ClientCore):
     if not TYPE_CHECKING:  # hidden from `dir`, the API pages and type checkers
 
         def __getattr__(self, name: str) -> Any:
-            return object.__getattribute__(self, "_old_page" if name == "page" else name)
+            return object.__getattribute__(self, "_legacy_page" if name == "page" else name)
 
 
 def _step_result(result: StepResult) -> Any:
     """Convert a step's result to the form that `TxnResult` has."""
-    return Versioned(result.value, result.version) if isinstance(result, KeyRead) else _as_sent(result)
+    return Versioned(result.value, result.version) if isinstance(result, KeyRead) else _result_as_lists(result)
 
 
-def _as_sent(result: StepResult) -> Any:
+def _result_as_lists(result: StepResult) -> Any:
     """Convert a result back to plain lists, in which programs get the results of a nested transaction."""
     if isinstance(result, TxnOutcome):
-        return [result.held, *map(_as_sent, result.results)]
+        return [result.held, *map(_result_as_lists, result.results)]
     return list(result) if isinstance(result, KeyRead) else result
 
 

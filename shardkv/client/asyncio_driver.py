@@ -14,7 +14,7 @@ from math import inf
 from typing import Any
 
 from shardkv.client.drivers import CALLS_AT_ONCE, LATE_READS, Call
-from shardkv.raftlog.net.tcp_shared import Guest, Peer, SharedRpcClient, Wire
+from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, SharedRpcClient
 
 
 class AsyncioDriver:
@@ -30,8 +30,8 @@ class AsyncioDriver:
         self.now = rpc.now
         self._loop = asyncio.get_running_loop()
         self._can_watch = True
-        self._held: dict[Peer, Wire] = {}
-        self._copies: dict[Wire, tuple[socket.socket, int]] = {}
+        self._held: dict[Peer, SharedConnection] = {}
+        self._copies: dict[SharedConnection, tuple[socket.socket, int]] = {}
         """Copies of the sockets that the loop watches: another thread closes the original, and its number may be used again.
         Each has its descriptor beside it, because a fork detaches the copy."""
         self._timer: asyncio.TimerHandle | None = None
@@ -47,8 +47,8 @@ class AsyncioDriver:
         if asyncio._get_running_loop() is not self._loop or not self._can_watch:  # None after a fork
             return None
         rpc, peer = self._rpc, (address, gid)
-        wire = self._held.get(peer) or rpc.free_wire(peer)
-        if wire is None or len(self._queue) + len(wire.guests) >= CALLS_AT_ONCE or not rpc.lends(peer):
+        wire = self._held.get(peer) or rpc.find_free_connection(peer)
+        if wire is None or len(self._queue) + len(wire.guests) >= CALLS_AT_ONCE or not rpc.may_lend(peer):
             return None
         return _AsyncioCall(rpc, peer)
 
@@ -56,8 +56,8 @@ class AsyncioDriver:
         """See `Driver.soon`."""
         self._rpc.soon(call)
 
-    def make(self, calls: Sequence[_AsyncioCall], has_write: bool) -> Awaitable[object]:
-        """See `Driver.make`."""
+    def send_and_wait(self, calls: Sequence[_AsyncioCall], has_write: bool) -> Awaitable[object]:
+        """See `Driver.send_and_wait`."""
         is_first = not self._queue
         for call in calls:
             call.future = self._loop.create_future()
@@ -67,7 +67,7 @@ class AsyncioDriver:
             self._loop.call_soon(self._flush)
         elif is_first:
             self._flush()
-        return calls[0].future if len(calls) == 1 else _all_of(calls)
+        return calls[0].future if len(calls) == 1 else _wait_for_all(calls)
 
     def _flush(self) -> None:
         """Send the queued calls, in one write for each peer. A call that is woken without a reply goes on in the client's
@@ -83,7 +83,7 @@ class AsyncioDriver:
                 by_peer.setdefault(call.peer, []).append(call)
         for peer, peer_calls in by_peer.items():
             # The connection that `call` found may have ended since, or another thread may have taken it.
-            if (wire := self._held.get(peer) or self._take(peer)) is None:
+            if (wire := self._held.get(peer) or self._borrow_wire(peer)) is None:
                 self._wake(peer_calls)
                 continue
             if has_write:
@@ -103,21 +103,21 @@ class AsyncioDriver:
             # The connection has ended (`why`), or the socket has not taken all bytes (`rest`). Only the client's loop
             # connects again, or waits until it can send.
             if wire.why or wire.rest:
-                self._give_back(wire)
+                self._return_wire(wire)
                 self._wake(peer_calls)
 
-    def _take(self, peer: Peer) -> Wire | None:
-        wire = self._rpc.free_wire(peer)
+    def _borrow_wire(self, peer: Peer) -> SharedConnection | None:
+        wire = self._rpc.find_free_connection(peer)
         if wire is None or not wire.take(self):
             return None
         self._held[peer] = wire
         # It may still be watched from earlier calls. If it cannot be watched, no reply would be noticed.
-        if wire in self._copies or self._watch(wire):
+        if wire in self._copies or self._add_reader(wire):
             return wire
-        self._give_back(wire)
+        self._return_wire(wire)
         return None
 
-    def _give_back(self, wire: Wire) -> None:
+    def _return_wire(self, wire: SharedConnection) -> None:
         """Give a connection back. Its unanswered calls go on in the client's loop."""
         self._wake(list(wire.guests.values()))
         del self._held[wire.peer]
@@ -129,7 +129,7 @@ class AsyncioDriver:
                 self._woken += 1
                 call.future.set_result(None)
 
-    def _watch(self, wire: Wire) -> bool:
+    def _add_reader(self, wire: SharedConnection) -> bool:
         with suppress(OSError):  # no file can be opened
             copy = wire.socket.dup()
             self._copies[wire] = copy, copy.fileno()
@@ -139,24 +139,24 @@ class AsyncioDriver:
             except NotImplementedError:
                 # This kind of loop, such as the proactor of Windows, cannot watch any socket.
                 self._can_watch = False
-                self._forget(wire)
+                self._remove_reader(wire)
             return self._can_watch
-        self._forget(wire)
+        self._remove_reader(wire)
         return False
 
-    def _read(self, wire: Wire) -> None:
+    def _read(self, wire: SharedConnection) -> None:
         """Read the replies that have arrived.
 
         A connection stays watched between the calls, until bytes arrive for another holder."""
         if self._held.get(wire.peer) is not wire:
-            self._forget(wire)
+            self._remove_reader(wire)
             return
         self._woken = 0
         self._wake(wire.read() or ())
         if wire.why or not wire.guests:
-            self._give_back(wire)
+            self._return_wire(wire)
 
-    def _forget(self, wire: Wire) -> None:
+    def _remove_reader(self, wire: SharedConnection) -> None:
         if wire in self._copies:
             copy, descriptor = self._copies.pop(wire)
             if self._can_watch:
@@ -171,9 +171,9 @@ class AsyncioDriver:
             return
         for wire in list(self._held.values()):
             with suppress(RuntimeError):  # the loop is closed
-                self._give_back(wire)
+                self._return_wire(wire)
         for wire in list(self._copies):
-            self._forget(wire)
+            self._remove_reader(wire)
         if self._timer is not None:
             self._timer.cancel()
 
@@ -181,27 +181,27 @@ class AsyncioDriver:
         if at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer_at, self._timer = at, self._loop.call_later(at - self.now(), self._wake_late)
+            self._timer_at, self._timer = at, self._loop.call_later(at - self.now(), self._wake_overdue)
 
-    def _wake_late(self) -> None:
+    def _wake_overdue(self) -> None:
         self._timer_at, self._timer, now = inf, None, self.now()
         for wire in list(self._held.values()):
             for _ in range(LATE_READS):
                 if (answered := wire.read()) is None:
                     break
                 self._wake(answered)
-            late_at = min((call.late_at for call in list(wire.guests.values())), default=now)
+            late_at = min((call.give_up_time for call in list(wire.guests.values())), default=now)
             if late_at <= now or wire.why:
-                self._give_back(wire)
+                self._return_wire(wire)
             else:
                 self._wake_at(late_at)
 
 
-async def _all_of(calls: Sequence[_AsyncioCall]) -> None:
+async def _wait_for_all(calls: Sequence[_AsyncioCall]) -> None:
     for call in calls:
         await call.future
 
 
-class _AsyncioCall(Guest):
+class _AsyncioCall(DirectCall):
     __slots__ = ("future",)
     future: asyncio.Future[None]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
 
 import trio
 
-from shardkv.client.loop import EXITING, Door, SimulatedDoor, loop
+from shardkv.client.loop import EXITING, LoopInbox, SimulatedLoopInbox, loop
 from shardkv.errors import Maybe, leaves
 from shardkv.raftlog.net.base import report
 from shardkv.store.process_local import ProcessLocal
@@ -44,7 +44,7 @@ def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
     return work()
 
 
-async def going_on(run: Runner, work: Callable[[], Awaitable[T]]) -> T:
+async def resume_sent_call(run: Runner, work: Callable[[], Awaitable[T]]) -> T:
     """Run the rest of a call that has sent something already. So if the client is closed by now, this raises `Maybe`."""
     has_started = False
 
@@ -69,7 +69,7 @@ closing: ProcessLocal[set[Background]] = ProcessLocal(set)
 """The clients that are to be closed, and are not yet. Nobody may be waiting for that."""
 
 
-async def nothing() -> None:
+async def no_op() -> None:
     """Do nothing, for a caller that only wants the client to be open."""
 
 
@@ -86,7 +86,7 @@ class Background:
         self.network = network
         self._before_close = before_close
         self._process = os.getpid()
-        self._door: Door | None = None
+        self._door: LoopInbox | None = None
         self._is_closed = False
         self._failure: BaseException | None = None
         """What has ended the network, if it was not closed."""
@@ -105,7 +105,7 @@ class Background:
         return self._nursery is not None
 
     def soon(self, call: Callable[..., object], *args: Any) -> bool:
-        """See `Door.soon`. False also before the first call, and in a forked process."""
+        """See `LoopInbox.soon`. False also before the first call, and in a forked process."""
         return self._door is not None and self._door.soon(call, *args)
 
     def close_soon(self, waiter: _Waiter | None = None) -> bool:
@@ -113,14 +113,14 @@ class Background:
         self._is_closed = True
         if self._door is None or self._process != os.getpid():
             return False
-        if not isinstance(self._door, SimulatedDoor):  # its host may be dead
+        if not isinstance(self._door, SimulatedLoopInbox):  # its host may be dead
             closing().add(self)
         return self.soon(self._close, waiter)
 
     def close(self) -> None:
         """Close the network. Calls that are still running raise `Maybe`. It may be called again."""
         closed: _Outcome = SimpleQueue()
-        if self.close_soon(closed) and not loop.is_here() and not isinstance(self._door, SimulatedDoor):
+        if self.close_soon(closed) and not loop.is_loop_thread() and not isinstance(self._door, SimulatedLoopInbox):
             closed.get()
 
     async def aclose(self) -> None:
@@ -132,7 +132,7 @@ class Background:
             if self.close_soon(closed):
                 await closed
 
-    async def awaited(self, work: Callable[[], Awaitable[T]], /) -> T:
+    async def run_from_asyncio(self, work: Callable[[], Awaitable[T]], /) -> T:
         """Run `work` in the loop, as the `Runner` of a client on asyncio.
 
         If the caller is cancelled, the work is cancelled too, but the caller does not wait for its end."""
@@ -142,7 +142,7 @@ class Background:
         # Not `wrap_future`: it keeps 20 more objects for each waiting call, and the garbage collector visits them all.
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         if self._door is None and (start := getattr(future.get_loop(), "start_simulated_thread", None)):
-            self._door = SimulatedDoor(start)
+            self._door = SimulatedLoopInbox(start)
         scope = trio.CancelScope()
         try:
             self._start(work, future, scope)
@@ -151,10 +151,10 @@ class Background:
             self.soon(scope.cancel)
             raise
 
-    async def blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
+    async def run_blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
         """Run `work` in the loop, as the `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the work."""
         self._check_process()
-        if loop.is_here():
+        if loop.is_loop_thread():
             raise RuntimeError("a finalizer or a log handler cannot wait for a call in the thread of shardkv")
         outcome: _Outcome = SimpleQueue()
         scope = trio.CancelScope()
@@ -166,7 +166,7 @@ class Background:
             raise
         if error is None:
             return cast("T", result)
-        loop.end_a_daemon()
+        loop.exit_daemon_thread()
         try:
             raise error
         finally:
@@ -179,25 +179,25 @@ class Background:
     def _start(self, work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
         """Run `work` in the loop, within `scope`. `waiter` gets its outcome."""
         door = self._door = self._door or loop.started()
-        if not door.soon(self._begin, door, work, waiter, scope):
-            loop.end_a_daemon()
+        if not door.soon(self._start_in_loop, door, work, waiter, scope):
+            loop.exit_daemon_thread()
             raise RuntimeError(EXITING)
 
     # --- in the loop -------------------------------------------------------------------------------------------------
 
-    def _begin(self, door: Door, work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
+    def _start_in_loop(self, door: LoopInbox, work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
         if self._is_closed or door.is_ending:
             closed = RuntimeError(EXITING if door.is_ending else "this client is closed")
             closed.__cause__ = self._failure
-            _hand_over(waiter, None, closed)
+            _deliver_outcome(waiter, None, closed)
         elif self._nursery is not None:
-            self._nursery.start_soon(_serve, work, waiter, scope, name="a call")
+            self._nursery.start_soon(_run_call, work, waiter, scope, name="a call")
         else:
             self._early.append((work, waiter, scope))
             if self._stop is None:
                 self._stop = trio.Event()
                 door.closers.add(self._close)
-                door.nursery.start_soon(self._live, door, self._stop)
+                door.nursery.start_soon(self._keep_network_open, door, self._stop)
 
     def _close(self, waiter: _Waiter | None = None) -> None:
         if waiter is not None:
@@ -207,15 +207,15 @@ class Background:
             return
         closing().discard(self)
         while self._closers:
-            _hand_over(self._closers.pop(), None, None)
+            _deliver_outcome(self._closers.pop(), None, None)
 
-    async def _live(self, door: Door, stop: trio.Event) -> None:
+    async def _keep_network_open(self, door: LoopInbox, stop: trio.Event) -> None:
         try:
             async with self.network, trio.open_nursery() as nursery:
                 self._nursery = nursery
                 try:
                     while self._early:
-                        self._begin(door, *self._early.pop())
+                        self._start_in_loop(door, *self._early.pop())
                     await stop.wait()
                     await self._before_close()
                 finally:
@@ -226,7 +226,7 @@ class Background:
                 self._failure = error
                 report("a client has failed, and is closed", error)
             while self._early:
-                _hand_over(self._early.pop()[1], None, leaves(error)[0])
+                _deliver_outcome(self._early.pop()[1], None, leaves(error)[0])
         finally:
             self._stop = None
             self._close()
@@ -234,30 +234,30 @@ class Background:
             door.soon(int)  # the loop may be waiting for this end
 
 
-async def _serve(work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
+async def _run_call(work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> None:
     with scope:
         try:
             result = await work()
         except BaseException as error:  # tidy: the caller gets it
             if _is_cancellation(error):
                 # A caller that has cancelled the work itself waits no more.
-                _hand_over(waiter, None, Maybe("the client was closed during the call"))
+                _deliver_outcome(waiter, None, Maybe("the client was closed during the call"))
                 raise
-            _hand_over(waiter, None, error)
+            _deliver_outcome(waiter, None, error)
         else:
-            _hand_over(waiter, result, None)
+            _deliver_outcome(waiter, result, None)
 
 
-def _hand_over(waiter: _Waiter, result: Any, error: BaseException | None) -> None:
+def _deliver_outcome(waiter: _Waiter, result: Any, error: BaseException | None) -> None:
     """Give the outcome of a call to the caller's thread."""
     if isinstance(waiter, SimpleQueue):
         waiter.put((result, error))
     else:
         with suppress(RuntimeError):  # the caller's loop is closed
-            waiter.get_loop().call_soon_threadsafe(_settle, waiter, result, error)
+            waiter.get_loop().call_soon_threadsafe(_resolve_future, waiter, result, error)
 
 
-def _settle(future: asyncio.Future[T], result: Any, error: BaseException | None) -> None:
+def _resolve_future(future: asyncio.Future[T], result: Any, error: BaseException | None) -> None:
     if future.cancelled():
         return
     if error is None:

@@ -13,8 +13,10 @@ import trio
 
 from shardkv.client.session import check_steps, encoded
 from shardkv.errors import Unavailable
-from shardkv.wire.protocol import Check, GetStep, KeyCommand, Step, Transact
-from shardkv.wire.replies import TxnOutcome, Versioned, as_outcome
+
+# By their earlier names: a running peer of 0.10.0 may load this module after an upgrade, and must get its own classes.
+from shardkv.protocol import Check, GetStep, KeyCommand, Step, Transact
+from shardkv.replies import TxnOutcome, Versioned, as_outcome
 
 Found = Mapping[bytes, Versioned | None]
 """The value and the version of some keys; None for a missing one."""
@@ -35,7 +37,7 @@ def compared_keys(command: KeyCommand) -> list[bytes]:
     return sorted({check.key for check in first.checks if check.value is not None})
 
 
-def _guarded(command: Transact, found: Found) -> Transact:
+def _with_version_checks(command: Transact, found: Found) -> Transact:
     """Replace the command's first comparisons by their results, under the condition that the keys keep these versions."""
 
     def decided(check: Check) -> Check:
@@ -63,7 +65,7 @@ async def write_compared(
     left. Raises their errors, and `Refused` before any call if the command is too long even without the values."""
     keys, since = compared_keys(command), trio.current_time() if began is None else began
     check_steps(command)
-    encoded(_guarded(command, dict.fromkeys(keys)))
+    encoded(_with_version_checks(command, dict.fromkeys(keys)))
 
     def left_s() -> float | None:
         if deadline_s is None:
@@ -74,6 +76,6 @@ async def write_compared(
 
     while True:
         found = {key: await get(key, left_s()) for key in keys}
-        done = await write(_guarded(command, found), left_s())
+        done = await write(_with_version_checks(command, found), left_s())
         if done.held:
             return as_outcome(done.results[0]) if command.checks else done

@@ -12,8 +12,8 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 import trio
 
 from shardkv.client.api import Client, make_client
-from shardkv.client.background import Background, nothing
-from shardkv.client.options import Options, Where, _located, find_token
+from shardkv.client.background import Background, no_op
+from shardkv.client.options import Options, Where, _resolve_cluster, find_token
 from shardkv.client.runtime import Runtime
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
@@ -70,7 +70,7 @@ def _unopened(
     return network, make_client(network, addresses, SystemRandom(), **options)
 
 
-def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
+def _accept_addresses_alias(call: Callable[P, T]) -> Callable[P, T]:
     """Let `call` accept `addresses`, which was the name of `where` in the first release."""
 
     @wraps(call)
@@ -82,7 +82,7 @@ def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
     return renamed
 
 
-@_also_addresses
+@_accept_addresses_alias
 @only_async_with
 @asynccontextmanager
 async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
@@ -96,14 +96,14 @@ async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Cli
     must connect again. (It may use the client only if it continues in the parent's Trio loop. Then only one of the
     two processes may let this loop end.)
     """
-    addresses, options = _located(where, options)
+    addresses, options = _resolve_cluster(where, options)
     kind = TcpRpcClient if trio.lowlevel.in_trio_run() else SharedRpcClient
-    async with in_use(*_unopened(kind, addresses, **options)) as client:
+    async with open_client(*_unopened(kind, addresses, **options)) as client:
         yield client
 
 
 @asynccontextmanager
-async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> AsyncIterator[Client]:
+async def open_client(network: AbstractAsyncContextManager[Any], client: Client) -> AsyncIterator[Client]:
     """Open the client's network, and close both at the end of the block. On asyncio they run in the background."""
     if trio.lowlevel.in_trio_run():
         async with network:
@@ -120,7 +120,7 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
         background = Background(network, client._before_close)
         driver = None
         try:
-            await background.awaited(nothing)
+            await background.run_from_asyncio(no_op)
         except BaseException:  # tidy: a caller that is cancelled does not wait for a slow opening
             background.close_soon()
             raise

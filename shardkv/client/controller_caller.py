@@ -25,7 +25,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller, _Request
+from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller, StartedAttempt, _AttemptRequest
 from shardkv.client.router import FRESH_S, QUERY, QUERY_FIELDS, Router, Routing, routing_of
 from shardkv.errors import Refused, Unavailable
 from shardkv.places import Contacts
@@ -85,7 +85,8 @@ class ControllerCaller(GroupCaller):
         self._unheard: tuple[str, ...] = ()
         """The controllers that `choose` has left out because they were silent. Only `ask_all` asks them."""
         self.in_doubt = False
-        """Whether the configuration has failed to help a call since the last `look`. The controllers may then be old ones."""
+        """Whether the configuration has failed to help a call since the last `refresh_routing`. The controllers may
+        then be old ones."""
         self._old_s = OLD_S
         self._given = self.addresses
         self._asked_at = -inf
@@ -108,7 +109,7 @@ class ControllerCaller(GroupCaller):
         *,
         repeatable: bool = False,
         late_s: float | None = None,
-        begun: Begun | None = None,
+        begun: StartedAttempt | None = None,
     ) -> Attempt:
         """See `GroupCaller.attempt`."""
         now = trio.current_time()
@@ -121,12 +122,12 @@ class ControllerCaller(GroupCaller):
             # The new leader may be one of those that `choose` has left out.
             if self._unheard:
                 self._has_chosen = False  # so that the next `choose` asks them again
-            self._search()
+            self._search_controllers()
             self._explain_failures(may_take_any_time=late_s is not None)
             # At these addresses a peer of another group has answered. If it is of a shard group, it can name the controllers.
             while self.wrong_servers:
                 address, _ = self.wrong_servers.popitem()
-                await self._follow(address)
+                await self._follow_referral(address)
         return attempt
 
     def _explain_failures(self, *, may_take_any_time: bool) -> None:
@@ -140,33 +141,33 @@ class ControllerCaller(GroupCaller):
             summary = "" if may_take_any_time else f"found no leader among the controllers{named_by}: "
             self.why = summary + "; ".join(reasons)
 
-    async def answer(self, request: _Request, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
+    async def answer(self, request: _AttemptRequest, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
         """See `GroupCaller.answer`."""
         attempt = await super().answer(request, server, began, reply)
         self._failures = {**self._failures, server: attempt.why} if attempt.reply is None else {}
         return attempt
 
-    async def _follow(self, address: str) -> Sequence[str]:
+    async def _follow_referral(self, address: str) -> Sequence[str]:
         """Replace the address of a peer that is no controller by those that it names. Return all known addresses.
 
         Only a given address counts, and only if it was never a controller's. Another cluster may have got any other."""
         if address in self._given and address not in self._epochs:
-            told = await self._learn(None, address, replace=False)
+            told = await self._learn_addresses(None, address, replace=False)
             # A peer that lists its own address is a controller after all.
             if told and address not in told:
                 self._guides.add(address)
-                self._next_after(address)
-                self._drop({address})
+                self._skip_peer(address)
+                self._drop_addresses({address})
         return self.addresses
 
-    def _drop(self, addresses: set[str]) -> None:
+    def _drop_addresses(self, addresses: set[str]) -> None:
         self._given = tuple(address for address in self._given if address not in addresses)
         self.addresses = tuple(address for address in self.addresses if address not in addresses)
 
     async def ask_all(self, method: int, args: list[Any], age_of: AgeOf, wait_s: float = ALL_S) -> list[Any] | None:
         """Ask all controllers at once, and the leaders that they name, until each has answered or failed, or for `wait_s`.
         Returns the newest OK reply, whose sender gets the next calls. None if there is none of the highest epoch."""
-        asking = _AskingAll(self.rpc, method, args, age_of, self._follow)
+        asking = _BroadcastQuery(self.rpc, method, args, age_of, self._follow_referral)
         with trio.move_on_after(wait_s):
             await asking.run((*self.addresses, *self._unheard))
         self._epochs |= asking.epochs
@@ -182,7 +183,7 @@ class ControllerCaller(GroupCaller):
     async def poll(self, method: int, args: list[Any], age_of: AgeOf) -> list[Any] | None:
         """Ask as `ask_all` does, for one task that repeats a question. Only the leader is asked while nothing changes."""
         until = trio.current_time() + ALL_S
-        if self._confirms(self._confirmed, self.addresses):
+        if self._confirms_addresses(self._confirmed, self.addresses):
             with trio.move_on_after(LEADER_S), suppress(CallFailed, CodecError):
                 body = await self.rpc.call(self.likely_leader, method, args, gid=0, timeout_s=ALL_S)
                 if reply_array(body) == self._confirmed:
@@ -193,40 +194,41 @@ class ControllerCaller(GroupCaller):
         began = trio.current_time()
         reply = await self.ask_all(method, args, age_of, max(until - began, ALL_S - LEADER_S))
         is_fast = trio.current_time() - began < LEADER_S
-        self._confirmed = reply if is_fast and self._confirms(reply, self.addresses) else None
+        self._confirmed = reply if is_fast and self._confirms_addresses(reply, self.addresses) else None
         return reply
 
-    def _confirms(self, reply: list[Any] | None, addresses: Sequence[str]) -> bool:
+    def _confirms_addresses(self, reply: list[Any] | None, addresses: Sequence[str]) -> bool:
         return reply is not None and reply[-1] == digest_of(addresses) and self._answered == set(addresses)
 
     async def wait_while_confirmed(self, addresses: Sequence[str]) -> None:
         """Return as soon as `poll` does not confirm that the controllers are at these addresses."""
-        if self._confirms(self._confirmed, addresses):
+        if self._confirms_addresses(self._confirmed, addresses):
             await self._unconfirmed.park()
 
-    async def look(self, wait_s: float = ALL_S) -> Routing | None:
+    async def refresh_routing(self, wait_s: float = ALL_S) -> Routing | None:
         """Fetch the configuration with `ask_all`, and then find out where the controllers are now."""
         reply = await self.ask_all(QUERY, [None], lambda reply: _routing_in(reply).age, wait_s)
         # No controller of the file has ever answered, and no search was made yet: the file may be out of date.
         if self._is_unsure and not (self._turns or self._epochs):
             with trio.move_on_after(wait_s):  # wait for all: the fastest peer may name old controllers
-                await self._ask_each(self.peers()[:LISTED_AT_ONCE], replace=False)
+                await self._learn_from_each(self.peers()[:LISTED_AT_ONCE], replace=False)
         # These controllers may be gone or old. Then only other peers can name the right ones.
         if reply is None or self.in_doubt:
-            self._search()
+            self._search_controllers()
         else:
             self._ask([(0, self.likely_leader)], replace=True)
         self.in_doubt = False
         return None if reply is None else _routing_in(reply)
 
-    async def look_through(self, group: GroupCaller | None) -> Routing | None:
-        """Do a `look`, but first ask this group for the controllers: old ones do not know the addresses of new ones.
+    async def refresh_via_group(self, group: GroupCaller | None) -> Routing | None:
+        """Like `refresh_routing`, but first ask this group for the controllers: old ones do not know the addresses of
+        new ones.
 
         The request goes to the peer that gets the client's calls anyway."""
         if group is not None:
             with trio.move_on_after(ALL_S):
-                await self._learn(group.gid, group.likely_leader, replace=False)
-        return await self.look()
+                await self._learn_addresses(group.gid, group.likely_leader, replace=False)
+        return await self.refresh_routing()
 
     async def routing(self) -> Routing:
         """Fetch the configuration from the first leader that answers. There is no deadline. Raises `Refused`."""
@@ -240,10 +242,10 @@ class ControllerCaller(GroupCaller):
 
     async def first_routing(self, wait_s: float) -> Routing:
         """Fetch the configuration of the highest epoch, for a caller that knows none to compare it with."""
-        found = await self.look(wait_s)
+        found = await self.refresh_routing(wait_s)
         while found is None:
             first = await self.routing()
-            found = await self.look(wait_s)  # the others may be up by now, too
+            found = await self.refresh_routing(wait_s)  # the others may be up by now, too
             # The leader has missed the look, for example on a slow link. It counts unless a higher epoch is known.
             if found is None and first._epoch >= self.epoch:
                 found = first
@@ -267,7 +269,7 @@ class ControllerCaller(GroupCaller):
         limit_s = inf if deadline_s is None else deadline_s
         with trio.move_on_after(limit_s) as scope:
             # Half, so that one silent controller does not use up a short deadline.
-            routing = await self.look(min(ALL_S, limit_s / 2))
+            routing = await self.refresh_routing(min(ALL_S, limit_s / 2))
             # An epoch above 0 shows a rebuild. With no sign of old controllers, the request itself can wait for a leader.
             if routing is None and (self.epoch or may_find_others):
                 await self.first_routing(ALL_S)
@@ -280,10 +282,10 @@ class ControllerCaller(GroupCaller):
         maybe_old.discard(self.likely_leader)
         # One that has told no epoch at all may be new, so `ask_all` goes on asking it.
         self._unheard = tuple(sorted({*self._unheard, *maybe_old} - self._epochs.keys()))
-        self._drop(maybe_old)
+        self._drop_addresses(maybe_old)
         self._has_chosen = True
 
-    def _search(self) -> None:
+    def _search_controllers(self) -> None:
         if trio.current_time() >= self._searched_at + SILENT_S:
             self._searched_at = trio.current_time()
             # The group of a guide is not known, so the call names none.
@@ -295,15 +297,15 @@ class ControllerCaller(GroupCaller):
 
     def _ask(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
         self._asked_at = trio.current_time()
-        ask_each = partial(self._ask_each, peers, replace=replace)
+        ask_each = partial(self._learn_from_each, peers, replace=replace)
         self.rpc.start_soon(ask_each)
 
-    async def _ask_each(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
+    async def _learn_from_each(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
         async with trio.open_nursery() as nursery:
             for gid, address in peers:
-                nursery.start_soon(self._learn, gid, address, replace)
+                nursery.start_soon(self._learn_addresses, gid, address, replace)
 
-    async def _learn(self, gid: int | None, address: str, replace: bool) -> tuple[str, ...]:
+    async def _learn_addresses(self, gid: int | None, address: str, replace: bool) -> tuple[str, ...]:
         """Take the addresses that one peer knows. Unless they `replace` the known ones, they are added: while the
         controllers are silent, nobody can tell which peer has the newest settings."""
         timeout_s = 2 * ALL_S if gid is None else ATTEMPT_S  # a call without a group needs a new connection
@@ -312,14 +314,14 @@ class ControllerCaller(GroupCaller):
             # A peer with an empty directory answers NOT_LEADER for its group, but names the controllers in a call without a
             # group. It has no stored addresses, so its own replace none.
             if gid is not None and code_in(body) is Code.NOT_LEADER:
-                return await self._learn(None, address, replace=False)
+                return await self._learn_addresses(None, address, replace=False)
             told = controllers_in(body)
         except (CallFailed, CodecError):
             return ()
-        self.know(told, replace=replace)
+        self.add_addresses(told, replace=replace)
         return told
 
-    def know(self, told: Sequence[str], *, replace: bool = True) -> None:
+    def add_addresses(self, told: Sequence[str], *, replace: bool = True) -> None:
         """Add the addresses that a peer has told.
 
         With `replace`, drop all others but the given ones and the likely leader's."""
@@ -333,11 +335,11 @@ def _routing_in(reply: list[Any]) -> Routing:
     return routing_of(decode_reply(reply, QUERY_FIELDS))
 
 
-class _AskingAll:
+class _BroadcastQuery:
     """One question to all controllers. What they have said stays if `run` is cancelled."""
 
     def __init__(self, rpc: RpcClient, method: int, args: list[Any], age_of: AgeOf, follow: Follow) -> None:
-        self._rpc, self._method, self._args, self._age_of, self._follow = rpc, method, args, age_of, follow
+        self._rpc, self._method, self._args, self._age_of, self._follow_referral = rpc, method, args, age_of, follow
         self.epochs: dict[str, int] = {}
         self.replies: dict[tuple[int, int], tuple[str, list[Any]]] = {}
         """The OK replies with their senders, by their age."""
@@ -363,7 +365,7 @@ class _AskingAll:
                 self.epochs[address] = decode_reply(body, 0).tick or 0
                 named = [leader_in(body)]
         except (CallFailed, CodecError) as failed:
-            named = await self._follow(address) if isinstance(failed, WrongServer) else ()
+            named = await self._follow_referral(address) if isinstance(failed, WrongServer) else ()
         for other in named:
             if other is not None and other not in self._is_silent:
                 self._is_silent[other] = True
@@ -382,11 +384,11 @@ def router_of(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
             return await control.first_routing(min(ALL_S, router.spare_s))
         routing = await control.routing()
         control.in_doubt |= router._routing is not None and routing.age <= router._routing.age
-        if router.refuses(routing):  # the next query goes to another address
-            control.likely_leader = control.other_than(control.likely_leader)
+        if router.rejects_routing(routing):  # the next query goes to another address
+            control.likely_leader = control.peer_after(control.likely_leader)
         return routing
 
-    router: Router = Router(rpc, query, rng, lambda: control.why, control.refusal, control.look_through)
+    router: Router = Router(rpc, query, rng, lambda: control.why, control.refusal, control.refresh_via_group)
     listed = control.peers()
     control.peers = lambda: list(dict.fromkeys((*router.peers(), *listed)))
     return router

@@ -21,14 +21,14 @@ import trio
 
 from shardkv.client.background import Runner
 from shardkv.client.first_attempt import ReadRequest, WriteRequest
-from shardkv.client.group_caller import Begun, after_a_lost_reply
+from shardkv.client.group_caller import StartedAttempt, error_after_lost_reply
 from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import (
     GroupFinder,
     Router,
 )
 from shardkv.client.runtime import Runtime
-from shardkv.client.scan import page_args, page_in
+from shardkv.client.scan import decode_scan_page, page_args
 from shardkv.client.session import ClientSession, ShardSession, Write, encoded, get_result, result_of
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.wire.arguments import deadline_seconds
@@ -70,12 +70,12 @@ class ClientCore:
         limit = self.deadline_s if given is _DEFAULT else given
         return limit if type(limit) is float else deadline_seconds(limit)
 
-    def _kept_values(self) -> list[tuple[ShardSession, bytes]]:
-        return [] if self._session is None else self._session.kept_values()
+    def _sessions_with_values(self) -> list[tuple[ShardSession, bytes]]:
+        return [] if self._session is None else self._session.sessions_with_retained_replies()
 
     # --- where the caller is -----------------------------------------------------------------------------------------
 
-    def _writing(self, deadline_s: Any, keys: Collection[bytes], *, is_bulk: bool = False) -> Runner:
+    def _write_runner(self, deadline_s: Any, keys: Collection[bytes], *, is_bulk: bool = False) -> Runner:
         """Return the `Runner` for work that writes. See `WriteOrder.run`."""
         order = self._runtime.order
         return self._runtime.run if order is None else partial(order.run, self._deadline(deadline_s), keys, is_bulk)
@@ -83,7 +83,7 @@ class ClientCore:
     def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
         """Do a `_read` from the caller's thread."""
         if (first := self._runtime.first) is not None:
-            return first.alone(ReadRequest(first, method, args, of, self._deadline(deadline_s)))
+            return first.run_one(ReadRequest(first, method, args, of, self._deadline(deadline_s)))
         return self._runtime.run(partial(self._read, method, args, of, deadline_s, began=self._runtime.now()))
 
     async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
@@ -92,8 +92,8 @@ class ClientCore:
             return result_of(reply, number_of)
         if (first := self._runtime.first) is not None:
             limit = self._deadline(deadline_s)
-            return await first.alone(WriteRequest(first, command, encoded(command), number_of, limit))
-        return await self._writing(deadline_s, [command.key])(
+            return await first.run_one(WriteRequest(first, command, encoded(command), number_of, limit))
+        return await self._write_runner(deadline_s, [command.key])(
             partial(self._write, command, deadline_s, self._runtime.now())
         )
 
@@ -101,10 +101,10 @@ class ClientCore:
         """Do a `_transact` from the caller's thread."""
         if (direct := self._runtime.direct) and (reply := direct(command, self._deadline(deadline_s))):
             return result_of(reply, partial(outcome_of, command))
-        if (first := self._runtime.first) is not None and (data := _unless_too_long(command)):
+        if (first := self._runtime.first) is not None and (data := _encode_if_fits(command)):
             limit = self._deadline(deadline_s)
-            return await first.alone(WriteRequest(first, command, data, partial(outcome_of, command), limit))
-        return await self._writing(deadline_s, command.keys)(
+            return await first.run_one(WriteRequest(first, command, data, partial(outcome_of, command), limit))
+        return await self._write_runner(deadline_s, command.keys)(
             partial(self._transact, command, deadline_s, self._runtime.now())
         )
 
@@ -122,7 +122,7 @@ class ClientCore:
         *,
         ask_again_s: float | None = None,
         began: float | None = None,
-        begun: Begun | None = None,
+        begun: StartedAttempt | None = None,
     ) -> Reply:
         """Read from the group that serves a shard, or the shard of a key. If the reply may take any time, `ask_again_s`
         says when to repeat the request."""
@@ -130,9 +130,11 @@ class ClientCore:
         finder = GroupFinder(self._router, of)
         if method is Method.SCAN and limit is not None:
             began = trio.current_time() if began is None else began
-            until: AbstractContextManager[object] = self._in_flight[self._router.owner(of)].behind_others(began, limit)
+            until: AbstractContextManager[object] = self._in_flight[self._router.owner(of)].page_deadline_scope(
+                began, limit
+            )
         else:
-            until = _until(limit, began)
+            until = _deadline_scope(limit, began)
         with until:
             await finder.start()
             return await finder.read(method, args, ask_again_s, urgent=self._is_urgent, begun=begun)
@@ -164,7 +166,7 @@ class ClientCore:
         limit: float | None,
         began: float | None = None,
         write: Write | None = None,
-        begun: Begun | None = None,
+        begun: StartedAttempt | None = None,
         session: ShardSession | None = None,
     ) -> T:
         """Do one write, and `decode` its OK reply. The deadline covers everything: to find the group, to wait for a free
@@ -173,7 +175,7 @@ class ClientCore:
         finder = GroupFinder(self._router, command.key)
         answered = False
         try:
-            with _until(limit, began) as scope:
+            with _deadline_scope(limit, began) as scope:
                 shard = await finder.start()
                 # If the wait for the loop has used up the deadline, end here: a write that is not sent raises
                 # `Unavailable`, not `Maybe`. A `begun` one is sent already. Without a deadline there is no `scope`. A
@@ -186,7 +188,7 @@ class ClientCore:
                         session = session or self._session.of(shard)
                         while not await session.enter(finder, urgent=self._is_urgent):
                             # Its window is blocked by a write whose caller may be paused, and nobody waits for those.
-                            session = self._session.spare(shard)
+                            session = self._session.spare_session(shard)
                     write = Write(command, data, session, self._resend)
                     write.begin()
                 write.may_stall = False  # the loop has it now, so other writes may wait for it
@@ -202,11 +204,11 @@ class ClientCore:
                     # No leader has answered, or the shard has moved: the finder prepares the next attempt. If that could
                     # apply the write twice, `attempt` has raised `Maybe` instead.
                     if reply is None:
-                        await finder.silent(group)
+                        await finder.pause_after_silence(group)
                     elif reply.code is Code.WRONG_GROUP:
-                        await finder.refused(group, reply)
+                        await finder.on_wrong_group(group, reply)
                     else:
-                        finder.served(group)
+                        finder.record_served(group)
                         answered = True
                         return write.finish(reply, decode)
             # Only the deadline leads here.
@@ -215,13 +217,13 @@ class ClientCore:
         except Refused as refused:
             # A refusal says nothing about earlier attempts. If the group has answered, `finish` has considered them.
             if write is not None and write.uncertain and not answered:
-                raise after_a_lost_reply(refused) from refused
+                raise error_after_lost_reply(refused) from refused
             raise
         finally:
             if write is not None:
                 write.end()
 
-    async def _release_values(self) -> None:
+    async def _release_cached_replies(self) -> None:
         """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
         before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
 
@@ -231,7 +233,7 @@ class ClientCore:
             return self._send(nothing, encoded(nothing), partial(outcome_of, nothing), None, session=session)
 
         with trio.move_on_after(RELEASE_S):
-            await call_each(self._kept_values(), release)
+            await call_each(self._sessions_with_values(), release)
 
     async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
         """Return the number of shards. Raises `Unavailable` if the controllers do not reply before the deadline."""
@@ -248,19 +250,19 @@ class ClientCore:
         async def read() -> Page:
             began = trio.current_time()
             reply = await self._read(Method.SCAN, page_args(shard, start, stop, limit, in_flight), shard, seconds)
-            return page_in(reply, in_flight, trio.current_time() - began)
+            return decode_scan_page(reply, in_flight, trio.current_time() - began)
 
         return await in_flight.use(None, read, seconds)
 
 
-def _unless_too_long(command: Transact) -> bytes | None:
+def _encode_if_fits(command: Transact) -> bytes | None:
     try:
         return encoded(command)
     except Refused:  # `_transact` may find another way
         return None
 
 
-def _until(limit: float | None, began: float | None) -> AbstractContextManager[Any]:
+def _deadline_scope(limit: float | None, began: float | None) -> AbstractContextManager[Any]:
     """Return a context manager that ends a block at the deadline of its call."""
     if limit is None:
         return _NO_DEADLINE

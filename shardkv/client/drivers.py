@@ -13,10 +13,10 @@ from typing import Any, Protocol
 
 import trio
 
-from shardkv.raftlog.net.base import CallFailed, StillOut
+from shardkv.raftlog.net.base import CallFailed, ReplyPending
 from shardkv.raftlog.net.frames import encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection
-from shardkv.raftlog.net.tcp_shared import Guest, Peer, SharedRpcClient, Wire
+from shardkv.raftlog.net.tcp_shared import DirectCall, Peer, SharedConnection, SharedRpcClient
 
 CALLS_AT_ONCE = 512
 """With so many calls on a connection, further ones go to the client's loop, where they take turns."""
@@ -61,7 +61,7 @@ class Driver(Protocol):
         """Make a call in the client's loop."""
         ...
 
-    def make(self, calls: Sequence[Any], has_write: bool) -> Awaitable[object]:
+    def send_and_wait(self, calls: Sequence[Any], has_write: bool) -> Awaitable[object]:
         """Send calls of this driver. Wait until each is answered, has failed, or is late. Some may not be `sent`."""
         ...
 
@@ -89,8 +89,8 @@ class TrioDriver:
         """See `Driver.soon`."""
         call()
 
-    async def make(self, calls: Sequence[_TrioCall], has_write: bool) -> None:
-        """See `Driver.make`."""
+    async def send_and_wait(self, calls: Sequence[_TrioCall], has_write: bool) -> None:
+        """See `Driver.send_and_wait`."""
         began = trio.current_time()
         for one in calls:
             one.began, one.sent = began, True
@@ -120,7 +120,7 @@ class _TrioCall:
         return len(self.request)
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
-        if isinstance(self.call.failed, StillOut):
+        if isinstance(self.call.failed, ReplyPending):
             self.call.failed = None
         return await self._rpc.resume(self.connection, self.number, self.call, timeout_s, keep)
 
@@ -142,14 +142,14 @@ class ThreadDriver:
 
     def call(self, address: str, gid: int) -> Call | None:
         """See `Driver.call`."""
-        return _ThreadCall(self._rpc, (address, gid)) if self._rpc.free_wire((address, gid)) else None
+        return _ThreadCall(self._rpc, (address, gid)) if self._rpc.find_free_connection((address, gid)) else None
 
     def soon(self, call: Callable[[], object]) -> None:
         """See `Driver.soon`."""
         self._rpc.soon(call)
 
-    def make(self, calls: Sequence[_ThreadCall], has_write: bool) -> Awaitable[object]:
-        """See `Driver.make`. It blocks the thread. The first call to a peer is the holder of the connection."""
+    def send_and_wait(self, calls: Sequence[_ThreadCall], has_write: bool) -> Awaitable[object]:
+        """See `Driver.send_and_wait`. It blocks the thread. The first call to a peer is the holder of the connection."""
         by_peer: dict[Peer, list[_ThreadCall]] = {}
         for call in calls:
             by_peer.setdefault(call.peer, []).append(call)
@@ -157,13 +157,14 @@ class ThreadDriver:
             self._send(some, has_write)
         for some in by_peer.values():
             if (wire := some[0].wire) is not None and wire.is_held_by(some[0]):
-                self._wait(wire, some[0].late_at)
+                self._wait(wire, some[0].give_up_time)
                 wire.give_back(some[0])
         return _OVER
 
     def _send(self, calls: list[_ThreadCall], has_write: bool) -> None:
         first = calls[0]
-        wire = first.wire = self._rpc.free_wire(first.peer)  # before it is taken: Ctrl-C comes just after a call
+        # Before it is taken: Ctrl-C comes just after a call.
+        wire = first.wire = self._rpc.find_free_connection(first.peer)
         if wire is not None and wire.take(first):
             if has_write:
                 wire.read()
@@ -172,7 +173,7 @@ class ThreadDriver:
                     call.wire, call.began = wire, now
                 wire.send(calls)
 
-    def _wait(self, wire: Wire, until: float) -> None:
+    def _wait(self, wire: SharedConnection, until: float) -> None:
         late_reads = 0
         while wire.guests and not (wire.why or wire.rest) and late_reads < LATE_READS:
             if (left_s := until - self.now()) > 0:
@@ -184,17 +185,17 @@ class ThreadDriver:
                 late_reads += 1
 
 
-class _Over:
+class _ReadyAwaitable:
     """An awaitable that does not suspend."""
 
     def __await__(self) -> Any:
         return iter(())
 
 
-_OVER = _Over()
+_OVER = _ReadyAwaitable()
 
 
-class _ThreadCall(Guest):
+class _ThreadCall(DirectCall):
     __slots__ = ()
 
     def drop(self) -> None:

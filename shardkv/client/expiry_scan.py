@@ -9,7 +9,7 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.client.in_flight import CALLS_AT_ONCE, call_each
-from shardkv.client.scan import Scan, _Merge, page_args, page_in
+from shardkv.client.scan import Scan, _MergeState, decode_scan_page, page_args
 from shardkv.client.session import read_result
 from shardkv.errors import KvError, NoKey
 from shardkv.raftlog.codec import array
@@ -35,7 +35,7 @@ class ExpiryScan(Scan):
         self._read = partial(client._read, deadline_s=plain._deadline)
         self._wall_ms = wall_ms
 
-    async def _read_in_caller(self, merge: _Merge, wanted: dict[int, bytes]) -> bool:
+    async def _read_in_caller(self, merge: _MergeState, wanted: dict[int, bytes]) -> bool:
         return False
 
     async def _read_page(self, shard: int, start: bytes, most: int) -> Page:
@@ -46,14 +46,14 @@ class ExpiryScan(Scan):
             reply = await self._read(Method.SCAN, [*page_args(shard, start, self._stop, most, in_flight), True], shard)
             if reply.code is Code.BAD_REQUEST:
                 return None
-            times = read_result(reply, partial(_take_times, asked_ms, self._wall_ms()))
-            rows, after = page_in(reply, in_flight, trio.current_time() - began)
+            times = read_result(reply, partial(_pop_expiry_times, asked_ms, self._wall_ms()))
+            rows, after = decode_scan_page(reply, in_flight, trio.current_time() - began)
             return Page([_with_expiry(row, times.get(row.key)) for row in rows], after)
 
         page = await in_flight.use(None, read, self._client._deadline(self._deadline))
-        return page or await self._ask_for_each(await super()._read_page(shard, start, most))
+        return page or await self._fetch_each_expiry(await super()._read_page(shard, start, most))
 
-    async def _ask_for_each(self, page: Page) -> Page:
+    async def _fetch_each_expiry(self, page: Page) -> Page:
         """Ask for each row's expiry in a request of its own, as peers before 0.7.0 need.
 
         Leave out keys that are gone by then."""
@@ -72,8 +72,8 @@ class ExpiryScan(Scan):
         return Page(rows, page.after)
 
 
-def _take_times(asked_ms: int, answered_ms: int, reply: Reply) -> dict[bytes, int]:
-    """Remove the expiry from the rows of a reply, and return it as wall time. `page_in` checks the rest."""
+def _pop_expiry_times(asked_ms: int, answered_ms: int, reply: Reply) -> dict[bytes, int]:
+    """Remove the expiry from the rows of a reply, and return it as wall time. `decode_scan_page` checks the rest."""
     times = {}
     for row in array(reply.fields[0]):
         match row:

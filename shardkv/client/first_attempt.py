@@ -16,9 +16,9 @@ from functools import partial
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
-from shardkv.client.background import Runner, going_on
+from shardkv.client.background import Runner, resume_sent_call
 from shardkv.client.drivers import Driver
-from shardkv.client.group_caller import Begun, GroupCaller
+from shardkv.client.group_caller import GroupCaller, StartedAttempt
 from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes
 from shardkv.client.router import Router
 from shardkv.client.session import WINDOW, ClientSession, Write
@@ -55,7 +55,14 @@ class Retrier(Protocol):
     def _runtime(self) -> _HasRunner: ...
 
     async def _read(
-        self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any, *, began: float, begun: Begun | None
+        self,
+        method: Method,
+        args: list[Any],
+        of: bytes | int,
+        deadline_s: Any,
+        *,
+        began: float,
+        begun: StartedAttempt | None,
     ) -> Reply: ...
 
     async def _send(
@@ -66,13 +73,13 @@ class Retrier(Protocol):
         limit: float | None,
         began: float,
         write: Write | None = None,
-        begun: Begun | None = None,
+        begun: StartedAttempt | None = None,
     ) -> T: ...
 
 
 class Request(Generic[T]):
     """A read or a write whose deadline is `limit` seconds after it `began`. If it `is_over` after its first attempt, it has a
-    `result`. Otherwise it must `go_on` in the client's loop."""
+    `result`. Otherwise it must `complete` in the client's loop."""
 
     __slots__ = (
         "_begun",
@@ -93,7 +100,7 @@ class Request(Generic[T]):
     _reply: Reply
     began: float
 
-    def _aim(self, group: GroupCaller | None, method: int) -> bool:
+    def _pick_connection(self, group: GroupCaller | None, method: int) -> bool:
         limit = self._limit
         # Only the loop can find the group, wait in a crowded one's line, and end a call that has no time at all.
         if group is None or group.is_crowded or not (limit is None or limit > 0):
@@ -104,12 +111,12 @@ class Request(Generic[T]):
             return False
         self._group, self._call, self._wait_s = group, call, group.wait_s(method, limit)
         self._until = inf if limit is None else self.began + limit
-        self._begun: Begun | None = None
+        self._begun: StartedAttempt | None = None
         self._in_flight: InFlightBytes | None = None
         self.is_over = False
         return True
 
-    def _settle(self, method: int, fields: int, now: float) -> bool:
+    def _evaluate_reply(self, method: int, fields: int, now: float) -> bool:
         call = self._call
         if call.answered:
             try:
@@ -120,22 +127,24 @@ class Request(Generic[T]):
         # A caller that was paused for longer than it meant to wait knows nothing about the server's speed.
         is_timely = now - call.began < self._wait_s
         if self.is_over:
-            self._group.replied(self._server, method, now, now - call.began if is_timely else None)
+            self._group.record_reply(self._server, method, now, now - call.began if is_timely else None)
             if now >= self._first.router.look_at:  # no timer refreshes the configuration, so calls do
-                self._first.driver.soon(partial(self._first.router.look, self._group))
+                self._first.driver.soon(partial(self._first.router.refresh_if_due, self._group))
         elif call.sent:
-            self._begun = Begun(self._group, self._server, call.began if is_timely else now - self._wait_s, call.resume)
+            self._begun = StartedAttempt(
+                self._group, self._server, call.began if is_timely else now - self._wait_s, call.resume
+            )
         return self.is_over
 
-    def aim(self) -> bool:
+    def pick_connection(self) -> bool:
         """Choose the connection. False if the caller cannot make the first attempt. It takes nothing yet."""
         raise NotImplementedError
 
     def prepare(self) -> bool:
-        """Get ready to be sent. False as in `aim`. From here on, `settle` or `give_up` must follow."""
+        """Get ready to be sent. False as in `pick_connection`. From here on, `evaluate_reply` or `give_up` must follow."""
         raise NotImplementedError
 
-    def settle(self, now: float) -> bool:
+    def evaluate_reply(self, now: float) -> bool:
         """Judge the first attempt after its wait has ended, and return `is_over`."""
         raise NotImplementedError
 
@@ -143,18 +152,18 @@ class Request(Generic[T]):
         """Return or raise the outcome, as the client's loop would."""
         raise NotImplementedError
 
-    def in_loop(self, *, is_prepared: bool = False) -> Awaitable[T]:
+    def run_in_loop(self, *, is_prepared: bool = False) -> Awaitable[T]:
         """Do the request, or the rest of it, in the client's loop."""
         raise NotImplementedError
 
-    async def go_on(self) -> T:
+    async def complete(self) -> T:
         """Finish the request after its first attempt. Unless it `is_over`, call this in the client's loop."""
         if self.is_over:
             return self.result()
         in_flight, silent = self._in_flight, False
-        taken = 0 if in_flight is None else in_flight.take_over(self)
+        taken = 0 if in_flight is None else in_flight.move_to_loop(self)
         try:
-            return await self.in_loop(is_prepared=True)
+            return await self.run_in_loop(is_prepared=True)
         except (Unavailable, Maybe):
             silent = True
             raise
@@ -165,7 +174,7 @@ class Request(Generic[T]):
     def leave(self) -> None:
         """Give up the caller's place in `InFlightBytes`."""
         if self._in_flight is not None:
-            self._in_flight.leave_outside(self)
+            self._in_flight.leave_from_thread(self)
 
     def give_up(self) -> None:
         """Abandon the first attempt, and free its places. It may be called again."""
@@ -174,7 +183,9 @@ class Request(Generic[T]):
         self.leave()
         # Count the silence against the peer. An attempt that was `_begun` for the loop is judged there.
         if call.sent and not call.answered and self._begun is None:
-            self._group.gave_up(self._server, call.began, min(self._first.driver.now() - call.began, self._wait_s))
+            self._group.record_cancelled(
+                self._server, call.began, min(self._first.driver.now() - call.began, self._wait_s)
+            )
 
 
 class ReadRequest(Request[Reply]):
@@ -188,19 +199,19 @@ class ReadRequest(Request[Reply]):
         self._first, self._limit, self.began = first, limit, first.driver.now()
         self._method, self._args, self._of = method, args, of
 
-    def aim(self) -> bool:
-        return self._aim(self._first.router.known(self._of)[1], self._method)
+    def pick_connection(self) -> bool:
+        return self._pick_connection(self._first.router.known(self._of)[1], self._method)
 
     def prepare(self) -> bool:
         return self._call.prepare(int(self._method), self._args, self._wait_s, self._until) <= REQUEST_BYTES
 
-    def settle(self, now: float) -> bool:
-        return self._settle(self._method, OK_FIELDS[self._method], now)
+    def evaluate_reply(self, now: float) -> bool:
+        return self._evaluate_reply(self._method, OK_FIELDS[self._method], now)
 
     def result(self) -> Reply:
         return self._reply
 
-    def in_loop(self, *, is_prepared: bool = False) -> Awaitable[Reply]:
+    def run_in_loop(self, *, is_prepared: bool = False) -> Awaitable[Reply]:
         begun = self._begun if is_prepared else None
         return self._first.client._read(self._method, self._args, self._of, self._limit, began=self.began, begun=begun)
 
@@ -216,10 +227,10 @@ class WriteRequest(Request[T]):
         self._first, self._limit, self.began = first, limit, first.driver.now()
         self._command, self._data, self._decode = command, data, decode
 
-    def aim(self) -> bool:
+    def pick_connection(self) -> bool:
         first = self._first
         shard, group = first.router.known(self._command.key)
-        if len(self._data) > REQUEST_BYTES or not self._aim(group, _WRITE):
+        if len(self._data) > REQUEST_BYTES or not self._pick_connection(group, _WRITE):
             return False
         session = None if first.client._session is None else first.client._session.of(shard)
         self._write = Write(self._command, self._data, session, first.client._resend)
@@ -232,8 +243,8 @@ class WriteRequest(Request[T]):
         self._call.prepare(_WRITE, [*header, self._data], self._wait_s, self._until)
         return header.seq - header.acked_below < WINDOW
 
-    def settle(self, now: float) -> bool:
-        if self._settle(_WRITE, ok_fields(self._command), now):
+    def evaluate_reply(self, now: float) -> bool:
+        if self._evaluate_reply(_WRITE, ok_fields(self._command), now):
             self._write.note(self._reply, self._call.began)  # the reply may have lain in a blocked loop
             self._leave_session()
         return self.is_over
@@ -241,7 +252,7 @@ class WriteRequest(Request[T]):
     def result(self) -> T:
         return self._write.finish(self._reply, self._decode)
 
-    def in_loop(self, *, is_prepared: bool = False) -> Awaitable[T]:
+    def run_in_loop(self, *, is_prepared: bool = False) -> Awaitable[T]:
         write, begun = (self._write, self._begun) if is_prepared else (None, None)
         return self._first.client._send(self._command, self._data, self._decode, self._limit, self.began, write, begun)
 
@@ -264,53 +275,53 @@ class FirstAttempts:
         self.router = client._router
         self.driver = driver
 
-    def alone(self, request: Request[T]) -> Awaitable[T]:
+    def run_one(self, request: Request[T]) -> Awaitable[T]:
         """Do a request, from the first attempt to its outcome."""
-        return self._alone(request) if request.aim() else self.client._runtime.run(request.in_loop)
+        return self._run_one(request) if request.pick_connection() else self.client._runtime.run(request.run_in_loop)
 
-    async def _alone(self, request: Request[T]) -> T:
+    async def _run_one(self, request: Request[T]) -> T:
         try:
             if not request.prepare():
                 request.give_up()
-                return await self.client._runtime.run(request.in_loop)
-            await self.driver.make((request._call,), type(request) is WriteRequest)
-            if not request.settle(self.driver.now()):
-                return await going_on(self.client._runtime.run, request.go_on)
+                return await self.client._runtime.run(request.run_in_loop)
+            await self.driver.send_and_wait((request._call,), type(request) is WriteRequest)
+            if not request.evaluate_reply(self.driver.now()):
+                return await resume_sent_call(self.client._runtime.run, request.complete)
         except BaseException:  # tidy: it is raised again. Not `finally`: Ctrl-C could come at its start.
             request.give_up()
             raise
         return request.result()
 
-    async def together(
+    async def run_batch(
         self, requests: Sequence[Request[T]], sizes: Sequence[int | None], then: Callable[[], Awaitable[object]]
     ) -> bool:
         """Make the first attempts of some reads or some writes at once, and `then` await what takes their results, and lets
-        the others `go_on`. `sizes` are for `InFlightBytes`. False if they cannot all leave now: then nothing was done."""
+        the others `complete`. `sizes` are for `InFlightBytes`. False if they cannot all leave now: then nothing was done."""
         # A call on no keys has nothing to send. With more than `CALLS_AT_ONCE`, requests must take turns, which needs the
         # loop.
-        if not 0 < len(requests) <= CALLS_AT_ONCE or not all(request.aim() for request in requests):
+        if not 0 < len(requests) <= CALLS_AT_ONCE or not all(request.pick_connection() for request in requests):
             return False
         try:
             for request, size in zip(requests, sizes, strict=True):
                 in_flight = request._in_flight = self.client._in_flight[request._group.gid]
                 # Not ready if too many bytes are on their way to the group, a read is too long, or a write's session is full.
-                is_ready = in_flight.enter_outside(request, size) and request.prepare()
+                is_ready = in_flight.try_enter_from_thread(request, size) and request.prepare()
                 if not is_ready:
-                    _give_up(requests)  # nothing is sent yet: free the places that the earlier ones have taken
+                    _give_up_all(requests)  # nothing is sent yet: free the places that the earlier ones have taken
                     return False
             # Before writes, the driver checks that the connection is still open, so that they do not become uncertain.
-            await self.driver.make([request._call for request in requests], type(requests[0]) is WriteRequest)
+            await self.driver.send_and_wait([request._call for request in requests], type(requests[0]) is WriteRequest)
             now = self.driver.now()
             for request in requests:
-                if request.settle(now):
-                    request.leave()  # the others keep their places for `go_on`
+                if request.evaluate_reply(now):
+                    request.leave()  # the others keep their places for `complete`
             await then()
         except BaseException:  # tidy: it is raised again. Ctrl-C or a cancellation must leave no place taken.
-            _give_up(requests)
+            _give_up_all(requests)
             raise
         return True
 
 
-def _give_up(requests: Sequence[Request[T]]) -> None:
+def _give_up_all(requests: Sequence[Request[T]]) -> None:
     for request in requests:
         request.give_up()

@@ -6,7 +6,7 @@ until the deadline.
 
 **Lost frames.** On a bad network a lost request or reply looks like silence. So a small request that may be repeated
 is sent again when its reply is late, while the first one is still waiting. The first reply counts. Earlier replies
-tell when a reply is late (`RoundTrip`). Nothing is sent again while bytes move on a connection that has the request,
+tell when a reply is late (`RttEstimator`). Nothing is sent again while bytes move on a connection that has the request,
 and a page is asked for only once on each connection: it may wait behind others on a slow link.
 
 **The rule**: a group that is slow must not get more work because it is slow. That limits all repeated requests
@@ -27,7 +27,7 @@ import trio
 
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, TooLong, TurnedAway, WrongServer
+from shardkv.raftlog.net.base import CallFailed, Denied, ReplyPending, RpcClient, TooLong, TurnedAway, WrongServer
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, leader_in, reason_in, reply_array
@@ -87,17 +87,17 @@ def next_attempt_s(attempt_s: float, attempt: Attempt) -> float:
     return min(2 * attempt_s, ATTEMPT_MAX_S) if attempt.timed_out else attempt_s
 
 
-def after_a_lost_reply(refused: Refused) -> Maybe:
+def error_after_lost_reply(refused: Refused) -> Maybe:
     """Make the error of a write that is refused now, for example because its token was removed."""
     return Maybe(f"an earlier attempt may have taken effect; this one was refused: {refused}")
 
 
-def another_format(error: CodecError) -> Refused:
+def undecodable_reply_error(error: CodecError) -> Refused:
     """Make the error of a read whose reply cannot be decoded."""
     return Refused(f"the server replied in another format: {error}")
 
 
-class RoundTrip:
+class RttEstimator:
     """How long replies take, estimated as in TCP (RFC 6298): a smoothed time, and the mean deviation from it."""
 
     __slots__ = ("deviation_s", "smoothed_s")
@@ -124,7 +124,7 @@ class RoundTrip:
 
 
 @dataclass(slots=True)
-class _Request:
+class _AttemptRequest:
     """The request of one attempt. The attempt ends at `until`. A reply is late after `late_s`. If `free`, its repeats
     are not limited."""
 
@@ -135,7 +135,7 @@ class _Request:
     until: float
 
 
-class Begun(NamedTuple):
+class StartedAttempt(NamedTuple):
     """An attempt that its caller has begun (`shardkv.client.first_attempt`): the request went to `server` at `began`.
     `reply` takes the `timeout_s` and `keep` of `RpcClient.call`, and goes on as that does."""
 
@@ -154,12 +154,12 @@ repeats_calls = ContextVar("repeats_calls", default=False)
 """Set in a task that makes its calls again after their deadlines, without an end."""
 
 
-def is_endless() -> bool:
+def has_no_deadline() -> bool:
     """Return whether this task waits without a deadline."""
     return repeats_calls.get() or trio.current_effective_deadline() == inf
 
 
-class LongWaits:
+class LongWaitWarnings:
     """The warnings about a client's waits without a deadline, which have no error that could tell the cause.
 
     They report where they try again anyway: a timer or a task would change the course of a simulation."""
@@ -172,7 +172,7 @@ class LongWaits:
 
         A `refusal` replaces `why`."""
         now = trio.current_time()
-        if now >= since + WARN_S and now >= self._warned_at + WARN_AGAIN_S and is_endless():
+        if now >= since + WARN_S and now >= self._warned_at + WARN_AGAIN_S and has_no_deadline():
             import logging  # slow to load, and hardly ever needed
 
             self._warned_at, logger = now, logging.getLogger("shardkv")
@@ -195,7 +195,7 @@ class GroupCaller:
         self._rng = rng
         self.likely_leader = addresses[0]
         """The peer that probably leads."""
-        self._trips: defaultdict[int, RoundTrip] = defaultdict(RoundTrip)
+        self._trips: defaultdict[int, RttEstimator] = defaultdict(RttEstimator)
         """The round trips by method: a page of a shard takes longer than a get."""
         self._repeats = REPEATS_MAX
         """How many requests may be repeated now."""
@@ -217,7 +217,7 @@ class GroupCaller:
         """The number of attempts in progress, without those that may take any time."""
         self._line, self._session_line = trio.lowlevel.ParkingLot(), trio.lowlevel.ParkingLot()
         self._lines = (self._line, self._session_line)
-        self.waits: LongWaits | None = None
+        self.waits: LongWaitWarnings | None = None
         """The source of warnings if a `call` has no deadline.
 
         Not for a router's query, whose callers have their own deadlines."""
@@ -248,7 +248,7 @@ class GroupCaller:
         *,
         repeatable: bool = False,
         late_s: float | None = None,
-        begun: Begun | None = None,
+        begun: StartedAttempt | None = None,
     ) -> Attempt:
         """Send a request to the peer that probably leads. If it does not, `likely_leader` changes.
 
@@ -272,7 +272,7 @@ class GroupCaller:
             late_s = self._trips[method].late_s
         # Leave time for the reply to a repeat, which is sent only after `late_s`.
         timeout_s = max(timeout_s, 2 * late_s)
-        request = _Request(method, args, late_s, may_take_any_time, began + timeout_s)
+        request = _AttemptRequest(method, args, late_s, may_take_any_time, began + timeout_s)
         attempt = None
         # A request that waits on purpose, such as a watch, is no sign of a crowded group.
         if not may_take_any_time:
@@ -282,9 +282,11 @@ class GroupCaller:
         try:
             # A write's last argument is its command. A large one is sent once: it may be late only because of its size.
             if not repeatable or (args and type(args[-1]) is bytes and len(args[-1]) > REPEATED_BYTES_MAX):
-                attempt = await self.answer(request, server, began, self._first(request, server, timeout_s, begun))
+                attempt = await self.answer(
+                    request, server, began, self._send_or_resume(request, server, timeout_s, begun)
+                )
             else:
-                attempt = await self._repeating(request, server, began, begun)
+                attempt = await self._attempt_with_repeats(request, server, began, begun)
         finally:
             if not may_take_any_time:
                 self._attempts -= 1
@@ -292,7 +294,7 @@ class GroupCaller:
                     self.is_crowded = self._wake_next()
             waited_s = trio.current_time() - began
             if attempt is None:  # cancelled
-                self.gave_up(server, began, waited_s)
+                self.record_cancelled(server, began, waited_s)
             # A wait in vain earns a repeat. Otherwise a client that has used all its repeats could only wait. It must be as
             # long as a whole attempt (but for rounding), or calls with short deadlines would undo the limit.
             waited_in_vain = attempt is None or attempt.timed_out
@@ -312,7 +314,7 @@ class GroupCaller:
         late_s = self._trips[method].late_s
         return late_s if deadline_s is None or late_s < deadline_s else deadline_s
 
-    def replied(self, server: str, method: int, now: float, seconds: float | None) -> None:
+    def record_reply(self, server: str, method: int, now: float, seconds: float | None) -> None:
         """Record that a peer has answered after `seconds`, which is None if the caller has come too late to tell."""
         if self.wrong_servers or self.denied or self._turned_away:
             self._turned_away.clear()
@@ -324,45 +326,53 @@ class GroupCaller:
         if self._repeats < REPEATS_MAX:
             self._repeats = min(self._repeats + REPEATS_PER_ANSWER, REPEATS_MAX)
 
-    def gave_up(self, server: str, began: float, waited_s: float) -> None:
+    def record_cancelled(self, server: str, began: float, waited_s: float) -> None:
         """Count a cancelled attempt against its peer, because the caller's deadlines may always end before an attempt's
         timeout.
 
         It does not count if others were answered meanwhile: then it may be this process that is slow."""
         if waited_s > SHORTEST_LATE_S and self._replied_at <= began:
             self.given_up += 1
-            self._next_after(server)
+            self._skip_peer(server)
 
-    def _first(
-        self, request: _Request, server: str, timeout_s: float, begun: Begun | None, *, keep: bool = False
+    def _send_or_resume(
+        self,
+        request: _AttemptRequest,
+        server: str,
+        timeout_s: float,
+        begun: StartedAttempt | None,
+        *,
+        keep: bool = False,
     ) -> Awaitable[Any]:
         if begun is None:
             return self.send(request, server, timeout_s, keep=keep)
         return begun.reply(max(begun.began + timeout_s - trio.current_time(), 0.0), keep)
 
-    async def _repeating(self, request: _Request, server: str, began: float, begun: Begun | None) -> Attempt:
+    async def _attempt_with_repeats(
+        self, request: _AttemptRequest, server: str, began: float, begun: StartedAttempt | None
+    ) -> Attempt:
         try:
-            reply = self._first(request, server, request.late_s, begun, keep=True)
+            reply = self._send_or_resume(request, server, request.late_s, begun, keep=True)
             return await self.answer(request, server, began, reply)
-        except StillOut as first:
+        except ReplyPending as first:
             attempt = await _RepeatedRequest(self, request).run(server, began, first)
             if attempt.timed_out:
                 why = f"no answer from {server} in {request.until - began:.1f} s, nor from the other peers"
                 attempt = replace(attempt, why=why)
             return attempt
 
-    def send(self, request: _Request, server: str, timeout_s: float, *, keep: bool = False) -> Awaitable[Any]:
+    def send(self, request: _AttemptRequest, server: str, timeout_s: float, *, keep: bool = False) -> Awaitable[Any]:
         """Send the request to one peer. Await the result for the reply."""
         return self.rpc.call(server, request.method, request.args, gid=self.gid, timeout_s=timeout_s, keep=keep)
 
-    async def answer(self, request: _Request, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
-        """Wait for the reply to one request, and judge it. Raises `StillOut`."""
+    async def answer(self, request: _AttemptRequest, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
+        """Wait for the reply to one request, and judge it. Raises `ReplyPending`."""
         try:
             answer = reply_array(await reply)
             self.wrong_servers.pop(server, None)
             self.denied.pop(server, None)
             self._turned_away.pop(server, None)
-        except StillOut:  # only late, not failed: `_repeating` goes on waiting
+        except ReplyPending:  # only late, not failed: `_attempt_with_repeats` goes on waiting
             raise
         # The request is longer than the server allows, and was not sent. Another attempt would not help, so this is final.
         except TooLong as failed:
@@ -370,7 +380,7 @@ class GroupCaller:
         except CallFailed as failed:
             return self._note_failure(request, server, failed)
         except CodecError as error:
-            self._next_after(server)
+            self._skip_peer(server)
             return Attempt(None, uncertain=True, why=f"{server} replied in another format: {error}")
         code = code_in(answer)
         if code is Code.NOT_LEADER:
@@ -381,16 +391,16 @@ class GroupCaller:
             return Attempt(None, uncertain=False, why=f"{server} has too much to do")
         # The peer cannot tell the outcome, for example because it has lost the lead after it took the request.
         if code is Code.MAYBE:
-            self._next_after(server)
+            self._skip_peer(server)
             return Attempt(None, uncertain=True, why=f"{server}: {reason_in(answer)}")
         now = trio.current_time()
-        self.replied(server, request.method, now, now - began)
+        self.record_reply(server, request.method, now, now - began)
         if code is Code.NOT_YET:
             # This peer has not applied the freeze yet, and may be cut off for long. Any that has can serve the page.
-            self._next_after(server)
+            self._skip_peer(server)
         return Attempt(answer, False, "")
 
-    def _note_failure(self, request: _Request, server: str, failed: CallFailed) -> Attempt:
+    def _note_failure(self, request: _AttemptRequest, server: str, failed: CallFailed) -> Attempt:
         """Record why a peer has not replied, turn to the next peer, and return the outcome."""
         self._turned_away.pop(server, None)
         if isinstance(failed, TurnedAway):
@@ -399,7 +409,7 @@ class GroupCaller:
             self.wrong_servers[server] = str(failed)
         if denied := isinstance(failed, Denied):
             self.denied[server] = str(failed)
-        self._next_after(server)
+        self._skip_peer(server)
         # The microsecond allows for rounding in the sums of times.
         timed_out = trio.current_time() >= request.until - 1e-6
         return Attempt(
@@ -409,7 +419,7 @@ class GroupCaller:
     def _redirect(self, server: str, leader: str | None) -> None:
         """Turn to the leader that `server` has named, or to the next peer if it knows no other leader."""
         if leader is None or leader == server:  # to follow its own address would only ask it again
-            self._next_after(server)
+            self._skip_peer(server)
             return
         self.likely_leader = leader
         if leader not in self.addresses:
@@ -421,12 +431,12 @@ class GroupCaller:
         self._repeats -= allowed
         return allowed
 
-    def _next_after(self, server: str) -> None:
+    def _skip_peer(self, server: str) -> None:
         # A late failure must not undo what another call has learned meanwhile.
         if self.likely_leader == server:
-            self.likely_leader = self.other_than(server)
+            self.likely_leader = self.peer_after(server)
 
-    def other_than(self, server: str) -> str:
+    def peer_after(self, server: str) -> str:
         """Return the next peer after this one."""
         at = self.addresses.index(server) if server in self.addresses else -1
         return self.addresses[(at + 1) % len(self.addresses)]
@@ -476,7 +486,7 @@ class GroupCaller:
                     attempt = await self.attempt(method, args, attempt_s, repeatable=True, late_s=late_s)
                 except Refused as refused:
                     if effect and was_uncertain:
-                        raise after_a_lost_reply(refused) from refused
+                        raise error_after_lost_reply(refused) from refused
                     raise
                 if attempt.reply is not None:
                     return attempt.reply
@@ -518,7 +528,7 @@ class _RepeatedRequest:
     pauses. From the second time on, the other peers get it too, one after another. If a peer names the leader, the
     request goes there at once, unless it was just sent there."""
 
-    def __init__(self, caller: GroupCaller, request: _Request) -> None:
+    def __init__(self, caller: GroupCaller, request: _AttemptRequest) -> None:
         self._caller = caller
         self._request = request
         self._out = 0
@@ -531,7 +541,7 @@ class _RepeatedRequest:
         """The peers that cannot be reached."""
         self._ended, self._next = trio.open_memory_channel[tuple[str, Attempt]](float("inf"))
 
-    async def run(self, server: str, began: float, first: StillOut) -> Attempt:
+    async def run(self, server: str, began: float, first: ReplyPending) -> Attempt:
         """Return the outcome of the first request that got a useful reply.
 
         It is `uncertain` if another one may have taken effect."""
@@ -575,7 +585,7 @@ class _RepeatedRequest:
         self._send(nursery, server)
         if caller.likely_leader != server and caller.likely_leader not in self._gone:
             self._send(nursery, caller.likely_leader)
-        return caller.other_than(server)
+        return caller.peer_after(server)
 
     async def _first_answer(self, nursery: trio.Nursery, server: str) -> Attempt:
         """Repeat the request until a leader replies, no peer can be reached, or all requests have failed."""

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.errors import KvError, Maybe, Unavailable
-from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, noting_slow_bytes
+from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, track_slow_bytes
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
 CALLS_AT_ONCE = 64
@@ -33,7 +33,7 @@ class InFlightBytes:
     would wait for each other's deadlines, one after another. The calls before it may have no deadline, so a call gives up
     if none of them ends for the time of its own.
 
-    Invariant: `_taken` is the sum of what the calls of `enter` and `take_over` have taken.
+    Invariant: `_taken` is the sum of what the calls of `enter` and `move_to_loop` have taken.
     """
 
     def __init__(self, most: int) -> None:
@@ -45,9 +45,9 @@ class InFlightBytes:
         self._line: OrderedDict[object, trio.Event] = OrderedDict()
         """What wakes each of the calls that wait."""
         self._outside: dict[object, int] = {}
-        """What the calls of `enter_outside` have taken. Nobody waits for them: their callers may be paused."""
+        """What the calls of `try_enter_from_thread` have taken. Nobody waits for them: their callers may be paused."""
         self._pages: dict[trio.CancelScope, tuple[float, float]] = {}
-        """The reads of `behind_others`, with their beginnings and deadlines."""
+        """The reads of `page_deadline_scope`, with their beginnings and deadlines."""
         self._left_at = -inf
         self.expected = self._window.size_bytes // CALLS_AT_ONCE
         """What a call of unknown size counts."""
@@ -59,14 +59,14 @@ class InFlightBytes:
         taken = await self.enter(size, deadline_s)
         silent, under_way, began = False, self._taken, trio.current_time()
         try:
-            with noting_slow_bytes() as slow_at:
+            with track_slow_bytes() as slow_at:
                 result = await call()
         except (Unavailable, Maybe):
             silent = True
             raise
         else:
             ended = max(slow_at, default=began) if is_write else trio.current_time()
-            self._window.took(under_way, ended - began)
+            self._window.record_round_trip(under_way, ended - began)
             return result
         finally:
             self.leave(taken, silent=silent)
@@ -74,26 +74,26 @@ class InFlightBytes:
     async def enter(self, size: int | None = None, deadline_s: float | None = None) -> int:
         """Wait for space for `size` bytes; None means that the size is unknown and is estimated. Returns what was
         taken, for `leave`. Raises `Unavailable` if no call ends for `deadline_s`."""
-        if self._line or self._full(size):
+        if self._line or self._is_full(size):
             await self._wait(size, inf if deadline_s is None else deadline_s)
         taken = self.expected if size is None else size
         self._taken += taken
         return taken
 
-    def enter_outside(self, call: object, size: int | None) -> bool:
+    def try_enter_from_thread(self, call: object, size: int | None) -> bool:
         """Take space as `enter` does, but in any thread. Return False if the call would have to wait."""
-        if self._line or self._full(size, sum(self._outside.copy().values())):
+        if self._line or self._is_full(size, sum(self._outside.copy().values())):
             return False
         self._outside[call] = self.expected if size is None else size
         return True
 
-    def leave_outside(self, call: object) -> int:
-        """Free the space of a call of `enter_outside`, and return its size. It may be called again."""
+    def leave_from_thread(self, call: object) -> int:
+        """Free the space of a call of `try_enter_from_thread`, and return its size. It may be called again."""
         return self._outside.pop(call, 0)
 
-    def take_over(self, call: object) -> int:
-        """Move a call of `enter_outside` to the client's loop. Return what it has taken, for `leave`."""
-        taken = self.leave_outside(call)
+    def move_to_loop(self, call: object) -> int:
+        """Move a call of `try_enter_from_thread` to the client's loop. Return what it has taken, for `leave`."""
+        taken = self.leave_from_thread(call)
         self._taken += taken
         return taken
 
@@ -101,7 +101,7 @@ class InFlightBytes:
         me, began = object(), trio.current_time()
         self._line[me] = trio.Event()
         try:
-            while next(iter(self._line)) is not me or self._full(size):
+            while next(iter(self._line)) is not me or self._is_full(size):
                 until = max(began, self._left_at) + deadline_s
                 if trio.current_time() >= until:
                     raise Unavailable(
@@ -118,7 +118,7 @@ class InFlightBytes:
         if self._line:
             next(iter(self._line.values())).set()
 
-    def _full(self, size: int | None, outside: int = 0) -> bool:
+    def _is_full(self, size: int | None, outside: int = 0) -> bool:
         taken = self._taken + outside
         return taken > 0 and taken + (self.expected if size is None else size) > self._doubled * self._window.size_bytes
 
@@ -131,7 +131,7 @@ class InFlightBytes:
             self._wake()
 
     @contextmanager
-    def behind_others(self, began: float, deadline_s: float) -> Iterator[None]:
+    def page_deadline_scope(self, began: float, deadline_s: float) -> Iterator[None]:
         """End a block that reads a page at its deadline.
 
         Nobody knows how long pages are before they come, so more may be on their way than fit. If an earlier one arrives

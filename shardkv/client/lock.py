@@ -34,12 +34,12 @@ from typing import Any, NamedTuple, Protocol, Self
 import trio
 
 from shardkv import txn
-from shardkv.client.group_caller import another_format, repeats_calls
-from shardkv.client.loop import soon_here
+from shardkv.client.group_caller import repeats_calls, undecodable_reply_error
+from shardkv.client.loop import current_loop_scheduler
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
-from shardkv.client.watch import LOOK_S, SILENT_S, Lookouts, Watch
+from shardkv.client.watch import LOOK_S, SILENT_S, LeaderMonitors, Watch
 from shardkv.errors import _ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.systems import boot_clock
@@ -73,8 +73,8 @@ class LockClient(Protocol):
 
     _runtime: Runtime
     _router: Router
-    _holds: Holds
-    _lookouts: Lookouts
+    _holds: ActiveHolds
+    _lookouts: LeaderMonitors
     deadline_s: float | None
 
     async def _read(
@@ -112,7 +112,7 @@ class Lock:
         """The turn among the callers that share this object.
 
         A caller keeps it until its block ends, also if the lock is lost."""
-        self._news = _News()
+        self._news = _HolderStatus()
         self._hold: _Hold | None = None
         """The hold of the caller who got the lock last."""
 
@@ -152,7 +152,7 @@ class Lock:
     async def _enter(self, *, in_block: bool, on_hold: Callable[[_Hold], None] = lambda hold: None) -> _Hold:
         if self._deadline_s is not None and not self._deadline_s >= 0:
             raise ValueError(f"a deadline must not be negative, as {self._deadline_s} is")
-        give_up_at = self._in(self._caller.deadline_s if self._deadline_s == 0 else self._deadline_s)
+        give_up_at = self._deadline_after(self._caller.deadline_s if self._deadline_s == 0 else self._deadline_s)
         while True:
             hold = _Hold(self, in_block, give_up_at)
             on_hold(hold)
@@ -166,7 +166,7 @@ class Lock:
                 return hold
             hold.end(with_turn=True)  # it was lost before the caller's thread or loop could go on
 
-    def _in(self, seconds: float | None) -> float:
+    def _deadline_after(self, seconds: float | None) -> float:
         """Return a deadline on the loop's clock. The caller fixes it, so the wait for the loop counts."""
         return inf if seconds is None else self._caller._runtime.now() + seconds
 
@@ -174,13 +174,17 @@ class Lock:
         lost = hold.left_s() <= 0
         hold.end(with_turn=with_turn)
         if not lost:
-            await self._caller._runtime.run(partial(hold.wait_until_given, self._in(self._caller.deadline_s)))
+            await self._caller._runtime.run(
+                partial(hold.wait_until_released, self._deadline_after(self._caller.deadline_s))
+            )
 
     # --- `async with`, on Trio and on asyncio -------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         hold = await self._enter(in_block=True)
-        self._block: _TrioBlock | _AsyncioBlock = _TrioBlock() if trio.lowlevel.in_trio_run() else _AsyncioBlock()
+        self._block: _TrioCancelBlock | _AsyncioCancelBlock = (
+            _TrioCancelBlock() if trio.lowlevel.in_trio_run() else _AsyncioCancelBlock()
+        )
         self._block.begin()
         hold.on_lost = self._block.cancel
         if self.lost:
@@ -201,7 +205,7 @@ class Lock:
         return False
 
 
-class _Moment(NamedTuple):
+class _Timestamp(NamedTuple):
     """A moment on the clock of the client's loop, and on the machine's. Any thread may ask for its age."""
 
     clock: trio.abc.Clock
@@ -215,14 +219,14 @@ class _Moment(NamedTuple):
         return age_s if self.machine_s is None else max(age_s, boot_clock() - self.machine_s)
 
 
-def _now() -> _Moment:
+def _now() -> _Timestamp:
     clock = trio.lowlevel.current_clock()
-    return _Moment(clock, clock.current_time(), None if getattr(clock, "is_virtual", False) else boot_clock())
+    return _Timestamp(clock, clock.current_time(), None if getattr(clock, "is_virtual", False) else boot_clock())
 
 
-def _way_here() -> Callable[[Callable[[], None]], object]:
+def _threadsafe_scheduler() -> Callable[[Callable[[], None]], object]:
     """Return a function that makes a call in this loop of Trio, from any thread, unless the loop has ended."""
-    token, soon = trio.lowlevel.current_trio_token(), soon_here()
+    token, soon = trio.lowlevel.current_trio_token(), current_loop_scheduler()
 
     def is_here() -> bool:
         try:  # not `in_trio_run`: that is false on a simulated asyncio host
@@ -233,10 +237,10 @@ def _way_here() -> Callable[[Callable[[], None]], object]:
     return lambda call: call() if is_here() else soon(call)
 
 
-class Holds(set["_Hold"]):
+class ActiveHolds(set["_Hold"]):
     """A client's holds whose tasks are running."""
 
-    async def wait_until_given(self, seconds: float) -> None:
+    async def wait_until_released(self, seconds: float) -> None:
         """Wait for the keys that nobody wants any more."""
         if ended := [hold for hold in self if hold._is_ended and hold._may_be_stored]:
             with trio.move_on_after(seconds):
@@ -244,7 +248,7 @@ class Holds(set["_Hold"]):
                     await hold._given.wait()
 
 
-class _Place:
+class _QueuePosition:
     """A waiter's place in the leader's queue. `value` is what it will write into the key. It runs in the client's loop."""
 
     def __init__(self, client: LockClient, key: bytes, value: bytes, give_up_at: float = inf) -> None:
@@ -252,7 +256,7 @@ class _Place:
         self._give_up_at = give_up_at
         self._key = key
         self._value = value
-        self._is_answered = False
+        self._is_connected = False
         """Whether it waits at a leader which has said that others come first."""
 
     async def ask(self) -> int | None:
@@ -264,7 +268,7 @@ class _Place:
     async def wait(self, ahead: int) -> bool:
         """Wait for the turn. False if the leader or the shard is gone: then `ask` again."""
         router = self._client._router
-        self._is_answered = True
+        self._is_connected = True
         while ahead and (group := router.group(router.shard_of(self._key), ahead=False)) is not None:
             # At its deadline the caller must know whether the group is silent.
             quiet_until = min(trio.current_time() + (ahead - 1) * QUIET_S, self._give_up_at - SILENT_S - 2 * LOOK_S)
@@ -276,8 +280,8 @@ class _Place:
             try:
                 ahead = number_of(decode_reply(reply, OK_FIELDS[Method.LOCK_TURN]))
             except CodecError as error:
-                raise another_format(error) from error
-        self._is_answered = not ahead
+                raise undecodable_reply_error(error) from error
+        self._is_connected = not ahead
         return not ahead
 
     async def leave(self) -> None:
@@ -295,19 +299,19 @@ class _Place:
 
 
 @dataclass(slots=True)
-class _News:
+class _HolderStatus:
     """What the caller who has the turn at a lock object knows. Those who wait behind it have no news of their own."""
 
     decided: trio.Event = field(default_factory=trio.Event)
     """Set when this caller has got the lock, or has given up."""
     held_at: float = -inf
     """When the lock was last known to be held. Infinite from when this caller gets it until its turn ends."""
-    watch: Watch | _Place | None = None
+    watch: Watch | _QueuePosition | None = None
     """The watch or the place with which it waits for another holder."""
 
     def is_held(self) -> bool:
         """Return whether somebody is known to have the lock."""
-        return (self.watch is not None and self.watch._is_answered) or trio.current_time() - self.held_at < SILENT_S
+        return (self.watch is not None and self.watch._is_connected) or trio.current_time() - self.held_at < SILENT_S
 
 
 class _Hold:
@@ -325,17 +329,17 @@ class _Hold:
         self._sure_s = SURE * self._ttl
         self._value = b""
         """What this holder writes into the key."""
-        self._asked: _Moment | None = None
+        self._asked: _Timestamp | None = None
         """The moment before the request with which the servers last gave or prolonged the lock."""
         self._is_over = self._is_ended = self._has_turn = self._may_be_stored = False
-        self._place: _Place | None = None
+        self._place: _QueuePosition | None = None
         """Set while the leader may have this waiter in its queue."""
         self._news = lock._news
         self._why = "no answer yet"
         self._failure: Exception | None = None
         self._in_loop: Callable[[Callable[[], None]], object] | None = None
         self.guard: object = None
-        """See `sync_lock._Exit`."""
+        """See `sync_lock._InterruptSafeExit`."""
         self.keeps: object = None
         """A reference that keeps a `SyncClient` open while the lock is held, also if the program has dropped both."""
         self._scope = trio.CancelScope()
@@ -365,38 +369,38 @@ class _Hold:
 
     async def get(self) -> None:
         """Wait until the lock is held."""
-        self._in_loop = _way_here()
+        self._in_loop = _threadsafe_scheduler()
         if self._is_ended:
             return
         self._value = self._client._router.rng.randbytes(16)
-        self._client._router.rpc.start_soon(self._live)
+        self._client._router.rpc.start_soon(self._hold_then_release)
         with trio.move_on_at(self.give_up_at):
             await self._decided.wait()
         if not self._decided.is_set():
             self._scope.cancel()
             await self._decided.wait()
-            raise self._timeout()
+            raise self._timeout_error()
         if self._failure is not None:
             raise self._failure
 
-    def _timeout(self) -> Unavailable:
+    def _timeout_error(self) -> Unavailable:
         if self._news.is_held():
             return LockHeld(f"somebody else holds the lock {self._key!r:.60}")
         return Unavailable(f"the servers have not given the lock {self._key!r:.60} in time: {self._why}")
 
-    async def wait_until_given(self, deadline: float) -> None:
+    async def wait_until_released(self, deadline: float) -> None:
         """Wait until the key is given back."""
         with trio.move_on_at(deadline):
             await self._given.wait()
 
     # --- the task ----------------------------------------------------------------------------------------------------
 
-    async def _live(self) -> None:
+    async def _hold_then_release(self) -> None:
         self._client._holds.add(self)
         try:
             await self._hold()
             with trio.move_on_after(self._ttl):
-                await self._give_back()
+                await self._release_key()
             if self._place is not None:
                 await self._place.leave()
         finally:
@@ -408,10 +412,10 @@ class _Hold:
         try:
             with self._scope:
                 await self._wait_for_turn()
-                await self._take()
+                await self._acquire_key()
                 self._news.held_at = inf
                 self._decided.set()
-                await self._keep()
+                await self._renew_until_lost()
         except Exception as error:  # noqa: BLE001  # tidy: a caller that waits gets it, and a holder loses the lock
             if not self._decided.is_set():
                 self._failure = error
@@ -428,7 +432,7 @@ class _Hold:
     async def _wait_for_turn(self) -> None:
         while self._deadline_s == 0 and not self._turn.value:
             if self._news.decided.is_set():
-                raise self._timeout()
+                raise self._timeout_error()
             await self._news.decided.wait()
         try:
             self._turn.acquire_nowait()
@@ -437,7 +441,7 @@ class _Hold:
             await self._turn.acquire()
         self._has_turn, self._news.decided = True, self._decided
 
-    async def _take(self) -> None:
+    async def _acquire_key(self) -> None:
         """Return when the lock is held, with time to renew it."""
         # Each request has a deadline, but this loop may have none. The flag lets its requests warn of a long wait.
         repeats_calls.set(self.give_up_at == inf)
@@ -447,12 +451,14 @@ class _Hold:
                 if self._deadline_s != 0:  # a deadline of 0 tries once, and waits for nobody
                     await self._wait_in_queue()
                 asked = _now()
-                token: int | None = await self._try()  # 0: somebody else has the lock. None, below: the try has failed
+                token: (
+                    int | None
+                ) = await self._try_acquire()  # 0: somebody else has the lock. None, below: the try has failed
                 # The lock's time counts from `asked`. If the answer took more than half of it, a renewal that is as slow
                 # would come too late, so renew before the block begins.
                 if token and asked.age_s() > self._sure_s / 2:
                     asked = _now()
-                    if not await self._prolong(token):
+                    if not await self._extend_ttl(token):
                         token = None
             except (Maybe, Unavailable) as error:
                 token = None
@@ -473,23 +479,23 @@ class _Hold:
                     self._client._router.waits.warn(f"the lock {self._key!r:.60} is not given: {self._why}", refusal)
                 await trio.sleep(RETRY_S)
             elif self._deadline_s == 0:
-                raise self._timeout()
+                raise self._timeout_error()
             elif self._place is None:  # the leader has no queue in which the next round could wait
-                await self._freed()
+                await self._wait_until_free()
 
     async def _wait_in_queue(self) -> None:
         """Return when it is this waiter's turn, or without a `_place` if there is no queue."""
-        place = self._place = _Place(self._client, self._key, self._value, self.give_up_at)
+        place = self._place = _QueuePosition(self._client, self._key, self._value, self.give_up_at)
         while ahead := await place.ask():
             self._news.held_at = trio.current_time()
-            with self._waiting(place):
+            with self._assume_held_by_other(place):
                 if await place.wait(ahead):
                     return
             await trio.sleep(RETRY_S)
         if ahead is None:
             self._place = None
 
-    async def _try(self) -> int:
+    async def _try_acquire(self) -> int:
         """Ask for the lock once. Returns the token, or 0 if somebody else has it."""
         # Set first: if the reply never comes, the key must still be deleted in the end.
         before, self._may_be_stored = self._may_be_stored, True
@@ -508,24 +514,24 @@ class _Hold:
             self._may_be_stored, self._news.held_at = before, trio.current_time()
             return 0
         self._news.held_at = -inf
-        if not await self._prolong(holder.version):  # an earlier attempt has stored it, who knows when
+        if not await self._extend_ttl(holder.version):  # an earlier attempt has stored it, who knows when
             raise Unavailable("it has expired before their answer came")
         return holder.version
 
-    async def _prolong(self, token: int) -> bool:
+    async def _extend_ttl(self, token: int) -> bool:
         held = Check(self._key, token)
         return bool(await self._client.txn(txn.expire(self._key, self._ttl), when=[held], deadline_s=None))
 
-    async def _freed(self) -> None:
+    async def _wait_until_free(self) -> None:
         """Wait until the key is missing."""
         watch = self._client.watch(self._key)
-        with self._waiting(watch):
+        with self._assume_held_by_other(watch):
             async for change in watch:
                 if change.value is None:
                     return
 
     @contextmanager
-    def _waiting(self, watch: Watch | _Place) -> Iterator[None]:
+    def _assume_held_by_other(self, watch: Watch | _QueuePosition) -> Iterator[None]:
         """Count the lock as held by somebody else during this block, as long as the servers answer `watch`."""
         self._news.watch = watch
         self._why = "no answer any more; earlier somebody else held it"
@@ -534,35 +540,35 @@ class _Hold:
         finally:
             if self._news.watch is watch:  # a caller that is cancelled hands its turn on at once
                 self._news.watch = None
-            if watch._is_answered:
+            if watch._is_connected:
                 # It is infinite if the next caller has got the lock meanwhile, and must stay so.
                 self._news.held_at = max(self._news.held_at, trio.current_time())
 
-    async def _keep(self) -> None:
+    async def _renew_until_lost(self) -> None:
         """Renew the lock until it is lost."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._renew)
-            await self._wait_until_left(0)
+            await self._wait_until_remaining(0)
             nursery.cancel_scope.cancel()
 
-    async def _wait_until_left(self, seconds: float) -> None:
+    async def _wait_until_remaining(self, seconds: float) -> None:
         while (more_s := self.left_s() - seconds) > 0:
             await trio.sleep(min(more_s + 1e-6, WAKE_S))  # a little more, or rounding could keep the time from passing
 
     async def _renew(self) -> None:
         """Renew the lock three times in its time."""
         while True:
-            await self._wait_until_left(self._sure_s * 2 / 3)
+            await self._wait_until_remaining(self._sure_s * 2 / 3)
             asked = _now()
             try:
-                if not await self._prolong(self.token) or self.left_s() <= 0:
+                if not await self._extend_ttl(self.token) or self.left_s() <= 0:
                     self._scope.cancel()
                     return
                 self._asked = asked
             except KvError:
                 await trio.sleep(self._ttl / 20)
 
-    async def _give_back(self) -> None:
+    async def _release_key(self) -> None:
         """Delete the key if it still has this holder's value."""
         mine = txn.check(self._key, value=self._value)
         while self._may_be_stored:
@@ -575,11 +581,11 @@ class _Hold:
                 return
 
 
-class _TrioBlock:
+class _TrioCancelBlock:
     """A block that can be cancelled, in a task of Trio. `cancel` may come from another thread's loop."""
 
     def begin(self) -> None:
-        self._in_loop = _way_here()
+        self._in_loop = _threadsafe_scheduler()
         self._scope = trio.CancelScope()
         self._scope.__enter__()
 
@@ -591,7 +597,7 @@ class _TrioBlock:
         return bool(self._scope.__exit__(kind, error, trace))
 
 
-class _AsyncioBlock:
+class _AsyncioCancelBlock:
     """A block that can be cancelled, in a task of asyncio."""
 
     def begin(self) -> None:

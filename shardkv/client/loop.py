@@ -1,7 +1,8 @@
 """The Trio loop that the clients of a process share outside Trio, in a thread of its own.
 
 **The rule**: a program's thread holds no lock here. It can be paused between any two lines, by a signal handler, a debugger
-or a finalizer, and these may make calls themselves. `TrioToken.run_sync_soon` holds a lock, so such threads use a `Door`.
+or a finalizer, and these may make calls themselves. `TrioToken.run_sync_soon` holds a lock, so such threads use a
+`LoopInbox`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ now = perf_counter
 EXITING = "this process is exiting, so its clients are closed"
 
 
-class _Clock(trio.abc.Clock):
+class _LoopClock(trio.abc.Clock):
     def start_clock(self) -> None:
         """Do nothing: the clock runs already."""
 
@@ -38,8 +39,8 @@ class _Clock(trio.abc.Clock):
         return deadline - now()
 
 
-class Door:
-    """The way into the loop. Make it there."""
+class LoopInbox:
+    """The queue of calls that other threads make in the loop. Create it in the loop."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
@@ -71,14 +72,14 @@ class Door:
                 await trio.lowlevel.wait_readable(self._bell)
                 with suppress(BlockingIOError):
                     self._bell.recv(1 << 16)
-                self._make_calls()
+                self._run_callbacks()
         finally:
             self.is_ending = self._is_shut = True
-            self._make_calls()
+            self._run_callbacks()
             self._bell.detach()  # not closed: another thread may be about to ring, and the number could be used again
             self._button.detach()
 
-    def _make_calls(self) -> None:
+    def _run_callbacks(self) -> None:
         for _ in range(len(self._calls)):
             call, args = self._calls.popleft()
             call(*args)
@@ -90,7 +91,7 @@ class Door:
             close()
 
     def leave(self) -> None:
-        """Close a door that no loop of this process serves."""
+        """Close an inbox that no loop of this process serves."""
         self._is_shut = True
         for end, identity in self._identities.items():
             if file_identity(end.fileno()) == identity:
@@ -98,34 +99,35 @@ class Door:
             end.detach()  # otherwise the number belongs to the program now
 
 
-class SimulatedDoor(Door):
-    """The `Door` on a simulated asyncio host, whose Trio tasks stand for the loop's thread. `start` starts such a task."""
+class SimulatedLoopInbox(LoopInbox):
+    """The `LoopInbox` on a simulated asyncio host, whose Trio tasks stand for the loop's thread. `start` starts such a
+    task."""
 
     def __init__(self, start: Callable[..., None]) -> None:
         self.nursery = cast("trio.Nursery", SimpleNamespace(start_soon=start))
         self.closers, self._calls, self.is_ending = set(), deque(), False
 
     def soon(self, call: Callable[..., object], *args: Any) -> bool:
-        """See `Door.soon`."""
+        """See `LoopInbox.soon`."""
         self._calls.append((call, args))
         self.nursery.start_soon(self.serve)
         return True
 
     async def serve(self) -> None:
         """Make the calls that wait now."""
-        self._make_calls()
+        self._run_callbacks()
 
 
-class Loop:
+class BackgroundLoop:
     """The background loop. It starts with the first call, in about a millisecond, and ends with the process."""
 
     def __init__(self) -> None:
-        self._door = ProcessLocal(dict[None, Door], lambda door: door[None].leave() if door else None)
+        self._door = ProcessLocal(dict[None, LoopInbox], lambda door: door[None].leave() if door else None)
         """A dictionary, because `setdefault` is one step."""
-        self._exiting = ProcessLocal(set[Door])
+        self._exiting = ProcessLocal(set[LoopInbox])
 
-    def started(self) -> Door:
-        """Start the loop unless it runs, and return its door.
+    def started(self) -> LoopInbox:
+        """Start the loop unless it runs, and return its inbox.
 
         Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the same
         time start a thread each, and all but one of these end at once. So none of them waits for another."""
@@ -139,7 +141,7 @@ class Loop:
                 raise RuntimeError(f"the thread of shardkv cannot start: {failure!r}") from failure
         return self._door()[None]
 
-    def is_here(self) -> bool:
+    def is_loop_thread(self) -> bool:
         """Return whether this is the loop's thread."""
         return bool(door := self._door()) and door[None].thread.ident == get_ident()
 
@@ -149,25 +151,25 @@ class Loop:
         if (door := self._door().get(None)) is not None:
             self._exiting().add(door)
             door.soon(door.end)
-            if not self.is_here():
+            if not self.is_loop_thread():
                 door.thread.join()
 
-    def end_a_daemon(self) -> None:
+    def exit_daemon_thread(self) -> None:
         """End a daemon thread without a traceback if the exit has closed the clients. Call it where a call fails."""
-        if self._exiting() and current_thread().daemon and not self.is_here():
+        if self._exiting() and current_thread().daemon and not self.is_loop_thread():
             raise SystemExit
 
     def _main(self, failures: SimpleQueue[BaseException | None]) -> None:
         try:
-            trio.run(self._run, failures, clock=_Clock())
+            trio.run(self._run, failures, clock=_LoopClock())
         except BaseException as error:  # tidy: who starts the loop gets it
             failures.put(leaves(error)[0])
-            if self.is_here():
+            if self.is_loop_thread():
                 raise
 
     async def _run(self, failures: SimpleQueue[BaseException | None]) -> None:
         async with trio.open_nursery() as nursery:
-            door = Door(nursery)
+            door = LoopInbox(nursery)
             is_first = self._door().setdefault(None, door) is door
             failures.put(None)
             if is_first:
@@ -186,9 +188,9 @@ def _check_threads() -> None:
         )
 
 
-def soon_here() -> Callable[..., object]:
+def current_loop_scheduler() -> Callable[..., object]:
     """Return a function with which other threads make a call in the present Trio loop, unless that has ended."""
-    if loop.is_here():
+    if loop.is_loop_thread():
         return loop.started().soon
     token = trio.lowlevel.current_trio_token()
 
@@ -209,5 +211,5 @@ class _AfterAtexit:
             loop.end()
 
 
-loop = Loop()
+loop = BackgroundLoop()
 atexit.register(id, _AfterAtexit())

@@ -25,14 +25,14 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
 
-from shardkv.client.background import Runner, going_on
+from shardkv.client.background import Runner, resume_sent_call
 from shardkv.client.first_attempt import REQUEST_BYTES, FirstAttempts, ReadRequest, Request, WriteRequest
 from shardkv.client.in_flight import BYTES_AT_ONCE, CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import encoded, get_result, read_result
 from shardkv.config import shard_of
-from shardkv.errors import _ADVICE, KvError, Maybe, NoKey, Refused, Unavailable, _advise
+from shardkv.errors import _ADVICE, KvError, Maybe, NoKey, Refused, Unavailable, _add_retry_advice
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import KeyCommand, Method, Put, SetStep, Step, Transact
 from shardkv.wire.put_batches import encode_puts
@@ -59,14 +59,14 @@ CALLER_KEYS = 1024
 NOT_SENT = "not sent, because an earlier request of this call failed"
 
 
-class Sender(Protocol):
+class BatchClient(Protocol):
     """What these calls use of a `Client`."""
 
     _runtime: Runtime
     _router: Router
     _in_flight: defaultdict[int, InFlightBytes]
 
-    def _writing(self, deadline_s: Any, keys: Sequence[bytes], *, is_bulk: bool) -> Runner: ...
+    def _write_runner(self, deadline_s: Any, keys: Sequence[bytes], *, is_bulk: bool) -> Runner: ...
 
     async def _shards(self, deadline_s: Any) -> int: ...
 
@@ -80,9 +80,9 @@ class Sender(Protocol):
 # --- the calls -------------------------------------------------------------------------------------------------------
 
 
-async def get_many(client: Sender, keys: Mapping[K, bytes], limit: float | None) -> dict[K, Versioned | KvError]:
+async def get_many(client: BatchClient, keys: Mapping[K, bytes], limit: float | None) -> dict[K, Versioned | KvError]:
     """Read keys in batches. `keys` has the bytes of each key. See `Client.get_many`."""
-    found = await _Gets(client, limit, client._runtime.run).run(list(dict.fromkeys(keys.values())))
+    found = await _BatchedGets(client, limit, client._runtime.run).run(list(dict.fromkeys(keys.values())))
     return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
 
 
@@ -101,9 +101,11 @@ class Puts(NamedTuple, Generic[K]):
         )
 
 
-async def put_many(client: Sender, puts: Puts[K], ttl_ms: int | None, limit: float | None) -> dict[K, int | KvError]:
+async def put_many(
+    client: BatchClient, puts: Puts[K], ttl_ms: int | None, limit: float | None
+) -> dict[K, int | KvError]:
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
-    batches = _Puts(client, limit, client._writing(limit, puts.raw, is_bulk=True))
+    batches = _BatchedPuts(client, limit, client._write_runner(limit, puts.raw, is_bulk=True))
     found: dict[K, Any] = {}
     while True:  # also without keys: a closed client must raise
         values, later = dict(zip(puts.raw, puts.values, strict=True)), []
@@ -131,13 +133,13 @@ async def put_many(client: Sender, puts: Puts[K], ttl_ms: int | None, limit: flo
 
 
 async def write_many(
-    client: Sender, values: dict[bytes, bytes], step: Callable[[bytes], Step] | None, limit: float | None
+    client: BatchClient, values: dict[bytes, bytes], step: Callable[[bytes], Step] | None, limit: float | None
 ) -> Mapping[bytes, int | KvError]:
     """Do `step(key)` for each key, or else a plain put. A step is made when its batch is sent, and `values` gives its
     size. Either all steps return a version, or each is a transaction of one such step, and gives 0 if its checks fail."""
     keys = list(values)
-    run = client._writing(limit, keys, is_bulk=True)
-    batches = _Puts(client, limit, run) if step is None else _Steps(client, limit, run, step)
+    run = client._write_runner(limit, keys, is_bulk=True)
+    batches = _BatchedPuts(client, limit, run) if step is None else _BatchedSteps(client, limit, run, step)
     batches.values, batches.ttl_ms = values, None
     return await batches.run(keys)
 
@@ -159,7 +161,7 @@ def report_failures(call: str, found: Mapping[K, int | KvError], *, check: bool)
         logging.getLogger("shardkv").warning("shardkv: %s: %s (check=True would raise): %s", call, counts, first_error)
         # The program gets them as results, so each needs the advice on how to repeat a write safely.
         for error in unknown:
-            _advise(error)
+            _add_retry_advice(error)
     elif written or unknown:  # `Unavailable` and `Refused` would say that nothing was written
         raise Maybe(f"{counts}; {first_key!r:.60}: {first_error}{_ADVICE}") from first_error
     else:
@@ -181,7 +183,7 @@ class _Batch(NamedTuple):
     """The bytes that it counts in `InFlightBytes`; 0 if that is not known yet."""
 
 
-class _Silence:
+class _SilenceTracker:
     """Which shards, or which groups, have answered nothing for the length of a deadline."""
 
     def __init__(self) -> None:
@@ -194,17 +196,17 @@ class _Silence:
         self.why.pop(who, None)
 
 
-class _Batches(Generic[T]):
+class _BatchedCall(Generic[T]):
     """One call. The subclasses say how batches are made and sent."""
 
-    def __init__(self, client: Sender, limit: float | None, run: Runner) -> None:
+    def __init__(self, client: BatchClient, limit: float | None, run: Runner) -> None:
         self._client = client
         self._limit = limit
         self._owner = client._router.owner
         self._found: dict[bytes, T | KvError] = {}
         self._shard_count = client._router.shard_count
         self._run = self._first_run = run
-        self._shards, self._groups = _Silence(), _Silence()
+        self._shards, self._groups = _SilenceTracker(), _SilenceTracker()
         at_once = KEYS_AT_ONCE
         if limit is not None and limit < FULL_S:
             at_once = int(max(CALLS_AT_ONCE, KEYS_AT_ONCE * limit / FULL_S))
@@ -212,7 +214,7 @@ class _Batches(Generic[T]):
         self._key_bytes = BYTES_AT_ONCE // at_once
         """The least that a key counts in `InFlightBytes`."""
 
-    def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
+    def _make_batches(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
         """Divide the keys of one group into batches."""
         raise NotImplementedError
 
@@ -230,12 +232,12 @@ class _Batches(Generic[T]):
 
     async def run(self, keys: Sequence[bytes]) -> Mapping[bytes, T | KvError]:
         """Do the call, and return the result of each key. No key may come twice."""
-        if not await self._in_caller(keys):
-            await self._run(partial(self._in_loop, keys))
-        self._run = partial(going_on, self._first_run)
+        if not await self._run_in_caller(keys):
+            await self._run(partial(self._run_in_loop, keys))
+        self._run = partial(resume_sent_call, self._first_run)
         return self._found
 
-    async def _in_caller(self, keys: Sequence[bytes]) -> bool:
+    async def _run_in_caller(self, keys: Sequence[bytes]) -> bool:
         """Do the call with first attempts. Return False, with nothing done, unless all batches can leave at once."""
         first = self._client._runtime.first
         # Some clients make no first attempts, such as an embedded store's. The number of shards is 0 until the loop has
@@ -243,15 +245,15 @@ class _Batches(Generic[T]):
         if first is None or not self._shard_count or len(keys) > CALLER_KEYS:
             return False
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
-        self._sort(keys, by_shard)
+        self._sort_into_shards(keys, by_shard)
         batches: list[_Batch] = []
         for shards_of_group in self._by_group(by_shard).values():
-            batches += self._divide(shards_of_group)
+            batches += self._make_batches(shards_of_group)
         if not all(map(self._is_small, batches)):
             return False
         requests = [self._request(first, batch) for batch in batches]
         sizes = [*map(self._size, batches)]
-        return await first.together(requests, sizes, partial(self._after_first_attempts, batches, requests))
+        return await first.run_batch(requests, sizes, partial(self._after_first_attempts, batches, requests))
 
     async def _after_first_attempts(self, batches: list[_Batch], requests: list[Request[Any]]) -> None:
         """Store the results that have come, and finish the other batches in the client's loop."""
@@ -259,7 +261,7 @@ class _Batches(Generic[T]):
         for batch, request in zip(batches, requests, strict=True):
             tried = batch._replace(request=request)
             if request.is_over:  # `_send` only decodes the reply then, so it needs no loop
-                unfinished += await self._or_failed(self._send, tried)
+                unfinished += await self._send_or_record_error(self._send, tried)
             else:
                 unfinished.append(tried)
         unfinished.sort(key=lambda batch: batch.request is None)  # those on their way must not wait behind new ones
@@ -268,13 +270,13 @@ class _Batches(Generic[T]):
             by_group[self._owner(batch.shard)].append(batch)
         if by_group:
             finish = partial(call_each, by_group, lambda gid: self._finish(by_group[gid]), at_once=len(by_group))
-            await going_on(self._client._runtime.run, finish)
+            await resume_sent_call(self._client._runtime.run, finish)
 
     def _is_small(self, batch: _Batch) -> bool:
         """Return whether a batch may fit into a first attempt, so that it is worth making its `_request`."""
         return True
 
-    async def _in_loop(self, keys: Sequence[bytes]) -> None:
+    async def _run_in_loop(self, keys: Sequence[bytes]) -> None:
         try:
             if keys and not self._shard_count:
                 self._shard_count = await self._client._shards(self._limit)
@@ -285,11 +287,11 @@ class _Batches(Generic[T]):
         for first in range(0, len(keys), SLICE_KEYS):
             if first:
                 await trio.lowlevel.checkpoint()
-            self._sort(keys[first : first + SLICE_KEYS], by_shard)
+            self._sort_into_shards(keys[first : first + SLICE_KEYS], by_shard)
         groups = self._by_group(by_shard)
-        await call_each(groups, lambda gid: self._finish(self._divide(groups[gid])), at_once=len(groups))
+        await call_each(groups, lambda gid: self._finish(self._make_batches(groups[gid])), at_once=len(groups))
 
-    def _sort(self, keys: Sequence[bytes], by_shard: defaultdict[int, list[bytes]]) -> None:
+    def _sort_into_shards(self, keys: Sequence[bytes], by_shard: defaultdict[int, list[bytes]]) -> None:
         for key in keys:
             by_shard[shard_of(key, self._shard_count)].append(key)
 
@@ -299,35 +301,41 @@ class _Batches(Generic[T]):
             groups[self._owner(shard)][shard] = some
         return groups
 
-    async def _or_failed(self, send: Callable[[_Batch], Awaitable[list[_Batch]]], batch: _Batch) -> list[_Batch]:
+    async def _send_or_record_error(
+        self, send: Callable[[_Batch], Awaitable[list[_Batch]]], batch: _Batch
+    ) -> list[_Batch]:
         try:
             return await send(batch)
         except KvError as error:
-            return self._failed(batch, error)
+            return self._record_error(batch, error)
 
     async def _finish(self, batches: list[_Batch]) -> None:
         left: list[_Batch] = []
 
         async def one(number: int) -> None:
             batch = batches[number]
-            left.extend(await self._or_failed(self._in_turn if batch.request is None else self._timed, batch))
+            left.extend(
+                await self._send_or_record_error(
+                    self._send_when_room if batch.request is None else self._send_tracking_silence, batch
+                )
+            )
 
         while batches:
             await call_each(range(len(batches)), one)
             batches, left = left, []
 
-    async def _in_turn(self, batch: _Batch) -> list[_Batch]:
+    async def _send_when_room(self, batch: _Batch) -> list[_Batch]:
         in_flight, has_turn = self._client._in_flight[self._owner(batch.shard)], False
 
         def send() -> Awaitable[list[_Batch]]:
             nonlocal has_turn
             has_turn = True
             self._check_silence(batch.shard)
-            return self._timed(batch)
+            return self._send_tracking_silence(batch)
 
         self._check_silence(batch.shard)
         try:
-            return await in_flight.use(self._size(batch), send, self._limit, is_write=isinstance(self, _Puts))
+            return await in_flight.use(self._size(batch), send, self._limit, is_write=isinstance(self, _BatchedPuts))
         except Unavailable as error:
             if not has_turn:  # no request to this group has ended, also none of other calls
                 self._groups.why[self._owner(batch.shard)] = str(error)
@@ -337,7 +345,7 @@ class _Batches(Generic[T]):
         if why := self._shards.why.get(shard) or self._groups.why.get(self._owner(shard)):
             raise Unavailable(f"{NOT_SENT}: {why}")
 
-    async def _timed(self, batch: _Batch) -> list[_Batch]:
+    async def _send_tracking_silence(self, batch: _Batch) -> list[_Batch]:
         """Send, and note whether the shard and its group answer."""
         shard, shards, groups, gid = batch.shard, self._shards, self._groups, self._owner(batch.shard)
         began = trio.current_time() if batch.request is None else batch.request.began
@@ -356,32 +364,32 @@ class _Batches(Generic[T]):
         groups.answered(self._owner(shard))
         return left
 
-    def _failed(self, batch: _Batch, error: KvError) -> list[_Batch]:
+    def _record_error(self, batch: _Batch, error: KvError) -> list[_Batch]:
         """Give the error to the keys that it is about, and return the others."""
         if isinstance(error, Refused) and len(batch.keys) > 1:
-            return self._parts(batch.keys, -(-len(batch.keys) // PARTS))
+            return self._split_keys(batch.keys, -(-len(batch.keys) // PARTS))
         self._found.update(dict.fromkeys(batch.keys, error))
         return []
 
-    def _parts(self, keys: list[bytes], size: int) -> list[_Batch]:
+    def _split_keys(self, keys: list[bytes], size: int) -> list[_Batch]:
         return [
             _Batch(shard_of(keys[first], self._shard_count), keys[first : first + size])
             for first in range(0, len(keys), size)
         ]
 
 
-class _Puts(_Batches[int]):
+class _BatchedPuts(_BatchedCall[int]):
     """The batches of `put_many`."""
 
     values: dict[bytes, bytes]
     ttl_ms: int | None
 
-    def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
+    def _make_batches(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
         """Make batches in which the shards take turns, so that one that is moving does not take all places."""
-        turns = zip_longest(*(self._of_shard(shard, keys) for shard, keys in by_shard.items()))
+        turns = zip_longest(*(self._shard_batches(shard, keys) for shard, keys in by_shard.items()))
         return [batch for turn in turns for batch in turn if batch is not None]
 
-    def _of_shard(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
+    def _shard_batches(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
         most, least = min(PUT_KEYS, self._batch_keys), self._key_bytes
         lengths = [*map(len, map(self.values.__getitem__, keys))]
         before = [0, *accumulate(map(add, map(len, keys), lengths))]
@@ -399,7 +407,7 @@ class _Puts(_Batches[int]):
     def _is_small(self, batch: _Batch) -> bool:
         return sum([len(self.values[key]) for key in batch.keys]) < REQUEST_BYTES
 
-    def _write(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
+    def _write_args(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
         """Return the first arguments of `Client._send`.
 
         That looks only at the type and the shard of the command, so the first step stands for all."""
@@ -412,23 +420,25 @@ class _Puts(_Batches[int]):
         return command, encode_puts(keys, self.values, self.ttl_ms), partial(versions_of, len(keys))
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
-        return WriteRequest(first, *self._write(batch.keys), self._limit)
+        return WriteRequest(first, *self._write_args(batch.keys), self._limit)
 
     async def _send(self, batch: _Batch) -> list[_Batch]:
         request = batch.request
-        versions = await (request.go_on() if request else self._client._send(*self._write(batch.keys), self._limit))
+        versions = await (
+            request.complete() if request else self._client._send(*self._write_args(batch.keys), self._limit)
+        )
         self._found.update(zip(batch.keys, versions, strict=True))
         return []
 
 
-class _Steps(_Puts):
+class _BatchedSteps(_BatchedPuts):
     """The batches of `write_many`."""
 
-    def __init__(self, client: Sender, limit: float | None, run: Runner, step: Callable[[bytes], Step]) -> None:
+    def __init__(self, client: BatchClient, limit: float | None, run: Runner, step: Callable[[bytes], Step]) -> None:
         super().__init__(client, limit, run)
         self._step = step
 
-    def _write(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
+    def _write_args(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
         command = Transact((), tuple(map(self._step, keys)))
 
         def versions(reply: Reply) -> list[int]:
@@ -441,13 +451,13 @@ class _Steps(_Puts):
         return command, encoded(command), versions if is_nested else partial(versions_of, len(keys))
 
 
-class _Gets(_Batches[Versioned | None]):
+class _BatchedGets(_BatchedCall[Versioned | None]):
     """The batches of `get_many`. A missing key has the result None."""
 
-    def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
-        return self._parts([key for keys in by_shard.values() for key in keys], self._most())
+    def _make_batches(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
+        return self._split_keys([key for keys in by_shard.values() for key in keys], self._max_batch_keys())
 
-    def _most(self) -> int:
+    def _max_batch_keys(self) -> int:
         return min(GET_KEYS, self._batch_keys)
 
     def _size(self, batch: _Batch) -> int:
@@ -463,12 +473,14 @@ class _Gets(_Batches[Versioned | None]):
         shard, keys, moved, request, _ = batch
         in_flight = self._client._in_flight[self._owner(shard)]
         if moved or len(keys) == 1:  # unlike GET_MANY, a GET follows a shard that moves, and waits for it
-            row = get_result(await request.go_on()) if request else await self._client._get(keys[0], self._limit)
+            row = get_result(await request.complete()) if request else await self._client._get(keys[0], self._limit)
             self._found[keys[0]] = row
             if row is not None:
                 in_flight.learn_size(len(row.value))
-            return self._parts(keys[1:], self._most())  # the router now knows where their shard is
-        reply = await (request.go_on() if request else self._client._read(Method.GET_MANY, [keys], shard, self._limit))
+            return self._split_keys(keys[1:], self._max_batch_keys())  # the router now knows where their shard is
+        reply = await (
+            request.complete() if request else self._client._read(Method.GET_MANY, [keys], shard, self._limit)
+        )
         postponed: list[bytes] = []
         elsewhere: list[bytes] = []
         size_bytes = 0
@@ -483,18 +495,18 @@ class _Gets(_Batches[Versioned | None]):
                 elsewhere.append(key)
         in_flight.learn_size(size_bytes)
         keys_per_reply = len(keys) - len(postponed)
-        return [*self._parts(postponed, keys_per_reply), *self._by_shard(elsewhere)]
+        return [*self._split_keys(postponed, keys_per_reply), *self._split_by_shard(elsewhere)]
 
-    def _failed(self, batch: _Batch, error: KvError) -> list[_Batch]:
+    def _record_error(self, batch: _Batch, error: KvError) -> list[_Batch]:
         """Fail only the keys of the silent group: the client may have learned meanwhile that some shards are elsewhere."""
         if isinstance(error, Refused):
-            return super()._failed(batch, error)
+            return super()._record_error(batch, error)
         gid, left = self._owner(batch.shard), []
-        for part in self._by_shard(batch.keys):
-            left += super()._failed(part, error) if self._owner(part.shard) == gid else [part]
+        for part in self._split_by_shard(batch.keys):
+            left += super()._record_error(part, error) if self._owner(part.shard) == gid else [part]
         return left
 
-    def _by_shard(self, keys: list[bytes]) -> list[_Batch]:
+    def _split_by_shard(self, keys: list[bytes]) -> list[_Batch]:
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
-        self._sort(keys, by_shard)
+        self._sort_into_shards(keys, by_shard)
         return [_Batch(shard, some, moved=True) for shard, some in by_shard.items()]

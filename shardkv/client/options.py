@@ -104,7 +104,7 @@ def _default_ca(folder: Path) -> str | Path:
     return folder / CA_FILE if os.path.lexists(folder / CA_FILE) else ""
 
 
-def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
+def _resolve_cluster(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
     """Return the controllers' addresses and the options, completed from the cluster's directory. Raises `ValueError`."""
     if unknown := sorted(options.keys() - Options.__annotations__.keys()):
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")

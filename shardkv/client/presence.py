@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
-from shardkv.client.background import Background, nothing
+from shardkv.client.background import Background, no_op
 from shardkv.store.process_local import ProcessLocal
 
 C = TypeVar("C")
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class Present(Generic[C]):
+class ProcessClient(Generic[C]):
     """The client of one process. Until it `is_ready`, a caller must wait for its opening."""
 
     client: C
@@ -31,15 +31,15 @@ class Presence(Generic[C]):
 
     The `SyncClient` and its locks, watches and scans refer to it. In the loop, only a lock that is held does."""
 
-    def __init__(self, make: Callable[[], Present[C]]) -> None:
+    def __init__(self, make: Callable[[], ProcessClient[C]]) -> None:
         """`make` must open nothing: it may be called in vain."""
         self.is_kept = False
         """Whether the program has the client itself, or has closed it. So it is not closed with this object."""
         self._make = make
-        self._by_process: dict[int, Present[C]] = {}
+        self._by_process: dict[int, ProcessClient[C]] = {}
         self._is_closed = False
 
-    def here(self) -> Present[C]:
+    def here(self) -> ProcessClient[C]:
         """Return the client of this process, which may not be open yet."""
         process = os.getpid()
         _used().add(self)
@@ -60,7 +60,7 @@ class Presence(Generic[C]):
         present = self.here()
         if not present.background.is_open:
             with suppress(StopIteration):
-                present.background.blocking(nothing).send(None)
+                present.background.run_blocking(no_op).send(None)
         present.is_ready = True
         return present.client
 
@@ -84,7 +84,7 @@ class Presence(Generic[C]):
             self._last = _Closer([present.background for present in self._by_process.values()])
 
 
-def _forked(presences: WeakSet[Presence[Any]]) -> None:
+def _set_aside_inherited_clients(presences: WeakSet[Presence[Any]]) -> None:
     """Keep the clients of earlier processes under other keys: a later process may get the id of one that has ended."""
     for presence in presences:
         for process, present in presence._by_process.copy().items():
@@ -92,7 +92,7 @@ def _forked(presences: WeakSet[Presence[Any]]) -> None:
                 presence._by_process[-id(present)] = presence._by_process.pop(process)
 
 
-_used = ProcessLocal(WeakSet[Presence[Any]], _forked)
+_used = ProcessLocal(WeakSet[Presence[Any]], _set_aside_inherited_clients)
 
 
 @dataclass(slots=True)

@@ -32,12 +32,12 @@ import trio
 
 from shardkv.client.group_caller import (
     ATTEMPT_S,
-    Begun,
     GroupCaller,
-    LongWaits,
-    another_format,
-    is_endless,
+    LongWaitWarnings,
+    StartedAttempt,
+    has_no_deadline,
     next_attempt_s,
+    undecodable_reply_error,
 )
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
@@ -186,7 +186,7 @@ class Router:
         """Whether the network is closed. Calls of other tasks may still run, and would try for ever."""
         self._groups: dict[int, GroupCaller] = {}
         self._hints: dict[int, Hint] = {}
-        self.waits = LongWaits()
+        self.waits = LongWaitWarnings()
 
     async def config(self) -> ShardConfig:
         """Return the configuration. The controllers are asked only if none is known yet."""
@@ -205,14 +205,14 @@ class Router:
         if self._asking is None:
             self._asking = scope = trio.CancelScope()
             self.rpc.start_soon(lambda: self._ask(scope))
-        self._limit_query()
+        self._set_query_deadline()
 
-    def look(self, group: GroupCaller | None) -> None:
+    def refresh_if_due(self, group: GroupCaller | None) -> None:
         """Ask all controllers, if that is due. Nobody waits for it. `group` is that of the call that has found it due."""
 
         async def take(group: GroupCaller | None) -> None:
             if self._look is not None and (routing := await self._look(group)) is not None:
-                self._take(routing)
+                self._adopt_routing(routing)
 
         if trio.current_time() >= self.look_at and not self.is_closed:
             self.look_at = trio.current_time() + FRESH_S
@@ -222,14 +222,14 @@ class Router:
             self.rpc.start_soon(partial(take, group if self._group_looks else None))
             self._group_looks = max(self._group_looks - 1, 0)
 
-    def _limit_query(self) -> None:
+    def _set_query_deadline(self) -> None:
         if self._asking is not None:
             self._asking.deadline = inf if self._waiting else trio.current_time() + ASK_S
 
     async def _ask(self, scope: trio.CancelScope) -> None:
         try:
             with scope:
-                self._take(await self._query())
+                self._adopt_routing(await self._query())
                 self.answers, self.failure = self.answers + 1, None
         except Exception as error:  # noqa: BLE001  # tidy: the calls that need the configuration get it
             self.answers, self.failure = self.answers + 1, error
@@ -237,7 +237,7 @@ class Router:
             self._asked.set()
             self._asking, self._asked = None, trio.Event()
 
-    def _take(self, routing: Routing) -> None:
+    def _adopt_routing(self, routing: Routing) -> None:
         """Adopt a configuration unless a newer one is known, and drop the hints that it outdates."""
         known = self._routing
         if known is None:
@@ -266,7 +266,7 @@ class Router:
         # A group that is listed without addresses was given up. An unlisted one may have joined in a later change.
         return hint.num <= routing.current.num or hint.gid in routing.addresses
 
-    def refuses(self, routing: Routing) -> bool:
+    def rejects_routing(self, routing: Routing) -> bool:
         """Return whether a configuration is from controllers that a rebuild has replaced, or that wait for one."""
         known = self._routing
         if known is None:
@@ -288,13 +288,13 @@ class Router:
         try:
             while self.answers == answers:
                 self.ask()
-                with trio.move_on_after(WAKE_S if is_endless() else inf):
+                with trio.move_on_after(WAKE_S if has_no_deadline() else inf):
                     await self._asked.wait()
                 if self.answers == answers:
                     self.waits.warn(f"the controllers are silent: {self.why()}", self.refusal(), began)
         finally:
             self._waiting -= 1
-            self._limit_query()
+            self._set_query_deadline()
         self.check(answers)
         assert self._routing is not None
         return self._routing
@@ -302,7 +302,7 @@ class Router:
     def learn_from(self, other: Router) -> None:
         """Take over the configuration that another router knows, if it is newer."""
         if other._routing and (self._routing is None or other._routing.age > self._routing.age):
-            self._take(other._routing)
+            self._adopt_routing(other._routing)
 
     def owner(self, of: bytes | int) -> int:
         """Return the group that probably serves a shard, or the shard of a key. 0 if nothing is known yet."""
@@ -352,7 +352,7 @@ class Router:
                 caller.likely_leader = old.likely_leader
         return caller
 
-    def moved(self, shard: int, hint: Hint) -> bool:
+    def record_hint(self, shard: int, hint: Hint) -> bool:
         """Take the hint of a group that does not serve the shard. Return True if it gives a new group to ask."""
         known = self._hints.get(shard)
         if hint.gid and hint.addresses and (known is None or hint.num > known.num) and not self._is_outdated(hint):
@@ -362,7 +362,7 @@ class Router:
             del self._hints[shard]
         return False
 
-    def leave_unlisted(self, group: GroupCaller) -> None:
+    def skip_unlisted_peer(self, group: GroupCaller) -> None:
         """Turn away from a peer that has refused a shard, if the controllers list it no more.
 
         It may lead another group with the same number, and refuse for ever. The next peer is drawn, because the first may be
@@ -371,7 +371,7 @@ class Router:
         if group.likely_leader not in listed and (others := [one for one in group.addresses if one in listed]):
             group.likely_leader = self.rng.choice(others)
 
-    def served(self, shard: int, group: GroupCaller) -> None:
+    def record_served(self, shard: int, group: GroupCaller) -> None:
         """Record that a group has served the shard.
 
         If the running change gives it the shard, ask this group first from now on."""
@@ -381,7 +381,7 @@ class Router:
         if group.gid != routing.owner(shard, ahead=False) and group.gid == routing.owner(shard, ahead=True):
             self._hints[shard] = Hint(routing.next.num, group.gid, group.addresses)
 
-    def forget(self, shard: int, served_by: int) -> None:
+    def forget_hint(self, shard: int, served_by: int) -> None:
         """Forget a hint that names another group than the one that has served the shard."""
         known = self._hints.get(shard)
         if known is not None and known.gid != served_by:
@@ -442,7 +442,7 @@ class GroupFinder:
         shards = (await self.router.config()).shards
         self.shard = self._of if isinstance(self._of, int) else shard_of(self._of, len(shards))
         group = self.router.group(self.shard, ahead=False)
-        self.router.look(group)
+        self.router.refresh_if_due(group)
         if group is not None and group.given_up >= len(group.addresses) and not self.router.is_closed:
             group.given_up = 0  # calls may be too short to find out by themselves that all peers are `silent`
             self.router.ask()
@@ -464,7 +464,13 @@ class GroupFinder:
             await trio.sleep(RETRY_S)
 
     async def read(
-        self, method: Method, args: list[Any], late_s: float | None = None, *, urgent: bool, begun: Begun | None = None
+        self,
+        method: Method,
+        args: list[Any],
+        late_s: float | None = None,
+        *,
+        urgent: bool,
+        begun: StartedAttempt | None = None,
     ) -> Reply:
         """Ask until the group that serves the shard replies. `late_s` and `begun` as in `GroupCaller.attempt`. An `urgent`
         read does not wait for other calls."""
@@ -476,18 +482,18 @@ class GroupFinder:
             attempt = await group.attempt(method, args, attempt_s, repeatable=True, late_s=late_s, begun=begun)
             attempt_s, begun = next_attempt_s(attempt_s, attempt), None
             if attempt.reply is None:
-                await self.silent(group)
+                await self.pause_after_silence(group)
                 continue
             try:
                 reply = decode_reply(attempt.reply, OK_FIELDS[method])
             except CodecError as error:
-                raise another_format(error) from error
+                raise undecodable_reply_error(error) from error
             if reply.code is not Code.WRONG_GROUP:
-                self.served(group)
+                self.record_served(group)
                 return reply
-            await self.refused(group, reply)
+            await self.on_wrong_group(group, reply)
 
-    async def silent(self, group: GroupCaller) -> None:
+    async def pause_after_silence(self, group: GroupCaller) -> None:
         """Pause after an attempt without a reply from a group.
 
         When all its peers were silent, the controllers are asked: the group may have left."""
@@ -497,21 +503,21 @@ class GroupFinder:
         self._warn(self._why, self._refusal)
         await trio.sleep(group.pause(self._failures))
         if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_S:
-            self._turn()
+            self._next_group()
             self._ask(check=bool(group.denied))  # otherwise the group may answer, whatever the controllers say
 
-    async def refused(self, group: GroupCaller, reply: Reply) -> None:
+    async def on_wrong_group(self, group: GroupCaller, reply: Reply) -> None:
         """Handle a WRONG_GROUP reply: follow its hint, or let the controllers be asked."""
         self._why = f"shard {self.shard} is moving"
         try:
             hint = hint_of(reply)
         except CodecError as error:
-            raise another_format(error) from error
-        self.router.leave_unlisted(group)
-        if self.router.moved(self.shard, hint):
+            raise undecodable_reply_error(error) from error
+        self.router.skip_unlisted_peer(group)
+        if self.router.record_hint(self.shard, hint):
             self._detour, self._detour_at = False, inf
             return
-        self._turn()
+        self._next_group()
         self._ask(check=True)
         self._warn(self._why)
         if self._refusals > 1:
@@ -521,7 +527,7 @@ class GroupFinder:
         self._failing_since = min(self._failing_since, trio.current_time())
         self.router.waits.warn(why, refusal, self._failing_since)
 
-    def _turn(self) -> None:
+    def _next_group(self) -> None:
         """Turn to the next group that may serve the shard. Usually there is only one."""
         self._refusals += 1
         now = self._turned_at = trio.current_time()
@@ -537,11 +543,11 @@ class GroupFinder:
             self.router.check(self._answers)
         self.router.ask()
 
-    def served(self, group: GroupCaller) -> None:
+    def record_served(self, group: GroupCaller) -> None:
         """Tell the router that the group has served the shard."""
         if self._detour:
-            self.router.forget(self.shard, group.gid)
-        self.router.served(self.shard, group)
+            self.router.forget_hint(self.shard, group.gid)
+        self.router.record_served(self.shard, group)
 
     def timeout(self, deadline_s: float | None, kind: type[KvError] = Unavailable) -> KvError:
         """Make the error at the deadline."""

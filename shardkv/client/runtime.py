@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 Look = Callable[[bytes], Versioned | Literal[False] | None]
 
 
-class InProcess(ABC):
+class InProcessNetwork(ABC):
     """A network whose server is in this process, so that some calls need no request."""
 
     @abstractmethod
-    def look(self, key: bytes) -> Versioned | Literal[False] | None:
+    def read_direct(self, key: bytes) -> Versioned | Literal[False] | None:
         """Read a key in the caller's thread. None if it is missing, False if the caller must send a request."""
 
     @abstractmethod
@@ -57,11 +57,11 @@ class Runtime:
     first: FirstAttempts | None = None
     """The way to make a first attempt in the caller."""
     look: Look | None = None
-    """See `InProcess.look`."""
+    """See `InProcessNetwork.read_direct`."""
     before_look: Callable[[], Awaitable[None]] | None = None
     """A checkpoint before `look`: on Trio, each call lets other tasks run, and can be cancelled."""
     direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
-    """See `InProcess.write`."""
+    """See `InProcessNetwork.write`."""
     order: WriteOrder | None = None
     """The order of the writes that `direct` does not take."""
 
@@ -73,26 +73,26 @@ class Runtime:
     @classmethod
     def on_trio(cls, client: Retrier, network: object) -> Self:
         """Make the runtime for tasks in the client's own loop."""
-        if isinstance(network, InProcess):
-            return cls(look=network.look, before_look=trio.lowlevel.checkpoint)
+        if isinstance(network, InProcessNetwork):
+            return cls(look=network.read_direct, before_look=trio.lowlevel.checkpoint)
         assert isinstance(network, TcpRpcClient)
         return cls.with_driver(client, TrioDriver(network))
 
     @classmethod
     def on_asyncio(cls, client: Retrier, background: Background, driver: Driver | None) -> Self:
         """Make the runtime for asyncio tasks. An embedded store has no `driver`."""
-        if isinstance(network := background.network, InProcess):
-            return cls(background.awaited, now, look=network.look)
+        if isinstance(network := background.network, InProcessNetwork):
+            return cls(background.run_from_asyncio, now, look=network.read_direct)
         assert driver is not None
-        return cls(background.awaited, now, FirstAttempts(client, driver))
+        return cls(background.run_from_asyncio, now, FirstAttempts(client, driver))
 
     @classmethod
     def in_threads(cls, client: Retrier, background: Background) -> Self:
         """Make the runtime for callers that block their thread."""
-        if not isinstance(network := background.network, InProcess):
+        if not isinstance(network := background.network, InProcessNetwork):
             assert isinstance(network, SharedRpcClient)
             network.soon, network.now = background.soon, now
-            return cls(background.blocking, now, FirstAttempts(client, ThreadDriver(network)))
+            return cls(background.run_blocking, now, FirstAttempts(client, ThreadDriver(network)))
         from shardkv.client.write_order import WriteOrder  # commands start faster without it
 
         order = WriteOrder(background)
@@ -101,7 +101,7 @@ class Runtime:
         def direct(command: KeyCommand, deadline_s: float | None) -> Reply | None:
             return None if unfinished.get(get_ident()) else write(command, deadline_s)
 
-        return cls(background.blocking, now, look=network.look, direct=direct, order=order)
+        return cls(background.run_blocking, now, look=network.read_direct, direct=direct, order=order)
 
     def in_loop(self) -> Runtime:
         """Return the runtime for the client's own tasks, such as the renewal of a lock."""
@@ -109,8 +109,8 @@ class Runtime:
 
     def close(self) -> None:
         """Refuse further calls. Only a client on Trio needs this: a closed `Background` refuses them itself."""
-        self.run, self.first = _closed, None
+        self.run, self.first = _raise_closed, None
 
 
-def _closed(work: object, /) -> NoReturn:
+def _raise_closed(work: object, /) -> NoReturn:
     raise RuntimeError("this client is closed")

@@ -10,7 +10,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple, Protocol
 
-from shardkv.client.background import going_on
+from shardkv.client.background import resume_sent_call
 from shardkv.client.first_attempt import ReadRequest
 from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
@@ -46,16 +46,16 @@ def page_args(shard: int, start: bytes, stop: bytes | None, limit: int, in_fligh
     return [shard, start, stop, limit, in_flight.page.size_bytes]
 
 
-def page_in(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
+def decode_scan_page(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
     """Decode the reply to a SCAN that took `seconds`, and let `in_flight` estimate the next page from it."""
     page = read_result(reply, page_of)
     size = sum(map(len, map(_KEY, page.rows))) + sum(map(len, map(_VALUE, page.rows)))
     in_flight.learn_size(size)
-    in_flight.page.took(size, seconds)
+    in_flight.page.record_round_trip(size, seconds)
     return page
 
 
-class _Held(NamedTuple):
+class _ShardBuffer(NamedTuple):
     """The rows of a shard that are not merged yet, and the first key of its next page. With at most `low` rows, half of its
     last page is used up."""
 
@@ -65,7 +65,7 @@ class _Held(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Merge:
+class _MergeState:
     """How far a scan has come. Once it is made, `rows` are taken and pages arrive, and nothing else changes.
 
     Invariant: each shard that may have more rows is in `held` or in `wanted`, or in both.
@@ -75,35 +75,35 @@ class _Merge:
     """The first key of each page that is read before the next step."""
     left: int | None
     """What the limit allows after `rows`."""
-    held: dict[int, _Held] = field(default_factory=dict)
+    held: dict[int, _ShardBuffer] = field(default_factory=dict)
     rows: deque[Row] = field(default_factory=deque)
     arrived: dict[int, Page] = field(default_factory=dict)
     """The wanted pages that were read. They stay here if their step fails or is cancelled."""
 
-    def next(self) -> _Merge:
+    def next(self) -> _MergeState:
         """Merge the rows that no unread page can precede, and return the new state. All wanted pages must have arrived."""
         held = self.held.copy()
         for shard in self.wanted:
             page, after = self.arrived[shard]
             unmerged = held[shard].rows + page if shard in held else page
-            # `_wanted` reads ahead from half a page on. Earlier would keep more rows in memory; later, fewer pages would be
-            # read together.
-            held[shard] = _Held(unmerged, after, len(page) // 2)
-        end = _end_of_step(held)
+            # `_pages_to_read` reads ahead from half a page on. Earlier would keep more rows in memory; later, fewer
+            # pages would be read together.
+            held[shard] = _ShardBuffer(unmerged, after, len(page) // 2)
+        end = _merge_bound(held)
         merged: list[Row] = []
-        still_held: dict[int, _Held] = {}
+        still_held: dict[int, _ShardBuffer] = {}
         for shard, (rows, after, low) in held.items():
             count = len(rows) if end is None else bisect_left(rows, end, key=_KEY)
             merged += rows[:count]
             has_more = count < len(rows) or after is not None
             if has_more:
-                still_held[shard] = _Held(rows[count:] if count else rows, after, low)  # a slice would copy them
+                still_held[shard] = _ShardBuffer(rows[count:] if count else rows, after, low)  # a slice would copy them
         merged.sort(key=_KEY)
         left = None if self.left is None else max(self.left - len(merged), 0)
-        return _Merge(_wanted(still_held, end, left), left, still_held, deque(merged[: self.left]))
+        return _MergeState(_pages_to_read(still_held, end, left), left, still_held, deque(merged[: self.left]))
 
 
-def _end_of_step(held: dict[int, _Held]) -> bytes | None:
+def _merge_bound(held: dict[int, _ShardBuffer]) -> bytes | None:
     """Return the key before which a step may merge, or None if it may merge all rows.
 
     Each shard sets a bound: the end of its share of `MERGE_ROWS`, or else the start of its next page."""
@@ -112,7 +112,7 @@ def _end_of_step(held: dict[int, _Held]) -> bytes | None:
     return min((key for key in bounds if key is not None), default=None)
 
 
-def _wanted(held: dict[int, _Held], end: bytes | None, left: int | None) -> dict[int, bytes]:
+def _pages_to_read(held: dict[int, _ShardBuffer], end: bytes | None, left: int | None) -> dict[int, bytes]:
     """Choose the pages to read when all rows before `end` are merged.
 
     If a shard needs one, those that soon will get theirs too. So a peer makes one page while the client decodes another. A
@@ -145,7 +145,7 @@ class Scan:
         """The most rows to ask for at a time."""
         self._deadline = deadline_s
         self._rows: deque[Row] = deque()
-        self._merges = {} if shard is None else {0: _Merge({shard: start}, limit)}
+        self._merges = {} if shard is None else {0: _MergeState({shard: start}, limit)}
         """The states of the scan, by step.
 
         The one with the highest number counts. The next is added in one step, so a caller that is paused or interrupted holds
@@ -170,7 +170,7 @@ class Scan:
             raise StopAsyncIteration
         if not self._merges:  # the first step wants a page of each shard
             count = client._router.shard_count or await client._runtime.run(partial(client._shards, self._deadline))
-            self._merges.setdefault(0, _Merge(dict.fromkeys(range(count), self._start), self._limit))
+            self._merges.setdefault(0, _MergeState(dict.fromkeys(range(count), self._start), self._limit))
         number, merge = max(self._merges.copy().items())
         if merge.rows:
             self._rows = merge.rows
@@ -187,11 +187,11 @@ class Scan:
             self._merges.setdefault(number + 1, merge.next())
             self._merges.pop(number, None)
 
-    async def _read_in_caller(self, merge: _Merge, wanted: dict[int, bytes]) -> bool:
+    async def _read_in_caller(self, merge: _MergeState, wanted: dict[int, bytes]) -> bool:
         """Read these pages with first attempts. Return False, with nothing done, unless all requests can leave at once."""
         client = self._client
         first = client._runtime.first
-        # Some clients make no first attempts, such as an embedded store's. `together` would decline more than
+        # Some clients make no first attempts, such as an embedded store's. `run_batch` would decline more than
         # `CALLS_AT_ONCE` requests, so they are not even made.
         if first is None or len(wanted) > CALLS_AT_ONCE:
             return False
@@ -200,40 +200,40 @@ class Scan:
         began = first.driver.now()
         requests: dict[int, ReadRequest] = {}
         for shard, start in wanted.items():
-            args = page_args(shard, start, self._stop, self._most_rows(merge), in_flight[shard])
+            args = page_args(shard, start, self._stop, self._max_page_rows(merge), in_flight[shard])
             requests[shard] = ReadRequest(first, Method.SCAN, args, shard, limit)
 
         async def store_page(shard: int) -> None:
-            reply = await requests[shard].go_on()
-            merge.arrived[shard] = page_in(reply, in_flight[shard], first.driver.now() - began)
+            reply = await requests[shard].complete()
+            merge.arrived[shard] = decode_scan_page(reply, in_flight[shard], first.driver.now() - began)
 
         async def store_all() -> None:
             answered = [shard for shard, request in requests.items() if request.is_over]
             for shard in answered:  # they wait for nothing, so they need no loop
                 await store_page(shard)
             if unanswered := [shard for shard, request in requests.items() if not request.is_over]:
-                await going_on(client._runtime.run, partial(_each, unanswered, store_page))
+                await resume_sent_call(client._runtime.run, partial(_read_each_shard, unanswered, store_page))
 
         unknown_sizes = [None] * len(requests)
-        return await first.together([*requests.values()], unknown_sizes, store_all)
+        return await first.run_batch([*requests.values()], unknown_sizes, store_all)
 
-    async def _read_in_loop(self, merge: _Merge, wanted: dict[int, bytes]) -> None:
+    async def _read_in_loop(self, merge: _MergeState, wanted: dict[int, bytes]) -> None:
         """Read these pages. If reading a page fails, it stays wanted."""
 
         async def one(shard: int) -> None:
-            most = self._most_rows(merge)
+            most = self._max_page_rows(merge)
             merge.arrived[shard] = await self._read_page(shard, wanted[shard], most)
 
-        await _each(wanted, one)
+        await _read_each_shard(wanted, one)
 
     def _read_page(self, shard: int, start: bytes, most: int) -> Awaitable[Page]:
         return self._client._page(shard, start, self._stop, most, self._deadline)
 
-    def _most_rows(self, merge: _Merge) -> int:
+    def _max_page_rows(self, merge: _MergeState) -> int:
         return min(merge.left or self._page_rows, self._page_rows)  # None without a limit; at 0 the scan has ended
 
 
-async def _each(shards: Iterable[int], read: Callable[[int], Awaitable[None]]) -> None:
+async def _read_each_shard(shards: Iterable[int], read: Callable[[int], Awaitable[None]]) -> None:
     for failed in (await call_each(shards, read)).values():
         if isinstance(failed, KvError):
             raise failed

@@ -27,7 +27,14 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller, another_format, next_attempt_s
+from shardkv.client.group_caller import (
+    ATTEMPT_S,
+    Attempt,
+    GroupCaller,
+    StartedAttempt,
+    next_attempt_s,
+    undecodable_reply_error,
+)
 from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
@@ -69,7 +76,7 @@ class SessionHeader(NamedTuple):
 class ShardSession:
     """The session of one client on one shard. `open` has the writes in progress, each with its number.
 
-    `is_free`, `begin`, `leave` and `seen` are for any thread, the rest is for the loop. They take no lock, and nobody
+    `is_free`, `begin`, `leave` and `record_tick` are for any thread, the rest is for the loop. They take no lock, and nobody
     waits for a write that `may_stall`: its caller may be paused. Other threads change `open`, so only copies are iterated."""
 
     client: int
@@ -97,7 +104,7 @@ class ShardSession:
         self._entering += 1
         has_place = False
         try:
-            if self.is_full:  # so while others wait, or `let_in` is about to run
+            if self.is_full:  # so while others wait, or `admit_waiters` is about to run
                 await (self._urgent if urgent else self._line).park()
             else:
                 self._entered += 1
@@ -106,14 +113,14 @@ class ShardSession:
                 await self._ask_tick(finder)
         except BaseException:  # tidy: it is raised again
             self._entered -= has_place
-            self.let_in()
+            self.admit_waiters()
             raise
         finally:
             self._entering -= 1
         self._entered -= 1
-        if self._has_room(self.open.copy().values()) or self._has_room(self._numbers_of(may_stall=True)):
+        if self._has_room(self.open.copy().values()) or self._has_room(self._open_sequence_numbers(may_stall=True)):
             return True
-        self.let_in()
+        self.admit_waiters()
         return False
 
     def is_free(self, now: float) -> bool:
@@ -132,10 +139,10 @@ class ShardSession:
                 reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
                 # A server that does not know this call refuses it. Then the reply to the write tells the tick.
                 with suppress(CodecError):
-                    self.seen(number_of(reply) if reply.code is Code.OK else None)
+                    self.record_tick(number_of(reply) if reply.code is Code.OK else None)
                 self.recent_until = trio.current_time() + RECENT_S
 
-    def let_in(self) -> None:
+    def admit_waiters(self) -> None:
         """Give the free places to writes that wait."""
         while (self._urgent or self._line) and not self.is_full:
             self._entered += 1
@@ -150,16 +157,17 @@ class ShardSession:
         return SessionHeader(self.client, seq, min(self.open.copy().values(), default=seq), self.as_of)
 
     def leave(self, write: object) -> None:
-        """Remove a write that will not be sent again. Unless it `may_stall`, `let_in` must follow. It may be called again."""
+        """Remove a write that will not be sent again. Unless it `may_stall`, `admit_waiters` must follow. It may be
+        called again."""
         self.open.pop(write, None)
 
     def renew(self, write: object) -> SessionHeader:
         """Return a new header for a write that had no effect. It keeps its place."""
         renewed = self.begin(write)
-        self.let_in()
+        self.admit_waiters()
         return renewed
 
-    def seen(self, tick: int | None) -> None:
+    def record_tick(self, tick: int | None) -> None:
         """Remember the shard's tick from a reply."""
         if tick is not None:
             self.as_of = max(self.as_of, tick)
@@ -169,10 +177,10 @@ class ShardSession:
         """Whether a new write must wait until another one ends in the client's loop."""
         return not (
             self._has_room(self.open.copy().values(), self._entered)  # the usual case, and faster
-            or self._has_room(self._numbers_of(may_stall=False), self._entered)
+            or self._has_room(self._open_sequence_numbers(may_stall=False), self._entered)
         )
 
-    def _numbers_of(self, *, may_stall: bool) -> list[int]:
+    def _open_sequence_numbers(self, *, may_stall: bool) -> list[int]:
         return [seq for write, seq in self.open.copy().items() if getattr(write, "may_stall", False) is may_stall]
 
     def _has_room(self, numbers: Collection[int], entered: int = 0) -> bool:
@@ -202,18 +210,18 @@ class ClientSession:
             session = self._shards.setdefault(shard, ShardSession(self.client))
         return session
 
-    def spare(self, shard: int) -> ShardSession:
+    def spare_session(self, shard: int) -> ShardSession:
         """Return a second session on `shard`, for writes that cannot `enter` the first. Only the client's loop uses it."""
         self._spare = self._spare or ClientSession(SystemRandom())
         return self._spare.of(shard)
 
-    def kept_values(self) -> list[tuple[ShardSession, bytes]]:
+    def sessions_with_retained_replies(self) -> list[tuple[ShardSession, bytes]]:
         """List the sessions for which a shard still keeps a reply with a value, each with a key of that shard.
 
         Any thread may ask."""
         sessions = [*self._shards.copy().values()] if self._process == os.getpid() else []
         kept = [(session, values[1]) for session in sessions if (values := session.values) is not None]
-        return kept if self._spare is None else kept + self._spare.kept_values()
+        return kept if self._spare is None else kept + self._spare.sessions_with_retained_replies()
 
 
 # --- one write -------------------------------------------------------------------------------------------------------
@@ -278,7 +286,7 @@ def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
     try:
         return result_of(reply, decode)
     except CodecError as error:
-        raise another_format(error) from error
+        raise undecodable_reply_error(error) from error
 
 
 def get_result(reply: Reply) -> Versioned | None:
@@ -309,7 +317,7 @@ class Write:
         if self.session is not None:
             self.header = self.session.begin(self)
 
-    async def attempt(self, group: GroupCaller, begun: Begun | None = None) -> Reply | None:
+    async def attempt(self, group: GroupCaller, begun: StartedAttempt | None = None) -> Reply | None:
         """Send the write once, unless that has `begun`. Returns the reply, or None if it must be sent again. Raises `Maybe`
         if it may have taken effect and must not be sent again. That is so if its session has expired, or if there is no
         session and the write could take effect twice."""
@@ -347,12 +355,12 @@ class Write:
     def note(self, reply: Reply, now: float) -> None:
         """Keep what a reply says about the session."""
         if self.session is not None and reply.tick is not None:
-            self.session.seen(reply.tick)
+            self.session.record_tick(reply.tick)
             self.session.recent_until = now + RECENT_S
             if reply.code is Code.OK and (self.session.values or type(self.command) is Transact):
-                self._note_values(self.session, reply)
+                self._track_retained_reply(self.session, reply)
 
-    def _note_values(self, session: ShardSession, reply: Reply) -> None:
+    def _track_retained_reply(self, session: ShardSession, reply: Reply) -> None:
         """See `ShardSession.values`."""
         if session.values is not None and session.values[0] < self.header.acked_below:
             session.values = None
@@ -372,4 +380,4 @@ class Write:
         """Leave the session after the last attempt, and let waiting writes in."""
         if self.session is not None:
             self.session.leave(self)
-            self.session.let_in()
+            self.session.admit_waiters()

@@ -11,8 +11,8 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 from shardkv.client.api import Client
 from shardkv.client.background import Background
 from shardkv.client.connecting import _unopened
-from shardkv.client.options import Options, Where, _located
-from shardkv.client.presence import PerProcess, Presence, Present
+from shardkv.client.options import Options, Where, _resolve_cluster
+from shardkv.client.presence import PerProcess, Presence, ProcessClient
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
 from shardkv.client.sync_lock import SyncLock
@@ -28,12 +28,12 @@ T = TypeVar("T")
 def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
     """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
     `with`, it is closed by `close`, when it is dropped, or at the exit. The arguments are those of `connect`."""
-    addresses, options = _located(where, options)
+    addresses, options = _resolve_cluster(where, options)
     _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
     return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))
 
 
-def _finished(call: Coroutine[Any, Any, T]) -> T:
+def _run_to_completion(call: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that never suspends, because its `Runtime.run` blocks the thread."""
     try:
         call.send(None)
@@ -43,17 +43,17 @@ def _finished(call: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a call of a blocking client was suspended")
 
 
-def _blocking(
+def _blocking_method(
     method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[SyncClient, P], T]:
     @wraps(method)
     def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return _finished(method(self._presence.ready(), *args, **kwargs))
+        return _run_to_completion(method(self._presence.ready(), *args, **kwargs))
 
     return call
 
 
-def _iterated(
+def _per_process_method(
     method: Callable[Concatenate[Client, P], A], plain: Callable[[PerProcess[A]], T]
 ) -> Callable[Concatenate[SyncClient, P], T]:
     @wraps(method)
@@ -63,13 +63,13 @@ def _iterated(
     return call
 
 
-def _in_threads(make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> Present[Client]:
+def _in_threads(make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> ProcessClient[Client]:
     """Create a client for the threads of this process. Nothing is opened yet."""
     network, client = make()
     background = Background(network, client._before_close)
     client._use(Runtime.in_threads(client, background))
     # A folder is opened before the first deadline begins. A connection is made within it.
-    return Present(client, background, is_ready=isinstance(network, SharedRpcClient))
+    return ProcessClient(client, background, is_ready=isinstance(network, SharedRpcClient))
 
 
 class SyncScan:
@@ -91,7 +91,7 @@ class SyncScan:
         except IndexError:
             pass
         try:
-            return _finished(self._scan.__anext__())
+            return _run_to_completion(self._scan.__anext__())
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -118,7 +118,7 @@ class SyncWatch:
         if self._is_closed:
             raise StopIteration
         try:
-            return _finished(self._watches.latest.__anext__())
+            return _run_to_completion(self._watches.latest.__anext__())
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -126,7 +126,7 @@ class SyncWatch:
         """See `Watch.aclose`. Any thread may call it. The end of a `with` block does."""
         self._is_closed = True  # first, for a thread that is just beginning
         if self._has_begun:
-            _finished(self._watches.latest.aclose())
+            _run_to_completion(self._watches.latest.aclose())
 
     def __enter__(self) -> Self:
         return self
@@ -146,22 +146,22 @@ class SyncClient:
     locks, watches and scans can be reached any more.
     """
 
-    get = _blocking(Client.get)
-    put = _blocking(Client.put)
-    delete = _blocking(Client.delete)
-    add = _blocking(Client.add)
-    append = _blocking(Client.append)
-    get_and_put = _blocking(Client.get_and_put)
-    get_and_delete = _blocking(Client.get_and_delete)
-    expire = _blocking(Client.expire)
-    ttl = _blocking(Client.ttl)
-    txn = _blocking(Client.txn)
-    get_many = _blocking(Client.get_many)
-    put_many = _blocking(Client.put_many)
-    delete_many = _blocking(Client.delete_many)
-    scan = _iterated(Client.scan, SyncScan)
-    watch = _iterated(Client.watch, SyncWatch)
-    lock = _iterated(Client.lock, lambda lock: SyncLock(lock, _finished))
+    get = _blocking_method(Client.get)
+    put = _blocking_method(Client.put)
+    delete = _blocking_method(Client.delete)
+    add = _blocking_method(Client.add)
+    append = _blocking_method(Client.append)
+    get_and_put = _blocking_method(Client.get_and_put)
+    get_and_delete = _blocking_method(Client.get_and_delete)
+    expire = _blocking_method(Client.expire)
+    ttl = _blocking_method(Client.ttl)
+    txn = _blocking_method(Client.txn)
+    get_many = _blocking_method(Client.get_many)
+    put_many = _blocking_method(Client.put_many)
+    delete_many = _blocking_method(Client.delete_many)
+    scan = _per_process_method(Client.scan, SyncScan)
+    watch = _per_process_method(Client.watch, SyncWatch)
+    lock = _per_process_method(Client.lock, lambda lock: SyncLock(lock, _run_to_completion))
 
     def __init__(self, make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> None:
         """`make` returns a client and its network. The network must be opened before the first call."""

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from shardkv.client.presence import PerProcess
 
 
-class _Exit:
+class _InterruptSafeExit:
     """`SyncLock.__exit__`. Ctrl-C can come when it is entered, before its first line. But `with` fetches `lock.__exit__`
     just before it calls `__enter__`, and drops it however the block ends. So the hold ends with that object, at the latest.
 
@@ -39,11 +39,11 @@ class _Exit:
         bound = partial(self.__wrapped__, lock)  # Python may take a method apart, and drop it, before it calls it
         frame = sys._getframe().f_back
         if frame is not None and opname[frame.f_code.co_code[frame.f_lasti]] in ("BEFORE_WITH", "LOAD_SPECIAL"):
-            lock._exits[_place(frame)] = weakref.ref(bound)
+            lock._exits[_frame_location(frame)] = weakref.ref(bound)
         return bound
 
 
-def _place(frame: FrameType | None) -> tuple[int, int]:
+def _frame_location(frame: FrameType | None) -> tuple[int, int]:
     """Identify a running function and its line. A reference to the frame would keep a dropped generator alive."""
     return id(frame), 0 if frame is None else frame.f_lineno
 
@@ -59,7 +59,7 @@ class SyncLock:
         self._locks = SimpleNamespace(latest=lock, ready=lambda: lock) if isinstance(lock, Lock) else lock
         self._finished = finished
         self._exits: dict[tuple[int, int], Callable[[], object]] = {}
-        """By `_place`: the `__exit__` that a `with` statement has just fetched, while that exists."""
+        """By `_frame_location`: the `__exit__` that a `with` statement has just fetched, while that exists."""
 
     @property
     def _lock(self) -> Lock:
@@ -113,7 +113,7 @@ class SyncLock:
         return self
 
     def __enter__(self) -> Self:
-        place = _place(sys._getframe().f_back)
+        place = _frame_location(sys._getframe().f_back)
         fetched = self._exits.pop(place, lambda: None)
 
         def on_drop(hold: _Hold, _: object) -> None:
@@ -136,4 +136,4 @@ class SyncLock:
             raise LockLost(f"the lock {self._lock._key!r:.60} was lost")
 
     if not TYPE_CHECKING:
-        __exit__ = _Exit(__exit__)
+        __exit__ = _InterruptSafeExit(__exit__)

@@ -23,7 +23,7 @@ from typing import Any, Protocol, Self
 
 import trio
 
-from shardkv.client.group_caller import GroupCaller, another_format, repeats_calls
+from shardkv.client.group_caller import GroupCaller, repeats_calls, undecodable_reply_error
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
 from shardkv.errors import Maybe, Unavailable
@@ -43,7 +43,7 @@ from shardkv.wire.replies import (
     decode_reply,
     number_of,
 )
-from shardkv.wire.shard_copy import continues
+from shardkv.wire.shard_copy import is_continuous
 
 ASK_AGAIN_S = WATCH_S + 5.0
 """If there is no answer after this time, the request or its reply is lost."""
@@ -64,7 +64,7 @@ _RESET = Change(b"", None, 0, reset=True)
 
 
 @dataclass(slots=True)
-class _Given:
+class _QueuedChange:
     """A change, and up to where the caller knows each shard when it has taken it."""
 
     change: Change
@@ -72,7 +72,7 @@ class _Given:
 
 
 @dataclass(slots=True)
-class _Pages:
+class _PageCursor:
     """A walk through the watched keys of a shard. `position` is where the shard was before, `unseen` has the caller's keys
     that no page has shown yet."""
 
@@ -82,7 +82,7 @@ class _Pages:
 
 
 @dataclass(slots=True)
-class _Shard:
+class _WatchedShard:
     """What a watch knows of one shard."""
 
     number: int
@@ -92,10 +92,10 @@ class _Shard:
     """The keys that the caller has when it has taken all changes."""
     is_whole: bool = True
     """False while `versions` may differ from what the caller has."""
-    learning: _Pages | None = None
+    learning: _PageCursor | None = None
     """A watch that continues an earlier one reads the versions beside its other requests. Meanwhile a removed key has
     the version 0."""
-    comparing: _Pages | None = None
+    comparing: _PageCursor | None = None
     was_read: bool = False
     """Whether the keys were read after `position`, so the next answer may repeat what the caller has."""
     is_found: bool = False
@@ -109,7 +109,7 @@ class _Shard:
 class ChangeReader(PageReader, Protocol):
     """What a watch uses of a `Client`."""
 
-    _lookouts: Lookouts
+    _lookouts: LeaderMonitors
 
     def here(self) -> ChangeReader:
         """See `Client.here`."""
@@ -133,12 +133,12 @@ class Watch:
         self._prefix = prefix
         self._exact = exact
         self._stop = prefix + b"\0" if exact and len(prefix) < MAX_KEY_BYTES else prefix_stop(prefix)
-        self._after = _positions(after)
-        self._ready: deque[_Given] = deque()
+        self._after = _parse_positions(after)
+        self._ready: deque[_QueuedChange] = deque()
         """The changes for the caller. It may be in another thread than the client's loop, and may be paused anywhere. So
         there is no lock: only the caller sets `_taken`, and only the loop `_last`."""
-        self._taken = self._last = _Given(_RESET, self._after)
-        self._shards: dict[int, _Shard] = {}
+        self._taken = self._last = _QueuedChange(_RESET, self._after)
+        self._shards: dict[int, _WatchedShard] = {}
         """Empty until the requests begin. After a reset there are new ones, and answers for the old ones are dropped."""
         self._scan: Scan | None = None
         self._row: Row | None = None
@@ -166,7 +166,7 @@ class Watch:
                 pass
             else:
                 return taken.change
-            await self._caller._runtime.run(partial(self._until_closed, self._fill))
+            await self._caller._runtime.run(partial(self._until_closed, self._wait_for_change))
         raise StopAsyncIteration
 
     async def aclose(self) -> None:
@@ -198,19 +198,19 @@ class Watch:
                     self._scopes.remove(scope)
 
     @property
-    def _is_answered(self) -> bool:
+    def _is_connected(self) -> bool:
         """Whether the watch is in touch with the groups of all its shards."""
         return bool(self._shards) and all(shard.is_found for shard in self._shards.values())
 
-    def _give(self, changes: Sequence[Change], known: dict[int, int]) -> None:
+    def _queue_changes(self, changes: Sequence[Change], known: dict[int, int]) -> None:
         """Pass changes on. The caller is at the positions `known` when it has taken them, and all earlier ones."""
-        given = [_Given(change, self._last.known) for change in changes]
+        given = [_QueuedChange(change, self._last.known) for change in changes]
         if given:
             self._last = given[-1]
         self._last.known = self._last.known | known
         self._ready.extend(given)
 
-    async def _fill(self) -> None:
+    async def _wait_for_change(self) -> None:
         """Wait until there is a change for the caller."""
         async with self._filling:
             while not (self._ready or self._is_closed):
@@ -226,9 +226,9 @@ class Watch:
                 else:
                     self._arrived = trio.Event()
                     for shard in self._shards.values():
-                        self._start(self._follow, shard)
+                        self._start_step(self._follow_shard, shard)
                         if shard.learning is not None:
-                            self._start(self._learn, shard)
+                            self._start_step(self._record_page_versions, shard)
                     await self._arrived.wait()
 
     async def _begin(self) -> None:
@@ -238,24 +238,25 @@ class Watch:
         numbers = [client._router.shard_of(self._prefix)] if self._exact else list(range(count))
         if not self._after:
             self._shards = {
-                n: _Shard(n, await self._present(n, None), was_read=True, is_found=True, may_wait=True) for n in numbers
+                n: _WatchedShard(n, await self._fetch_position(n, None), was_read=True, is_found=True, may_wait=True)
+                for n in numbers
             }
             only = numbers[0] if self._exact else None  # it must not wait for other groups
             self._scan = Scan(client, self._prefix, self._stop, None, None, shard=only)
         elif set(self._after) == set(numbers) and _NOWHERE not in self._after.values():
             self._shards = {
-                n: _Shard(n, self._after[n], is_whole=False, learning=_Pages(self._prefix)) for n in numbers
+                n: _WatchedShard(n, self._after[n], is_whole=False, learning=_PageCursor(self._prefix)) for n in numbers
             }
         else:
             self._reset(numbers)
 
     def _reset(self, numbers: Sequence[int]) -> None:
         self._shards, self._after = {}, {}
-        self._last = _Given(_RESET, dict.fromkeys(numbers, _NOWHERE))
+        self._last = _QueuedChange(_RESET, dict.fromkeys(numbers, _NOWHERE))
         self._ready.clear()
         self._ready.append(self._last)
 
-    async def _present(self, number: int, deadline_s: float | None) -> int:
+    async def _fetch_position(self, number: int, deadline_s: float | None) -> int:
         """Ask for the present position of a shard."""
         args = [number, self._prefix, self._exact, None]
         reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LOOK_S)
@@ -270,21 +271,21 @@ class Watch:
             self._scan = None
             if self._exact and before is None:
                 changes.append(Change(self._prefix, None, 0))
-            self._give(changes, {number: shard.position for number, shard in self._shards.items()})
+            self._queue_changes(changes, {number: shard.position for number, shard in self._shards.items()})
             return
         self._shards[self._client._router.shard_of(row.key)].versions[row.key] = row.version
         if changes:
-            self._give(changes, dict.fromkeys(self._shards, _NOWHERE))
+            self._queue_changes(changes, dict.fromkeys(self._shards, _NOWHERE))
 
     # --- the requests of a shard -------------------------------------------------------------------------------------
 
-    def _start(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
+    def _start_step(self, step: Callable[[_WatchedShard], Awaitable[None]], shard: _WatchedShard) -> None:
         """Run a step beside the caller, unless it runs already."""
         if step not in shard.running:
             shard.running.add(step)
-            self._client._router.rpc.start_soon(partial(self._do, step, shard))
+            self._client._router.rpc.start_soon(partial(self._run_step, step, shard))
 
-    async def _do(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
+    async def _run_step(self, step: Callable[[_WatchedShard], Awaitable[None]], shard: _WatchedShard) -> None:
         repeats_calls.set(True)
         try:
             try:
@@ -296,42 +297,43 @@ class Watch:
             self._failure = RuntimeError("this client is closed")
             raise
         except CodecError as error:
-            self._failure = another_format(error)
+            self._failure = undecodable_reply_error(error)
         except Exception as error:  # noqa: BLE001  # tidy: the caller gets it
             self._failure = error
         finally:
             shard.running.discard(step)
             self._arrived.set()
 
-    def _is_current(self, shard: _Shard) -> bool:
+    def _is_current(self, shard: _WatchedShard) -> bool:
         return self._shards.get(shard.number) is shard
 
-    async def _follow(self, shard: _Shard) -> None:
+    async def _follow_shard(self, shard: _WatchedShard) -> None:
         """Get the next changes."""
         # A comparison that was begun below takes one page in each step, and ends with the position to continue at.
         if shard.comparing is not None:
-            await self._compare(shard, shard.comparing)
+            await self._diff_next_page(shard, shard.comparing)
             return
-        answer = await (self._wait(shard) if shard.may_wait else self._ask(shard))
-        if answer is None or not self._is_current(shard):  # `_fill` asks again; after a reset, for a new `_Shard`
+        answer = await (self._long_poll(shard) if shard.may_wait else self._fetch_changes(shard))
+        # `_wait_for_change` asks again; after a reset, for a new `_WatchedShard`.
+        if answer is None or not self._is_current(shard):
             return
         if isinstance(answer, Changes):
-            self._take(shard, answer)
+            self._accept_changes(shard, answer)
             if not (shard.may_wait or answer.changes):  # CHANGES is answered at once, so this would be a busy loop
                 await trio.sleep(REST_S)
         elif answer.code is not Code.BEHIND:
             # Only BEHIND can be handled here: the peer cannot continue at our position, and tells its present one.
             raise failure_of(answer)
-        elif shard.is_whole and continues(shard.position, present := number_of(answer)):
-            # Only ordinary changes lie between the two positions (`continues`), and the peer has forgotten them. The
+        elif shard.is_whole and is_continuous(shard.position, present := number_of(answer)):
+            # Only ordinary changes lie between the two positions (`is_continuous`), and the peer has forgotten them. The
             # caller's versions are known, so read the keys and compare them.
-            shard.comparing = _Pages(self._prefix, present, set(shard.versions))
+            shard.comparing = _PageCursor(self._prefix, present, set(shard.versions))
             # Otherwise a shard that changes faster than it is read would be read without a pause.
             await trio.sleep(REST_S if shard.was_read else 0)
         else:  # the caller's versions are unknown, or the shard has lost writes
             self._reset(list(self._shards))
 
-    async def _ask(self, shard: _Shard) -> Changes | Reply | None:
+    async def _fetch_changes(self, shard: _WatchedShard) -> Changes | Reply | None:
         """Find the group as every call does, and ask for the changes so far. None if the peer is too old for that."""
         has_learned = shard.learning is None
         args = [shard.number, self._prefix, self._exact, shard.position]
@@ -339,10 +341,10 @@ class Watch:
         # An old peer lacks CHANGES, and denies unknown methods to all but admins. A WATCH finds the group instead, and
         # raises if the error has another cause.
         if reply.code in (Code.BAD_REQUEST, Code.DENIED):
-            await self._present(shard.number, STEP_S)
+            await self._fetch_position(shard.number, STEP_S)
             shard.is_found = shard.may_wait = True
             return None
-        answer = _answer(reply)
+        answer = _decode_changes(reply)
         # The versions were read before this request, and no change is left to pass on, so they are the caller's.
         if has_learned and isinstance(answer, Changes) and answer.complete:
             shard.is_whole = True
@@ -350,7 +352,7 @@ class Watch:
         shard.is_found, shard.may_wait = True, shard.is_whole or shard.learning is not None
         return answer
 
-    async def _wait(self, shard: _Shard) -> Changes | Reply | None:
+    async def _long_poll(self, shard: _WatchedShard) -> Changes | Reply | None:
         """Wait at the leader for a change. None if it does not answer, or does not serve the shard."""
         args = [shard.number, self._prefix, self._exact, shard.position]
         group = self._client._router.group(shard.number, ahead=False)
@@ -358,29 +360,30 @@ class Watch:
             with self._client._lookouts.waiting_at(group) as shard.waiting:
                 attempt = await group.attempt(Method.WATCH, args, ASK_AGAIN_S, late_s=LOOK_S)
                 if attempt.reply is not None and code_in(attempt.reply) is not Code.WRONG_GROUP:
-                    return _answer(decode_reply(attempt.reply, OK_FIELDS[Method.WATCH]))
+                    return _decode_changes(decode_reply(attempt.reply, OK_FIELDS[Method.WATCH]))
         shard.is_found = shard.may_wait = False
         return None
 
-    def _take(self, shard: _Shard, answer: Changes) -> None:
+    def _accept_changes(self, shard: _WatchedShard, answer: Changes) -> None:
         versions, position = shard.versions, answer.position
         changes = [one for one in answer.changes if not shard.was_read or versions.get(one.key, 0) != one.version]
         for key, _, version, _ in changes:
-            # Version 0 is a removal. It is kept while `_learn` runs, or an older page could bring the key back.
+            # Version 0 is a removal. It is kept while `_record_page_versions` runs, or an older page could bring the
+            # key back.
             if version or shard.learning is not None:
                 versions[key] = version
             else:
                 versions.pop(key, None)
         shard.position, shard.was_read = position, False
-        self._give(changes, {shard.number: position})
+        self._queue_changes(changes, {shard.number: position})
 
-    async def _page(self, shard: _Shard, pages: _Pages) -> tuple[list[Row], bool]:
+    async def _page(self, shard: _WatchedShard, pages: _PageCursor) -> tuple[list[Row], bool]:
         """Read the next rows of a walk. Return them, and whether they are the last."""
         rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, STEP_S)
         pages.start = after or pages.start
         return rows, after is None
 
-    async def _compare(self, shard: _Shard, pages: _Pages) -> None:
+    async def _diff_next_page(self, shard: _WatchedShard, pages: _PageCursor) -> None:
         """Pass on how the next page differs from what the caller has."""
         rows, is_last = await self._page(shard, pages)
         if not self._is_current(shard):
@@ -393,11 +396,11 @@ class Watch:
                 del shard.versions[key]
                 changes.append(Change(key, None, 0))
             shard.position, shard.comparing, shard.was_read = pages.position, None, True
-        self._give(changes, {shard.number: shard.position})
+        self._queue_changes(changes, {shard.number: shard.position})
 
-    async def _learn(self, shard: _Shard) -> None:
+    async def _record_page_versions(self, shard: _WatchedShard) -> None:
         """Note the versions of the next page. A key has this version in the caller's copy, too, unless it has changed since
-        the watch began. Then `_take` has the last word."""
+        the watch began. Then `_accept_changes` has the last word."""
         assert shard.learning is not None
         rows, is_last = await self._page(shard, shard.learning)
         for row in rows:
@@ -408,12 +411,12 @@ class Watch:
             shard.waiting.cancel()
 
 
-def _answer(reply: Reply) -> Changes | Reply:
+def _decode_changes(reply: Reply) -> Changes | Reply:
     """Decode the changes, or return the reply itself if it is not OK."""
     return changes_of(reply) if reply.code is Code.OK else reply
 
 
-def _positions(after: str) -> dict[int, int]:
+def _parse_positions(after: str) -> dict[int, int]:
     if not isinstance(after, str):
         raise TypeError(f"the position of a watch is a str, not {after!r:.60}")
     with suppress(ValueError):
@@ -423,7 +426,7 @@ def _positions(after: str) -> dict[int, int]:
     raise ValueError(f"not the position of a watch: {after!r:.60}")
 
 
-class Lookouts:
+class LeaderMonitors:
     """The tasks that end the requests of a client that wait at a peer which does not lead.
 
     Nobody would answer them if its machine is gone. One task for each group asks who leads, however many requests wait
@@ -440,7 +443,7 @@ class Lookouts:
         It is cancelled if another peer leads, or if the group is silent. Nobody asks for its sake before `quiet_until`."""
         if group not in self._waiting:
             self._waiting[group] = {}
-            group.rpc.start_soon(partial(self._look, group))
+            group.rpc.start_soon(partial(self._monitor_leader, group))
         waiting = self._waiting[group]
         with trio.CancelScope() as scope:
             waiting[scope] = group.likely_leader, quiet_until
@@ -449,7 +452,7 @@ class Lookouts:
             finally:
                 del waiting[scope]
 
-    async def _look(self, group: GroupCaller) -> None:
+    async def _monitor_leader(self, group: GroupCaller) -> None:
         waiting = self._waiting[group]
         try:
             await trio.sleep(LOOK_S)

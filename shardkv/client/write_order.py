@@ -34,18 +34,20 @@ class WriteOrder:
 
     def __init__(self, background: Background) -> None:
         self._background = background
-        self.unfinished: dict[int, set[_Write]] = {}
+        self.unfinished: dict[int, set[_OrderedWrite]] = {}
         """The writes in the loop, by thread. A thread that has any must not commit a write itself."""
 
     async def run(
         self, limit: float | None, keys: Collection[bytes], is_bulk: bool, work: Callable[[], Awaitable[T]], /
     ) -> T:
-        """See `Background.blocking`. `keys` are all that the work reads or writes, and `is_bulk` marks a `put_many`. Raises
-        `Unavailable` if an earlier write outlasts the `limit`."""
-        write = _Write(self.unfinished.setdefault(get_ident(), set()), keys, is_bulk)
+        """See `Background.run_blocking`. `keys` are all that the work reads or writes, and `is_bulk` marks a
+        `put_many`. Raises `Unavailable` if an earlier write outlasts the `limit`."""
+        write = _OrderedWrite(self.unfinished.setdefault(get_ident(), set()), keys, is_bulk)
         try:
             write.of_thread.add(write)
-            return await self._background.blocking(partial(write.run, inf if limit is None else now() + limit, work))
+            return await self._background.run_blocking(
+                partial(write.run, inf if limit is None else now() + limit, work)
+            )
         except BaseException:  # tidy: it is raised again
             write.may_be_passed = False  # first: another Ctrl-C may skip the next lines
             if write in write.of_thread:
@@ -53,10 +55,10 @@ class WriteOrder:
             raise
 
 
-class _Write:
+class _OrderedWrite:
     """One write in the loop. Its caller creates it, and its methods run in the loop."""
 
-    def __init__(self, of_thread: set[_Write], keys: Collection[bytes], may_be_passed: bool) -> None:
+    def __init__(self, of_thread: set[_OrderedWrite], keys: Collection[bytes], may_be_passed: bool) -> None:
         self.of_thread = of_thread
         self.may_be_passed = may_be_passed
         """Whether a write of other keys may overtake it."""

@@ -44,12 +44,12 @@ from pathlib import Path
 from random import SystemRandom
 
 from shardkv.client.api import DEADLINE_S, Client, make_group_client
-from shardkv.client.connecting import in_use, only_async_with
+from shardkv.client.connecting import only_async_with, open_client
 from shardkv.client.sync import SyncClient
 from shardkv.embedded.connection import Connection
 from shardkv.embedded.folder import STAMP as STAMP
 from shardkv.embedded.folder import STATE as STATE
-from shardkv.embedded.folder import check_place
+from shardkv.embedded.folder import check_store_path
 from shardkv.embedded.folder import is_store as is_store
 from shardkv.embedded.folder import open_folder as open_folder
 from shardkv.errors import Refused
@@ -57,7 +57,7 @@ from shardkv.store.multi_process import why_not_shareable
 from shardkv.user_files import user_path
 
 
-def _place(folder: str | os.PathLike[str], shared: bool) -> Path:
+def _checked_path(folder: str | os.PathLike[str], shared: bool) -> Path:
     if not isinstance(shared, bool):
         raise TypeError(f"shared must be True or False, not {shared!r:.60}")
     try:
@@ -92,7 +92,7 @@ async def open(
     Raises `Unavailable` if the store is damaged, or if another process has it and one of the two lacks `shared=True`. Raises
     `Refused` if there is something else in the folder, or if it cannot be shared on this system.
     """
-    async with in_use(*_unopened(_place(folder, shared), shared, deadline_s)) as client:
+    async with open_client(*_unopened(_checked_path(folder, shared), shared, deadline_s)) as client:
         yield client
 
 
@@ -107,6 +107,6 @@ def open_sync(
 
     Without `shared=True`, a write is usually committed in the caller's thread. If the disk hangs, it outlasts its deadline,
     and Ctrl-C takes effect only when the disk has answered."""
-    path = _place(folder, shared)
-    check_place(path)
+    path = _checked_path(folder, shared)
+    check_store_path(path)
     return SyncClient(partial(_unopened, path, shared, deadline_s))

@@ -15,14 +15,14 @@ from typing import Any, Literal, Self
 import trio
 
 from shardkv.client.background import closing
-from shardkv.client.lock import Holds
+from shardkv.client.lock import ActiveHolds
 from shardkv.client.loop import loop
-from shardkv.client.runtime import InProcess
+from shardkv.client.runtime import InProcessNetwork
 from shardkv.embedded.handoffs import Handoff
 from shardkv.embedded.kvsrv_shared import SharedKvServer
-from shardkv.embedded.server import Call, FolderServer, blocked_text
+from shardkv.embedded.server import FolderServer, InProcessRequest, format_lock_holder
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
+from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, run_reporting_errors
 from shardkv.store.directory import InUse
 from shardkv.store.engine import StoreError
 from shardkv.store.multi_process import ASK_S
@@ -41,16 +41,16 @@ class _Closed(Refused, RuntimeError):
     The manual says `RuntimeError`, but older programs may catch `Refused`."""
 
 
-class Connection(InProcess):
+class Connection(InProcessNetwork):
     """An `RpcClient`. It is open inside an `async with` block."""
 
     def __init__(self, folder: Path, shared: bool = False, deadline_s: float | None = None) -> None:
         """`deadline_s` limits how long the opening waits for another process."""
         self.requests_sent = 0
-        self.holds = Holds()
+        self.holds = ActiveHolds()
         """The locks of its client."""
         self._folder, self._shared, self._deadline_s = folder, shared, deadline_s
-        self._calls: set[Call] = set()
+        self._calls: set[InProcessRequest] = set()
         """The calls without a reply."""
         self._is_closed = False
         self._on_trio = trio.lowlevel.in_trio_run()
@@ -63,7 +63,7 @@ class Connection(InProcess):
         # A client that was dropped or cancelled may still have the store in the other mode. One that is being closed
         # itself waits for no other, so two never wait for each other.
         earlier = [other for other in closing().copy() if self._conflicts_with(other.network)]
-        while not (closing().isdisjoint(earlier) or self._is_unwanted()):
+        while not (closing().isdisjoint(earlier) or self._is_closing()):
             await trio.sleep(0.001)
         self._server = FolderServer.join(real, self._shared)
         try:
@@ -87,9 +87,11 @@ class Connection(InProcess):
     def _conflicts_with(self, other: object) -> bool:
         return isinstance(other, Connection) and other._shared != self._shared
 
-    def _is_unwanted(self) -> bool:
+    def _is_closing(self) -> bool:
         """Return whether its client is being closed."""
-        return loop.is_here() and (loop.started().is_ending or any(one.network is self for one in closing().copy()))
+        return loop.is_loop_thread() and (
+            loop.started().is_ending or any(one.network is self for one in closing().copy())
+        )
 
     async def _wait_until_open(self, server: FolderServer) -> None:
         began = time.monotonic()
@@ -99,8 +101,8 @@ class Connection(InProcess):
                 break
             limit_s = deadline_seconds(self._deadline_s)
             is_late = limit_s is not None and time.monotonic() - began >= limit_s
-            if server.is_blocked and (is_late or self._is_unwanted()):
-                raise Unavailable(blocked_text(server.folder))
+            if server.is_blocked and (is_late or self._is_closing()):
+                raise Unavailable(format_lock_holder(server.folder))
         if (failure := server.failure) is not None:
             if isinstance(failure.__cause__, InUse):
                 raise Unavailable(f"{failure}, or open the store with shared=True in every process") from None
@@ -137,7 +139,7 @@ class Connection(InProcess):
         await trio.lowlevel.checkpoint_if_cancelled()  # its caller may have made the next write already
         self._check()
         self.requests_sent += 1
-        call, server = Call(method, args), self._server
+        call, server = InProcessRequest(method, args), self._server
         self._calls.add(call)
         server.calls.add(call)
         try:
@@ -166,18 +168,18 @@ class Connection(InProcess):
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
         """See `RpcClient.start_soon`."""
         if not self._nursery.cancel_scope.cancel_called:
-            self._nursery.start_soon(contained, work)
+            self._nursery.start_soon(run_reporting_errors, work)
 
     # --- without a request -------------------------------------------------------------------------------------------
 
-    def look(self, key: bytes) -> Versioned | Literal[False] | None:
-        """See `DirectKvServer.look`. A request would take ten times as long."""
+    def read_direct(self, key: bytes) -> Versioned | Literal[False] | None:
+        """See `DirectKvServer.read_direct`. A request would take ten times as long."""
         if self._is_closed:
             if self._on_trio:
                 return False
-            loop.end_a_daemon()
+            loop.exit_daemon_thread()
             raise _Closed(_CLOSED)
-        return self._store.look(key)
+        return self._store.read_direct(key)
 
     def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
         """See `DirectKvServer.write`. An exclusive store waits for the disk even beyond the deadline. Raises `Maybe` or
@@ -215,11 +217,11 @@ class Connection(InProcess):
             return outcome or None  # an empty reply means that nothing has happened
         # No outcome: the client or its server has ended, or the deadline is over. If the program's exit has closed the
         # client, a daemon thread ends here, without a traceback.
-        loop.end_a_daemon()
+        loop.exit_daemon_thread()
         if self._is_closed or self._server.over:
             raise Maybe(self._server.over or _CLOSED)  # also if it was withdrawn: the same error as in `call`
         # `waited_s` is 0 unless the writer is waiting for the write lock, which another process may hold.
-        why = blocked_text(self._server.folder) if self._store.waited_s() else "the disk is slow"
+        why = format_lock_holder(self._server.folder) if self._store.waited_s() else "the disk is slow"
         kind = Unavailable if is_withdrawn else Maybe  # the writer may still commit a write that it has claimed
         raise kind(f"no answer in {deadline_s} s: {why}")
 

@@ -15,8 +15,8 @@ from weakref import WeakValueDictionary
 
 from shardkv.embedded.folder import STAMP, STATE, TABLES, as_client_errors, create_if_missing, open_for_keys
 from shardkv.embedded.forks import no_fork
-from shardkv.embedded.kvsrv_direct import Common
-from shardkv.embedded.kvsrv_shared import SharedCommon
+from shardkv.embedded.kvsrv_direct import DatabaseState
+from shardkv.embedded.kvsrv_shared import SharedDatabaseState
 from shardkv.errors import Unavailable
 from shardkv.store.directory import identity_at
 from shardkv.store.multi_process import ASK_S, MultiProcessEngine, write_lock
@@ -46,7 +46,7 @@ _registry = ProcessLocal(_Registry)
 class Database:
     """An open database and the number of its users. Get it with `acquire`, and give it back with `release`."""
 
-    def __init__(self, folder: Path, common: Common) -> None:
+    def __init__(self, folder: Path, common: DatabaseState) -> None:
         self.folder = folder
         self.common = common
         self.users = 1
@@ -120,7 +120,7 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
         for known in _registry().databases.copy():
             # The same directory under any path, or an earlier directory at this path.
             if known.files.identities[0] == identity or known.folder == folder:
-                if known.is_usable() and _use(known, shared):
+                if known.is_usable() and _add_user(known, shared):
                     return known
                 known.close()  # failed, replaced or without users: a process cannot have one path open twice
         database = _open_present_files(folder, shared, now, keep_waiting)
@@ -141,12 +141,12 @@ def _open_present_files(
             database.common.writable.close()
 
 
-def _use(database: Database, shared: bool) -> bool:
+def _add_user(database: Database, shared: bool) -> bool:
     """Add a user, or return False if the last one has just left. Raises `Unavailable` if it is open in the other mode."""
     with _registry().lock:
         if not database.users:
             return False
-        if isinstance(database.common, SharedCommon) != shared:
+        if isinstance(database.common, SharedDatabaseState) != shared:
             raise Unavailable(
                 f"{database.folder} is open in this process with shared={not shared}: "
                 "give all its clients the same value, or close the others first"
@@ -155,8 +155,8 @@ def _use(database: Database, shared: bool) -> bool:
         return True
 
 
-def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]) -> Common:
-    common: Common
+def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Callable[[], bool]) -> DatabaseState:
+    common: DatabaseState
     with ExitStack() as locked, ExitStack() as undo:
         if shared:
             # Processes join one at a time, because the first one checks and repairs the file, and starts the clock.
@@ -166,10 +166,10 @@ def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Ca
         if shared:
             joined = MultiProcessEngine.join(folder / STATE, TABLES, STAMP, lambda: open_for_keys(folder).close())
             undo.callback(joined.close)
-            common = SharedCommon(joined, _wall_ms)
+            common = SharedDatabaseState(joined, _wall_ms)
         else:
             engine = open_for_keys(folder)
             undo.callback(engine.close)
-            common = Common(engine, _wall_ms, now)
+            common = DatabaseState(engine, _wall_ms, now)
         undo.pop_all()
     return common

@@ -13,7 +13,7 @@ from shardkv.peer.disk import open_shrunk
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.storage import format_of, mark_level
-from shardkv.store.directory import names_in_use, whose
+from shardkv.store.directory import names_in_use, wrong_owner_hint
 from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -31,7 +31,7 @@ def is_store(folder: Path) -> bool:
     return (folder / STATE).is_dir() and not (folder / "log").exists()
 
 
-def check_place(folder: Path) -> None:
+def check_store_path(folder: Path) -> None:
     """Raise `Refused` if this is the place of something else."""
     try:
         if not folder.exists():
@@ -41,7 +41,7 @@ def check_place(folder: Path) -> None:
         # Hidden files, such as .DS_Store, appear in folders that their users take for empty.
         names = {name for name in names_in_use(folder) if not name.startswith(".")}
     except PermissionError as denied:
-        if owner_hint := whose(denied):  # it belongs to another Unix user
+        if owner_hint := wrong_owner_hint(denied):  # it belongs to another Unix user
             raise PermissionError(denied.errno, f"{denied.strerror}{owner_hint}") from denied
         raise
     if MANIFEST_FILE in names:
@@ -64,7 +64,7 @@ def as_client_errors() -> Iterator[None]:
         raise Refused(str(other)) from other
     except (StoreError, OSError) as problem:
         raise Unavailable(
-            f"{problem}{whose(problem if isinstance(problem, OSError) else problem.__cause__)}"
+            f"{problem}{wrong_owner_hint(problem if isinstance(problem, OSError) else problem.__cause__)}"
         ) from problem
 
 
@@ -78,7 +78,7 @@ def open_folder(folder: Path) -> LmdbEngine:
 
 def create_if_missing(folder: Path) -> None:
     """Create the store's database unless it exists. Raises `Refused`, `StoreError` or `OSError`."""
-    check_place(folder)
+    check_store_path(folder)
     state = folder / STATE
     try:
         if not state.exists():

@@ -42,7 +42,7 @@ def no_fork() -> Iterator[None]:
         _busy().discard(thread)
 
 
-def _before() -> None:
+def _before_fork() -> None:
     _forking().add(thread := get_ident())
     for _ in range(_PAUSES):
         if _busy() <= {thread}:
@@ -50,4 +50,4 @@ def _before() -> None:
         time.sleep(_PAUSE_S)
 
 
-os.register_at_fork(before=_before, after_in_parent=lambda: _forking().discard(get_ident()))
+os.register_at_fork(before=_before_fork, after_in_parent=lambda: _forking().discard(get_ident()))

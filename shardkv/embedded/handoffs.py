@@ -43,7 +43,7 @@ class HandoffWriter(EmbeddedWriter):
         """The writer's queue. Any thread may put a handoff here."""
         return cast("SimpleQueue[_Job | Handoff | None]", self._jobs)
 
-    def _next(self) -> _Job | None:
+    def _next_job(self) -> _Job | None:
         inbox, batch = self.inbox, []
         while isinstance(item := inbox.get(), Handoff):
             batch.append(item)

@@ -12,21 +12,21 @@ from functools import partial
 from struct import Struct
 from typing import Any, Literal
 
-from shardkv.client.loop import soon_here
+from shardkv.client.loop import current_loop_scheduler
 from shardkv.machine import reasons, versioned
 from shardkv.machine.kv_machine import DUE, KvMachine
 from shardkv.machine.shards import State, scope_of
 from shardkv.machine.watches import RecentKeys, Watchers
 from shardkv.peer.kvsrv import WRITE, Item, KvServer
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, StoreThreshold
 from shardkv.raftlog.machine import Alarm, AppliedAt, plain
 from shardkv.raftlog.storage import read_clock, write_clock
 from shardkv.store.caller_commits import IN_C, SharedEngine
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.reserve import Reserve, closed_reserve
-from shardkv.store.space import SpaceMonitor, shortage
+from shardkv.store.reserve import Reserve, reserve_when_closed
+from shardkv.store.space import SpaceMonitor, format_shortage
 from shardkv.store.writer import CLOSE_S, ThreadWriter, _Job, _NoSpace
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import COMMAND_BYTES_MAX
@@ -49,30 +49,30 @@ _Changes = list[tuple[int, bytes]]
 class EmbeddedWriter(ThreadWriter):
     """A writer whose engine other threads write, too."""
 
-    def _do(self, job: _Job) -> Any:
+    def _run_job(self, job: _Job) -> Any:
         """Run a job, or return None if it finds no space. To wait would keep the write lock, and no log binds the job."""
         try:
-            return super()._do(job)
+            return super()._run_job(job)
         except _NoSpace:
             return None
 
-    def _report(self) -> None:
+    def _report_done(self) -> None:
         """Report finished jobs, and pass a `StoreError` to `on_fatal`.
 
         Another thread may have fenced the engine. That error would end the event loop, which is not this store's own."""
         try:
-            super()._report()
+            super()._report_done()
         except StoreError as failure:
             self._on_fatal(failure)
 
 
-class Common:
+class DatabaseState:
     """What the servers of one database share in a process. Each Trio loop that uses the database has a server."""
 
     def __init__(self, engine: LmdbEngine, wall_ms: Callable[[], int], now: Callable[[], float]) -> None:
         """For the two clocks see `GroupClock`."""
         self.engine = engine
-        engine.closed_spare_bytes = partial(closed_reserve, RESERVE_BYTES)
+        engine.closed_spare_bytes = partial(reserve_when_closed, RESERVE_BYTES)
         self.turns = SharedEngine(engine, CLOSE_S)
         self.writable: Engine = self.turns
         """The engine for any number of writer threads."""
@@ -88,12 +88,12 @@ class Common:
         self.safe_bytes = 0
         """While the file is shorter, a small commit fits into the reserve."""
 
-    def lacks(self, txn: WriteTxn, grows: bool) -> int:
+    def missing_bytes(self, txn: WriteTxn, grows: bool) -> int:
         """Return how many bytes of the disk must be freed before `txn` may commit. The first call allocates the reserve."""
         reserve = self._reserve = self._reserve or Reserve(self.engine, RESERVE_BYTES, may_be_small=True)
-        lacks_bytes = reserve.lacks(txn)
+        lacks_bytes = reserve.commit_shortfall(txn)
         self.safe_bytes = reserve._allocated - RESERVE_BYTES * 7 // 8
-        return lacks_bytes or (reserve.missing() if grows and reserve._low else 0)
+        return lacks_bytes or (reserve.missing_bytes() if grows and reserve._low else 0)
 
     def fail(self, why: str) -> None:
         """End all servers."""
@@ -102,14 +102,14 @@ class Common:
 
 
 class DirectKvServer(KvServer):
-    """A `KvServer` with its own writer. Any thread may `look`, and any but that of the event loop may `write`."""
+    """A `KvServer` with its own writer. Any thread may `read_direct`, and any but that of the event loop may `write`."""
 
     _writer_kind = EmbeddedWriter
 
     def __init__(
         self,
         machine: KvMachine,
-        common: Common,
+        common: DatabaseState,
         level: int,
         on_fatal: Callable[[BaseException], Any],
         requests: Sized,
@@ -118,7 +118,7 @@ class DirectKvServer(KvServer):
         self._common, self._engine, self._shared = common, common.engine, common.turns
         self._on_fatal = on_fatal
         self._requests = requests
-        self._soon = soon_here()
+        self._soon = current_loop_scheduler()
         self._is_told = self._alarm_is_stale = False
         self.shortage = ""
         """What was last short, the disk or the map, and what helps."""
@@ -140,10 +140,10 @@ class DirectKvServer(KvServer):
     def _is_due(self) -> bool:
         return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
 
-    def _store_time(self, slack: Slack) -> None:
+    def _store_time(self, slack: StoreThreshold) -> None:
         """Store the clock's time if that is due. An idle store makes no commit for that, unless the wall clock was set."""
-        if self._alarm is not None and (stored := self._to_store(ALONE if slack is ALONE_IF_AWAITED else slack)):
-            lacks = self._common.lacks
+        if self._alarm is not None and (stored := self._time_to_store(ALONE if slack is ALONE_IF_AWAITED else slack)):
+            lacks = self._common.missing_bytes
             self.writer.submit(
                 lambda txn: write_clock(txn, None if lacks(txn, False) else stored), lambda _: None, WRITE
             )
@@ -151,12 +151,12 @@ class DirectKvServer(KvServer):
     def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
         before = self._common.recent[0].last
         found = super()._apply(txn, batch, at)
-        if self._common.lacks(txn, True):
+        if self._common.missing_bytes(txn, True):
             grows = any(self.machine.grows(operation.command) for operation, _ in batch)
-            if lacks_bytes := self._common.lacks(txn, grows):
+            if lacks_bytes := self._common.missing_bytes(txn, grows):
                 self._common.recent[0].forget_after(before)
-                space = SpaceMonitor(self._engine, self._engine.path).look()
-                self.shortage = shortage([space], 0 if grows and space.alarm else lacks_bytes)
+                space = SpaceMonitor(self._engine, self._engine.path).poll()
+                self.shortage = format_shortage([space], 0 if grows and space.alarm else lacks_bytes)
                 raise _NoSpace
         return found
 
@@ -167,7 +167,7 @@ class DirectKvServer(KvServer):
         if self._is_due() and not self.no_space:
             self._queue.extend([(plain(_EXPIRE), lambda _: None)] * count)
             self._queue_bytes += count * len(_EXPIRE)
-            self._next()
+            self._commit_next_batch()
 
     async def drain(self) -> None:
         """Wait, after `close`, for the commit in progress and for that of the EXPIREs which follows it."""
@@ -179,7 +179,7 @@ class DirectKvServer(KvServer):
         """End the writer thread after its present commit. Call it last, on any thread."""
         self._thread_writer.close()
 
-    def look(self, key: bytes) -> Versioned | Literal[False] | None:
+    def read_direct(self, key: bytes) -> Versioned | Literal[False] | None:
         """Read the last committed value of a key, None if it is missing.
 
         False if the caller must send a request, for example because the key has to expire first."""
@@ -189,7 +189,7 @@ class DirectKvServer(KvServer):
                 return None
             if len(payload) >= 8 and not payload[0]:  # it does not expire
                 return _new(Versioned, (payload[8:], _version_in(payload)[0]))
-            now_ms = self._clock.followed_ms()
+            now_ms = self._clock.known_time_ms()
             with self._engine.read() as txn:
                 found = self.machine.read(txn, Method.GET, [key], now_ms)
         except StoreError:
@@ -202,7 +202,7 @@ class DirectKvServer(KvServer):
         """Commit a command in this thread, and return the reply. None if nothing has happened, and the caller must send a
         request. The caller has checked the key and the value of a put or a delete. Raises `CommitFailed`."""
         # Without py-lmdb's C extension, Ctrl-C could interrupt the commit. A wrong transaction gets its error as a request.
-        if not IN_C or (type(command) is Transact and not self._takes(command)):
+        if not IN_C or (type(command) is Transact and not self._accepts_transaction(command)):
             return None
         try:
             draft = self._shared.draft()
@@ -215,16 +215,16 @@ class DirectKvServer(KvServer):
                     return None
                 txn: Any = draft  # the commands of clients scan nothing
                 record = self.machine.record(txn, 0)
-                contents = versioned.Contents(0, record)
+                contents = versioned.ShardContents(0, record)
                 reply = versioned.APPLY[type(command)](txn, contents, command, now_ms + record.ahead_ms)
                 self.machine.put_record(txn, 0, contents.record())
                 # The clock's time is stored only now and then. None: it is not due.
-                stored = self._clock.due(WITH_A_COMMIT)
+                stored = self._clock.peek_time_to_store(WITH_A_COMMIT)
                 write_clock(txn, stored)
                 # A small commit fits into the disk space that was set aside, which saves the estimate. If space lacks, a
                 # request finds out whether the write may still be done, as a delete may.
                 fits_reserve = draft.new_bytes < _SMALL_BYTES and self._engine._size_bytes < self._common.safe_bytes
-                if not fits_reserve and self._common.lacks(draft.estimate(), True):
+                if not fits_reserve and self._common.missing_bytes(draft.estimate(), True):
                     return None
             finally:
                 draft.end()
@@ -240,17 +240,17 @@ class DirectKvServer(KvServer):
             if not self._shared.commit(draft, WRITE, map(self._recent.add, changes)):
                 return None  # another commit came in between, so the draft is void
             if stored is not None:
-                self._clock.has_stored(stored)
-            self._announce(changes, contents)
+                self._clock.mark_stored(stored)
+            self._notify_loop(changes, contents)
         except StoreError as failure:  # nobody knows what is on the disk, so the store ends
             self._soon(self._on_fatal, failure)
             raise
         except BaseException:  # tidy: Ctrl-C may come after the commit. To announce too much does no harm
-            self._announce(None, contents)
+            self._notify_loop(None, contents)
             raise
-        return reasons.in_words(reply)
+        return reasons.with_reason_text(reply)
 
-    def _takes(self, command: Transact) -> bool:
+    def _accepts_transaction(self, command: Transact) -> bool:
         """Return whether a request with this transaction would be applied."""
         try:
             # The limits on keys, values and steps are checked by the decoder, which a direct commit would skip. A request
@@ -263,7 +263,7 @@ class DirectKvServer(KvServer):
         except CodecError:
             return False
 
-    def _announce(self, changes: _Changes | None, contents: versioned.Contents) -> None:
+    def _notify_loop(self, changes: _Changes | None, contents: versioned.ShardContents) -> None:
         """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no commit."""
         expiry_ms = None
         if contents.next_expiry_ms != versioned.NEVER_MS:
@@ -273,32 +273,32 @@ class DirectKvServer(KvServer):
                 expiry_ms = None
         # A direct commit may leave the file shorter than its full length. Only the writer thread may extend it. `_shared`
         # is the engine on which threads take turns: with `shared=True` it is not `writable`, and no commit is direct.
-        short = self._common.writable is self._shared and self._shared.is_short()
+        short = self._common.writable is self._shared and self._shared.is_file_short()
         # An open request may be a watch, and the servers of other loops have watches and alarms of their own.
         if self._requests or expiry_ms is not None or short or len(self._common.servers) > 1:
-            self._soon(self._hear, changes, expiry_ms, short)
+            self._soon(self._on_direct_commit, changes, expiry_ms, short)
 
     # --- on the loop -------------------------------------------------------------------------------------------------
 
-    def _hear(self, changes: _Changes | None, expiry_ms: int | None, short: bool) -> None:
-        self._tell_others()
+    def _on_direct_commit(self, changes: _Changes | None, expiry_ms: int | None, short: bool) -> None:
+        self._notify_other_servers()
         if expiry_ms is not None and (self._alarm is None or expiry_ms < self._alarm.time_ms):
             self._set_alarm(Alarm(expiry_ms, _EXPIRE))
         if short:
             self.writer.submit(lambda txn: None, lambda _: None)
         if self.watchers is not None:
             if changes is None:
-                self.watchers.look_again(0)
+                self.watchers.wake_all(0)
             elif changes:
                 self.watchers.changed(0, [key for _, key in changes], changes[-1][0])
 
     def _after_commit(self) -> None:
         if len(self._common.servers) > 1:
-            self._tell_others()
+            self._notify_other_servers()
         if self._alarm_is_stale:
             self.refresh()
 
-    def _tell_others(self) -> None:
+    def _notify_other_servers(self) -> None:
         for other in self._common.servers.copy():
             if other is not self and not other._is_told:
                 other._is_told = True

@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.embedded.handoffs import Handoff, HandoffWriter
-from shardkv.embedded.kvsrv_direct import _EXPIRE, Common, DirectKvServer
+from shardkv.embedded.kvsrv_direct import _EXPIRE, DatabaseState, DirectKvServer
 from shardkv.machine import reasons, versioned
 from shardkv.machine.watches import RECENT_KEYS, RecentKeys, Watch
 from shardkv.peer.kvsrv import WRITE, Item
@@ -78,23 +78,23 @@ class SharedClock(GroupClock):
                 time.sleep(0.001)
         raise StoreError(f"{self._engine.path} has an unreadable owner.lock: close the store in all processes first")
 
-    def followed_ms(self) -> int:
+    def known_time_ms(self) -> int:
         """Return the present time. Any thread may ask. Raises `StoreError`."""
         self._known = self._published()
-        return super().followed_ms()
+        return super().known_time_ms()
 
-    time_ms = followed_ms
+    time_ms = known_time_ms
 
     def advance(self) -> int:
         """Advance and publish the clock, and return the time of a commit. The caller holds the write lock."""
         self._own._known = self._published()
         time_ms = self._own.time_ms()
         # On a full disk the new time may not be published. Then use the one that the other processes see.
-        return time_ms if self._publish() else self.followed_ms()
+        return time_ms if self._publish() else self.known_time_ms()
 
 
-class SharedCommon(Common):
-    """See `Common`. Create it while holding the write lock."""
+class SharedDatabaseState(DatabaseState):
+    """See `DatabaseState`. Create it while holding the write lock."""
 
     engine: MultiProcessEngine
     clock: SharedClock
@@ -109,7 +109,7 @@ class SharedCommon(Common):
         """Put the changes after number `after` into the ring. Call it before their commit."""
         recent = self.recent[0]
         # A process that joins later asks for no earlier change.
-        if recent.last == after or not self.engine.has_company():
+        if recent.last == after or not self.engine.has_other_sharers():
             return
         keys = recent.newest(recent.last - after)
         first = recent.last - len(keys) + 1
@@ -120,7 +120,7 @@ class SharedCommon(Common):
             and self.engine.write_scratch(_RING, b"".join(slots[RECENT_KEYS - start :]))
         ):
             # A slot may have the key of a dead writer. Without the ring, watches read their keys again.
-            self.engine.cut_scratch(_RING)
+            self.engine.truncate_scratch(_RING)
 
     def catch_up(self, upto: int) -> None:
         """Learn the keys of the committed changes up to number `upto`, as far as the ring still has them."""
@@ -153,7 +153,7 @@ class SharedKvServer(DirectKvServer):
 
     All its writes go through the writer thread, so a caller never waits for the write lock itself."""
 
-    _common: SharedCommon
+    _common: SharedDatabaseState
     _thread_writer: HandoffWriter
     _writer_kind = HandoffWriter
 
@@ -175,7 +175,7 @@ class SharedKvServer(DirectKvServer):
     def hand_off(self, handoff: Handoff) -> bool:
         """Queue a write, from any thread. False if the caller must send a request, as after `DirectKvServer.write`."""
         command = handoff.command
-        if type(command) is Transact and (self.machine._debt.has_backlog or not self._takes(command)):
+        if type(command) is Transact and (self.machine._debt.has_backlog or not self._accepts_transaction(command)):
             return False
         if self._queue or self._committing or self._closed or self.no_space or self._needs_cleanup:
             return False
@@ -250,23 +250,23 @@ class SharedKvServer(DirectKvServer):
                 WRITE.begin.reach()
                 record = self.machine.record(txn, 0)
                 self._common.catch_up(record.changes)
-                contents = versioned.Contents(0, record, self._common.recent[0])
+                contents = versioned.ShardContents(0, record, self._common.recent[0])
                 now_ms = self._common.clock.advance() + record.ahead_ms
                 replies = [
                     versioned.APPLY[type(handoff.command)](txn, contents, handoff.command, now_ms)
                     for handoff in claimed
                 ]
                 self.machine.put_record(txn, 0, contents.record())
-                write_clock(txn, self._clock.to_store(WITH_A_COMMIT))
+                write_clock(txn, self._clock.take_time_to_store(WITH_A_COMMIT))
                 # The disk lacks space, if all these writes count as growing. Raising aborts the transaction.
-                if self._common.lacks(txn, True):
+                if self._common.missing_bytes(txn, True):
                     contents.recent.forget_after(record.changes)  # they are in memory, so the abort does not undo them
                     raise _NoSpace
                 self._common.publish(record.changes)
                 keys = contents.recent.newest(contents.changes - record.changes)
                 WRITE.commit.reach()
             WRITE.done.reach()
-            self._announce(list(enumerate(keys, contents.changes - len(keys) + 1)), contents)
+            self._notify_loop(list(enumerate(keys, contents.changes - len(keys) + 1)), contents)
         except _NoSpace:
             for handoff in claimed:
                 handoff.outcome.put([])  # its caller then sends a request, which may still delete
@@ -278,7 +278,7 @@ class SharedKvServer(DirectKvServer):
                 handoff.outcome.put(failure)
         else:
             for handoff, reply in zip(claimed, replies, strict=True):
-                handoff.outcome.put(reasons.in_words(reply))
+                handoff.outcome.put(reasons.with_reason_text(reply))
 
     def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
         if self._has_left:  # its callers may have made later writes through another client
@@ -310,7 +310,7 @@ class SharedKvServer(DirectKvServer):
         self._was_read.set()
         super().when_readable(caught_up, done, **options)
 
-    async def follow_alarms(self) -> None:
+    async def run_alarms(self) -> None:
         """Notice the commits of other processes, and the keys whose time has come, forever."""
         seen = 0
         while True:

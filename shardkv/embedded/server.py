@@ -28,7 +28,7 @@ from shardkv.embedded.kvsrv_shared import SharedKvServer
 from shardkv.embedded.shared_lock_queues import SharedLockQueues
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.disk import LOOK_S, STATE_STALL_S, watch_disk
+from shardkv.peer.disk import POLL_S, STATE_STALL_S, watch_disk
 from shardkv.peer.server import GroupServer
 from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog.net.access import Role
@@ -46,7 +46,7 @@ _CHANGES = Method.CHANGES
 _servers: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.lowlevel.RunVar("embedded stores")
 
 
-class _Machine(KvMachine):
+class _DamageReportingMachine(KvMachine):
     """A machine that tells a reader about a damaged record. In a server, the process would end."""
 
     clean_up: Callable[[], None] | None = None
@@ -65,7 +65,7 @@ class _Machine(KvMachine):
         return reply
 
 
-class Call:
+class InProcessRequest:
     """A request (`shardkv.raftlog.net.base.Request`) whose sender is in this process."""
 
     role = Role.WRITE
@@ -92,13 +92,13 @@ class Call:
         self.ended.set()
 
 
-def blocked_text(folder: Path) -> str:
+def format_lock_holder(folder: Path) -> str:
     """Name the holder of the write lock, in a message for somebody who has waited long."""
     return f"{folder} is locked by {lock_holder(folder / STATE)}, which may be stopped: resume or kill that process"
 
 
-async def _off_the_programs_loop(close: Callable[[], None]) -> None:
-    if loop.is_here():  # not in a new thread: an exiting process may get none
+async def _close_off_user_loop(close: Callable[[], None]) -> None:
+    if loop.is_loop_thread():  # not in a new thread: an exiting process may get none
         close()
     else:
         with trio.CancelScope(shield=True):
@@ -121,7 +121,7 @@ class FolderServer:
         self.failure: Exception | None = None
         self.is_blocked = False
         """Whether the opening has had to wait for somebody else."""
-        self.calls: set[Call] = set()
+        self.calls: set[InProcessRequest] = set()
         """The calls without a reply."""
         self.over = ""
         """Why there are no more replies."""
@@ -141,7 +141,7 @@ class FolderServer:
         server = servers.get((folder, shared))
         if server is None or not server._takes_clients():
             server = servers[folder, shared] = cls(folder, shared)
-            trio.lowlevel.spawn_system_task(server._live, context=copy_context())
+            trio.lowlevel.spawn_system_task(server._open_and_serve, context=copy_context())
         server._clients += 1
         return server
 
@@ -162,10 +162,10 @@ class FolderServer:
         self.is_blocked = True
         if self._shared and time.monotonic() >= self._warn_at:
             self._warn_at = inf
-            logging.getLogger("shardkv").warning("shardkv: the opening is waiting: %s", blocked_text(self.folder))
+            logging.getLogger("shardkv").warning("shardkv: the opening is waiting: %s", format_lock_holder(self.folder))
         return self._clients > 0
 
-    async def _live(self) -> None:
+    async def _open_and_serve(self) -> None:
         try:
             # With a limiter of its own: the program's threads may be waiting for this store.
             opening = partial(acquire, self.folder, self._shared, clock_with_suspends(), self._keep_waiting)
@@ -185,7 +185,7 @@ class FolderServer:
             self._closed.set()
 
     async def _serve(self, database: Database) -> None:
-        machine = _Machine()
+        machine = _DamageReportingMachine()
         with as_client_errors():
             kind = SharedKvServer if self._shared else DirectKvServer
             self.store = kind(machine, database.common, LEVEL, self._fail, self.calls)
@@ -218,7 +218,7 @@ class FolderServer:
             database.common.servers.discard(self.store)
         if self._queues is not None:
             self._queues.close()
-        await _off_the_programs_loop(close)
+        await _close_off_user_loop(close)
 
     async def _run(self, database: Database) -> None:
         """Do the server's background work: serve watches, expire keys, and check the folder and the disk."""
@@ -231,7 +231,7 @@ class FolderServer:
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.handler.watchers.run)
-                    nursery.start_soon(self.store.follow_alarms)
+                    nursery.start_soon(self.store.run_alarms)
                     nursery.start_soon(self._watch_folder)
                     if isinstance(self.store, SharedKvServer):
                         nursery.start_soon(self._warn_if_blocked, self.store)
@@ -247,7 +247,7 @@ class FolderServer:
                 self._fail(leaves(problems)[0])
         if self._process == os.getpid() and database.is_gone():  # its locks would keep others from the new files
             self.gone.set()
-            await _off_the_programs_loop(database.close)
+            await _close_off_user_loop(database.close)
 
     def is_gone(self, only_data: bool = False) -> bool:
         """See `Database.is_gone`. Any thread may ask."""
@@ -260,7 +260,7 @@ class FolderServer:
 
     async def _watch_folder(self) -> None:
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             self.end_if_gone()
 
     async def _warn_if_blocked(self, store: SharedKvServer) -> None:
@@ -268,7 +268,7 @@ class FolderServer:
         while True:
             await trio.sleep(WARN_S / 2)
             if (is_blocked := store.waited_s() >= WARN_S) and not was_blocked:
-                logging.getLogger("shardkv").warning("shardkv: writes are waiting: %s", blocked_text(self.folder))
+                logging.getLogger("shardkv").warning("shardkv: writes are waiting: %s", format_lock_holder(self.folder))
             was_blocked = is_blocked
 
     def _fail(self, why: BaseException) -> None:

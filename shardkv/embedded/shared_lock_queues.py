@@ -15,7 +15,7 @@ from typing import Any
 from zlib import crc32
 
 from shardkv.embedded.kvsrv_shared import POLL_S
-from shardkv.peer.lock_queues import LockQueues, _Queue, _Waiter
+from shardkv.peer.lock_queues import LockQueues, _LockQueue, _LockWaiter
 from shardkv.store.directory import lock_range, locked_by_others
 from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.systems import boot_clock
@@ -38,21 +38,21 @@ class SharedLockQueues(LockQueues):
     def __init__(self, engine: MultiProcessEngine, *args: Any) -> None:
         super().__init__(*args)
         self._engine = engine
-        self._tickets: dict[bytes, tuple[_Waiter, int]] = {}
+        self._tickets: dict[bytes, tuple[_LockWaiter, int]] = {}
         self._free_since: dict[bytes, float] = {}
         self._gave_way = False
 
-    def _advance(self, queue: _Queue, _position: int = 0) -> None:
+    def _advance(self, queue: _LockQueue, _position: int = 0) -> None:
         key, self._gave_way = queue.watch.prefix, False
         if self._queues.get(key) is queue:
             super()._advance(queue)
             if not self._gave_way:
                 self._free_since.pop(key, None)
-            self._show(key, _first(queue))
+            self._publish_ticket(key, _first_waiter(queue))
 
-    def _offer(self, queue: _Queue, now: float) -> float:
-        key, first = queue.watch.prefix, _first(queue)
-        self._show(key, first)
+    def _offer(self, queue: _LockQueue, now: float) -> float:
+        key, first = queue.watch.prefix, _first_waiter(queue)
+        self._publish_ticket(key, first)
         if queue.offered is None and first is not None:
             since = self._free_since.setdefault(key, now)
             until = min(since + GIVE_WAY_S, (since + first.deadline) / 2)
@@ -62,15 +62,15 @@ class SharedLockQueues(LockQueues):
                 return min(until, now + POLL_S)
         return super()._offer(queue, now)
 
-    def _show(self, key: bytes, first: _Waiter | None) -> None:
+    def _publish_ticket(self, key: bytes, first: _LockWaiter | None) -> None:
         """Update the ticket of a key's queue. A ticket has the time at which its waiter became the first."""
         if key in self._tickets and self._tickets[key][0] is not first:
-            self._set(fcntl.F_UNLCK, self._tickets.pop(key)[1])
+            self._set_ticket_lock(fcntl.F_UNLCK, self._tickets.pop(key)[1])
         if key not in self._tickets and first is not None:
             self._tickets[key] = first, _ticket(key, boot_clock())
-            self._set(fcntl.F_RDLCK, self._tickets[key][1])
+            self._set_ticket_lock(fcntl.F_RDLCK, self._tickets[key][1])
 
-    def _set(self, kind: int, ticket: int) -> None:
+    def _set_ticket_lock(self, kind: int, ticket: int) -> None:
         if not self._engine._over:
             with suppress(OSError):  # the lock is then only less fair
                 lock_range(self._engine.owner, kind, ticket, 1)
@@ -78,8 +78,8 @@ class SharedLockQueues(LockQueues):
     def close(self) -> None:
         """Remove all tickets."""
         for key in list(self._tickets):
-            self._show(key, None)
+            self._publish_ticket(key, None)
 
 
-def _first(queue: _Queue) -> _Waiter | None:
+def _first_waiter(queue: _LockQueue) -> _LockWaiter | None:
     return next(iter(queue.waiters.values()), None)

@@ -1,6 +1,6 @@
 """Which rows an EXPIRE removes, and how many EXPIREs the leader must propose to keep up with writers.
 
-**The rule**: `Starts` and `Debt` are not replicated state. Neither changes what an entry does.
+**The rule**: `Starts` and `ExpiryDebt` are not replicated state. Neither changes what an entry does.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 
-from shardkv.machine.versioned import EXPIRY, ROW_WORK_BYTES, ROWS, SCOPE_BYTES, Contents
+from shardkv.machine.versioned import EXPIRY, ROW_WORK_BYTES, ROWS, SCOPE_BYTES, ShardContents
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
 
@@ -30,7 +30,7 @@ Starts = dict[bytes, bytes]
 removal that is not flushed yet. A start stays valid because no write sets an expiry before its shard's time."""
 
 
-class Debt:
+class ExpiryDebt:
     """The count of rows with a ttl that clients write while expired rows wait to be removed."""
 
     def __init__(self) -> None:
@@ -56,24 +56,24 @@ def first_expiries(txn: ReadTxn, starts: Starts) -> Iterator[tuple[bytes, int]]:
     """Yield each scope that has expiring keys, in order, with its earliest expiry."""
     start = b""
     for scope in sorted(starts):
-        yield from _first_between(txn, start, scope)
+        yield from _first_expiries_between(txn, start, scope)
         start = starts[scope]
-    yield from _first_between(txn, start, None)
+    yield from _first_expiries_between(txn, start, None)
 
 
-def _first_between(txn: ReadTxn, start: bytes | None, stop: bytes | None) -> Iterator[tuple[bytes, int]]:
+def _first_expiries_between(txn: ReadTxn, start: bytes | None, stop: bytes | None) -> Iterator[tuple[bytes, int]]:
     while start is not None and (row := next(iter(txn.scan(EXPIRY, start, stop)), None)) is not None:
         scope = row[0][:SCOPE_BYTES]
         yield scope, int.from_bytes(row[0][SCOPE_BYTES : SCOPE_BYTES + 8], "big")
         start = prefix_stop(scope)
 
 
-def remove_expired(txn: WriteTxn, shards: list[Contents], limit: int, starts: Starts) -> tuple[int, bool]:
+def remove_expired(txn: WriteTxn, shards: list[ShardContents], limit: int, starts: Starts) -> tuple[int, bool]:
     """Remove at most `limit` rows that have expired by their shard's time, one from each shard in turn.
 
     Returns how many were removed, and whether more are left.
     """
-    due = list(islice(_in_turn(txn, shards, starts), limit + 1))
+    due = list(islice(_expired_round_robin(txn, shards, starts), limit + 1))
     size = 0
     for removed, (contents, name) in enumerate(due):
         if removed == limit or size > EXPIRE_BYTES:
@@ -88,8 +88,10 @@ def remove_expired(txn: WriteTxn, shards: list[Contents], limit: int, starts: St
     return len(due), False
 
 
-def _in_turn(txn: ReadTxn, shards: list[Contents], starts: Starts) -> Iterator[tuple[Contents, bytes]]:
-    scans = deque((contents, _expired(txn, contents, starts)) for contents in shards)
+def _expired_round_robin(
+    txn: ReadTxn, shards: list[ShardContents], starts: Starts
+) -> Iterator[tuple[ShardContents, bytes]]:
+    scans = deque((contents, _scan_expired(txn, contents, starts)) for contents in shards)
     while scans:
         contents, scan = scans.popleft()
         if (row := next(scan, None)) is not None:
@@ -97,6 +99,6 @@ def _in_turn(txn: ReadTxn, shards: list[Contents], starts: Starts) -> Iterator[t
             scans.append((contents, scan))
 
 
-def _expired(txn: ReadTxn, contents: Contents, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
+def _scan_expired(txn: ReadTxn, contents: ShardContents, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
     scope = contents.scope
     yield from txn.scan(EXPIRY, starts.get(scope, scope), scope + u64(contents.time_ms + 1))

@@ -28,7 +28,7 @@ from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import Control, VersionedMachine
 from shardkv.machine.live_pages import checked_chunk, live_reply, store_patches
-from shardkv.machine.move_refusals import another_group, wrong_copy, wrong_state
+from shardkv.machine.move_refusals import wrong_copy, wrong_identity, wrong_state
 from shardkv.machine.pages import ROW, SESSION, CheckedPage, checked_page, read_page, shard_reply, store_rows
 from shardkv.machine.shards import (
     NO_SHARD,
@@ -37,11 +37,11 @@ from shardkv.machine.shards import (
     Event,
     ShardRecord,
     State,
-    brought_by,
+    arrival_config_num,
+    copy_restart_count,
     incarnation_of,
-    recorded,
+    recorded_shards,
     relation,
-    restarts_of,
     scope_of,
 )
 from shardkv.raftlog import features, sessions
@@ -123,7 +123,7 @@ class GroupMachine(VersionedMachine):
             self._checked = stored is not None
         return self._shards
 
-    def missing(self) -> ShardRecord:
+    def default_record(self) -> ShardRecord:
         """Return the record of a shard that was never here."""
         return NO_SHARD
 
@@ -142,7 +142,7 @@ class GroupMachine(VersionedMachine):
         for at in range(0, len(command.shards), 2):
             shard = int.from_bytes(command.shards[at : at + 2], "big")
             if shard >= self.shard_count(txn) or self.record(txn, shard).state not in (State.SERVING, State.FROZEN):
-                return another_group(shard)
+                return wrong_identity(shard)
         if not self.identity(txn):
             txn.put(GROUP, _IDENTITY_KEY, dumps(command.identity))
         return [int(Code.OK), self.identity(txn)]
@@ -156,11 +156,11 @@ class GroupMachine(VersionedMachine):
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
         """Return the reply to LIST_SHARDS (`shardkv.wire.replies.Holdings`)."""
-        records = {shard: record for shard in recorded(txn) if (record := self.record(txn, shard)).num}
+        records = {shard: record for shard in recorded_shards(txn) if (record := self.record(txn, shard)).num}
         by_age = sorted(records.values(), key=lambda record: record.num)
         addresses = {record.gid: list(record.addresses) for record in by_age if record.gid}
         rows = [
-            [shard, int(record.state), record.num, brought_by(record), record.gid, record.changes]
+            [shard, int(record.state), record.num, arrival_config_num(record), record.gid, record.changes]
             for shard, record in records.items()
         ]
         return [int(Code.OK), stored_epoch(txn), dumps(rows), [list(item) for item in sorted(addresses.items())]]
@@ -178,7 +178,7 @@ class GroupMachine(VersionedMachine):
         """Do what the table says for this command. Returns the reply."""
         try:
             shard = self.checked_shard(txn, command.shard)
-            patches, page = _carried(command, self.shard_count(txn))
+            patches, page = _decode_carried_rows(command, self.shard_count(txn))
         except CodecError as problem:
             return bad_request(problem)
         record = self.record(txn, shard)
@@ -195,12 +195,12 @@ class GroupMachine(VersionedMachine):
             case Action.DELETE:
                 # Only a revoke gets here for a served shard. It is meant for the target's copy, but a source that was told
                 # to keep the shard serves it under the same number.
-                if record.state is State.SERVING and brought_by(record) != command.num:
+                if record.state is State.SERVING and arrival_config_num(record) != command.num:
                     return error(Code.REFUSED, f"shard {shard} is served, and did not come with change {command.num}")
                 self._ensure_format(txn)
                 # In these two states the shard has no rows, or they are garbage already.
                 if record.state not in (State.ABSENT, State.DELETED):
-                    self._retire(txn, shard, record)
+                    self._mark_as_garbage(txn, shard, record)
                 # Even an absent shard gets this record, so that a late INSTALL of the change is refused. The addresses stay,
                 # to tell clients where the shard went.
                 gone = ShardRecord(State.DELETED, command.num, record.incarnation)
@@ -227,7 +227,7 @@ class GroupMachine(VersionedMachine):
             case Keep():
                 # A cancelled move leaves the shard with its source. A repeated KEEP changes nothing.
                 if action is Action.KEEP:
-                    self._keep(txn, shard, record, command.num)
+                    self._keep_shard(txn, shard, record, command.num)
                 return [int(Code.OK)]
 
     def _freeze(self, txn: WriteTxn, record: ShardRecord, command: Freeze, action: Action, now_ms: int) -> list[Any]:
@@ -236,16 +236,16 @@ class GroupMachine(VersionedMachine):
             # No group would receive the keys, so they would be lost.
             if command.gid == NOBODY and record.rows:
                 return error(Code.REFUSED, f"cannot unassign shard {shard}: it holds {record.rows} keys")
-            record = _as_of(record, now_ms)._replace(
+            record = _with_current_time(record, now_ms)._replace(
                 state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
             )
             self.put_record(txn, shard, record)
         elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
             # The target's time goes on from the summary's. With that of the first freeze, keys would expire late.
-            record = _as_of(record, now_ms)
+            record = _with_current_time(record, now_ms)
         return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
 
-    def _keep(self, txn: WriteTxn, shard: int, record: ShardRecord, num: int) -> None:
+    def _keep_shard(self, txn: WriteTxn, shard: int, record: ShardRecord, num: int) -> None:
         self.notes.shards.pop(shard, None)
         if record.state is State.FROZEN:
             # A group that an operator has given up may have served a copy. Skip the numbers that it has used, so that no
@@ -258,12 +258,12 @@ class GroupMachine(VersionedMachine):
     def _stage_anew(self, txn: WriteTxn, shard: int, record: ShardRecord, incarnation: int, num: int) -> ShardRecord:
         # Only these have rows that are not garbage yet. A served shard never gets here.
         if record.state in (State.STAGING, State.FROZEN):
-            self._retire(txn, shard, record)
+            self._mark_as_garbage(txn, shard, record)
         fresh = ShardRecord(State.STAGING, num, incarnation)
         self.put_record(txn, shard, fresh)
         return fresh
 
-    def _retire(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
+    def _mark_as_garbage(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
         self.notes.shards.pop(shard, None)
         txn.put(GARBAGE, scope_of(shard, record), b"")
 
@@ -293,7 +293,7 @@ class GroupMachine(VersionedMachine):
             self.put_record(txn, shard, record._replace(position=chunk.reached))
         elif record.position:
             # Each start takes a new incarnation, and a change has only a limited range of those.
-            if restarts_of(record) >= RESTARTS_MAX:
+            if copy_restart_count(record) >= RESTARTS_MAX:
                 return error(Code.REFUSED, f"the copy of shard {shard} was started {RESTARTS_MAX} times")
             record = self._stage_anew(txn, shard, record, record.incarnation + 1, record.num)
         return [int(Code.OK), record.rows, record.size]
@@ -318,7 +318,7 @@ class GroupMachine(VersionedMachine):
         staged = summary_of(txn, shard, record)._replace(tick=wanted.tick, horizon=wanted.horizon)
         if staged != wanted:
             # Drop the wrong copy, so that the controller can make a new one.
-            restarts = restarts_of(record) + 1
+            restarts = copy_restart_count(record) + 1
             # When the change has used up its incarnations, the copy stays, and is never served.
             if restarts <= RESTARTS_MAX:
                 self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
@@ -367,7 +367,7 @@ class GroupMachine(VersionedMachine):
         if refusal := _refusal(action, "copy", shard, num, record):
             return refusal
         end = summary_of(txn, shard, record).last if record.state is State.FROZEN else None
-        return live_reply(txn, self.notes.of(shard, scope_of(shard, record)), end, after, max_bytes, rows_first)
+        return live_reply(txn, self.notes.for_shard(shard, scope_of(shard, record)), end, after, max_bytes, rows_first)
 
     # --- garbage -----------------------------------------------------------------------------------------------------
 
@@ -389,7 +389,7 @@ class GroupMachine(VersionedMachine):
         return txn.last(GARBAGE) is not None
 
 
-def _carried(command: Control, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
+def _decode_carried_rows(command: Control, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
     """Decode the patches and the entries of a command; only chunks have any. Raises `CodecError`."""
     if isinstance(command, LiveChunk):
         return checked_chunk(command, shards)
@@ -411,7 +411,7 @@ def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecor
     return None
 
 
-def _as_of(record: ShardRecord, now_ms: int) -> ShardRecord:
+def _with_current_time(record: ShardRecord, now_ms: int) -> ShardRecord:
     """Bring the time in a departing shard's record up to `now_ms`, if the shard has had keys that expire."""
     return record._replace(time_ms=max(record.time_ms, now_ms + record.ahead_ms)) if record.time_ms else record
 
@@ -431,7 +431,7 @@ def stored_shards(txn: ReadTxn) -> int | None:
 
 
 def stored_epoch(txn: ReadTxn) -> int:
-    """Return the highest epoch of the controllers that have sent a command (`shardkv.wire.protocol.in_epoch`)."""
+    """Return the highest epoch of the controllers that have sent a command (`shardkv.wire.protocol.wrap_with_epoch`)."""
     payload = txn.get(GROUP, _EPOCH_KEY)
     try:
         return 0 if payload is None else checked_int(loads_stored(payload), 1, MAX_EPOCH, "an epoch")

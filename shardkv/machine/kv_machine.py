@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 
 from shardkv.config import shard_of
 from shardkv.machine import expiry, reasons, versioned
-from shardkv.machine.move_refusals import another_group
-from shardkv.machine.notes import Notes
-from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
-from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
+from shardkv.machine.move_refusals import wrong_identity
+from shardkv.machine.notes import ChangedKeyNotes
+from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded_shards, scope_of
+from shardkv.machine.watches import BufferedNotifications, RecentKeys, Watch, Watchers
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
 from shardkv.raftlog.hooks import Hooks
@@ -56,12 +56,12 @@ from shardkv.wire.protocol import (
     Transact,
     decode_command,
     encode_command,
+    encoded_prefixes,
     grows,
     level_of,
-    meant_for,
     moves_shards,
-    prefixes,
     split_epoch,
+    target_identity,
 )
 from shardkv.wire.put_batches import decode_puts
 from shardkv.wire.replies import ShardStatus
@@ -76,7 +76,7 @@ HEAVY = 16
 """The weight of a transaction. A short one can rewrite `MAX_WORK_BYTES`, which takes about 20 ms."""
 
 DUE = error(Code.LATER)
-"""The result of a read that must wait for an EXPIRE (`versioned.Due`). It is known by its identity."""
+"""The result of a read that must wait for an EXPIRE (`versioned.ExpiryDue`). It is known by its identity."""
 
 REBUILT = "the controllers were rebuilt, and these are older ones: stop them"
 """Why a command of an earlier epoch is refused."""
@@ -86,14 +86,14 @@ _DESCRIBED = (State.SERVING, State.FROZEN)
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
 _CONTROLLERS = Sender.CONTROLLERS
 _EXPIRE = encode_command(Expire())
-_LIGHT = prefixes(lambda kind: kind.light)
+_LIGHT = encoded_prefixes(lambda kind: kind.light)
 _WORDS = {
     SessionRefusal.ACKNOWLEDGED: "the client has acknowledged this operation already",
     SessionRefusal.WINDOW_FULL: "too many operations of the client are open",
 }
 
 
-class _Place(NamedTuple):
+class _CachedShard(NamedTuple):
     """A shard's record, stored and decoded, and the scope of its rows."""
 
     payload: bytes
@@ -102,7 +102,7 @@ class _Place(NamedTuple):
 
 
 @lru_cache(maxsize=4)
-def _absent(shards: int) -> tuple[bytes, list[int]]:
+def _absent_hash_input(shards: int) -> tuple[bytes, list[int]]:
     """Return the bytes that `state_hash` hashes if all shards are absent, and the offset of each shard's part."""
     parts = [dumps([shard, int(State.ABSENT), 0, None, []]) for shard in range(shards)]
     return b"".join(parts), [0, *accumulate(map(len, parts))]
@@ -112,7 +112,7 @@ def _not_sharded() -> list[Any]:
     return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
 
 
-def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
+def _too_new_reason(data: bytes, command: Command | CodecError, level: int) -> str:
     """Return why `level` lacks this command, or "". "Unknown command" is what the programs of that level reply."""
     if isinstance(command, CodecError):
         return ""  # `apply` refuses it at every level
@@ -121,7 +121,7 @@ def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
     # other sender's command decodes with a wrapper, so testing the sender only saves parsing it again.
     if level < features.REPAIRS and kind.sender is _CONTROLLERS and split_epoch(data)[0]:
         return f"unknown command {int(Tag.IN_EPOCH)}"
-    if level < features.IDENTITIES and kind.sender is _CONTROLLERS and meant_for(data):
+    if level < features.IDENTITIES and kind.sender is _CONTROLLERS and target_identity(data):
         return f"unknown command {int(Tag.FOR_GROUP)}"
     if level < kind.since:
         return f"unknown command {int(kind.code)}"
@@ -141,8 +141,8 @@ class VersionedMachine:
 
     def __init__(self) -> None:
         self.tables: tuple[str, ...] = (SHARDS, versioned.ROWS, versioned.EXPIRY, *sessions.TABLES)
-        self._places: dict[int, _Place] = {}
-        self._changing: dict[int, versioned.Contents] = {}
+        self._places: dict[int, _CachedShard] = {}
+        self._changing: dict[int, versioned.ShardContents] = {}
         """The shards whose records `settle` must write."""
         self._last: tuple[bytes, Command | CodecError, int] = b"", CodecError("no command"), 0
         """The last result of `_decode`: `scope` and `apply` need the same command one after the other."""
@@ -152,10 +152,10 @@ class VersionedMachine:
         self._expire_after_ms = 0
         self._starts: tuple[ReadTxn | None, expiry.Starts] = None, {}
         """The view in which the starts of expiry scans were found, and those starts."""
-        self._debt = expiry.Debt()
+        self._debt = expiry.ExpiryDebt()
         self._recent: dict[int, RecentKeys] = {}
-        self.notes = Notes()
-        self.watchers: Watchers | ChangesElsewhere | None = None
+        self.notes = ChangedKeyNotes()
+        self.watchers: Watchers | BufferedNotifications | None = None
         """The server's requests that wait for a change. None without a server, as when a tool replays a log."""
 
     # --- what the subclasses define ----------------------------------------------------------------------------------
@@ -194,7 +194,7 @@ class VersionedMachine:
         """Answer LIST_SHARDS."""
         return _not_sharded()
 
-    def missing(self) -> ShardRecord:
+    def default_record(self) -> ShardRecord:
         """Return the record to assume for a shard that has none stored."""
         raise NotImplementedError
 
@@ -215,7 +215,7 @@ class VersionedMachine:
         contents = self._changing.get(shard)
         if contents is not None:
             return contents.scope
-        _, record, scope = self._place(txn, shard)
+        _, record, scope = self._cached_shard(txn, shard)
         return scope if record.state is _SERVING else None
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
@@ -223,11 +223,11 @@ class VersionedMachine:
 
         To an older program that is no command, so no session may remember it (`shardkv.raftlog.sessions`).
         """
-        return not _too_new(command, self._decode(txn, command)[1], level)
+        return not _too_new_reason(command, self._decode(txn, command)[1], level)
 
     def _state_replaced(self) -> None:
         """Drop the notes after a snapshot was installed (`shardkv.raftlog.rsm`): they lack the entries that it skipped."""
-        self.notes = Notes()
+        self.notes = ChangedKeyNotes()
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """Apply a command, and return the encoded reply. See `StateMachine.apply`."""
@@ -236,10 +236,10 @@ class VersionedMachine:
         _, found, shard = last if last[0] is command else self._decode(txn, command)
         # Peers with an older program refuse a command above the entry's level, and all peers must reach the same state.
         # `LEVEL`, this program's highest, has every command, so the call is saved there.
-        if at.level < LEVEL and (why := _too_new(command, found, at.level)):
+        if at.level < LEVEL and (why := _too_new_reason(command, found, at.level)):
             return dumps(error(Code.BAD_REQUEST, why))
         if self.notes.shards:  # a live copy runs, and marks each change with its entry
-            self.notes.enter(at.position.index, at.time_ms)
+            self.notes.begin_entry(at.position.index, at.time_ms)
         # Only puts, deletes and transactions are in this table.
         work = versioned.APPLY.get(type(found))
         if work is None:
@@ -247,15 +247,15 @@ class VersionedMachine:
         contents = self._changing.get(shard)
         if contents is None:
             # Only the shard's first command since `settle` reads its record.
-            begun = self._begin(txn, shard)
+            begun = self._open_shard(txn, shard)
             if isinstance(begun, ShardRecord):
                 return dumps(wrong_group(begun))
             contents = begun
         before = contents.changes
         reply = work(txn, contents, found, at.time_ms + contents.ahead_ms)
-        # `_tell` tests the first two as well. Here they save a call for each write that nobody watches.
+        # `_notify_watchers` tests the first two as well. Here they save a call for each write that nobody watches.
         if self.watchers is not None and self.watchers.waiting and contents.changes != before:
-            self._tell(shard, contents, contents.changes - before)
+            self._notify_watchers(shard, contents, contents.changes - before)
         # Bring the alarm forward if a new row expires before it. The alarm is in the group's time, not in the shard's.
         if contents.next_expiry_ms - contents.ahead_ms < self._next_expiry_ms:
             self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
@@ -268,7 +268,7 @@ class VersionedMachine:
             self._debt.add(contents.expiring, at.position.term)
             contents.expiring = 0
         # Sessions store the reply, so it must have the format of the entry's level.
-        return dumps(reasons.in_words(reply) if at.level < features.NUMBERED_REASONS else reply)
+        return dumps(reasons.with_reason_text(reply) if at.level < features.NUMBERED_REASONS else reply)
 
     def _apply_other(self, txn: WriteTxn, command: bytes, decoded: Command | CodecError, at: AppliedAt) -> bytes:
         """Apply bytes that are not a command on keys."""
@@ -276,8 +276,8 @@ class VersionedMachine:
             return dumps(bad_request(decoded))
         assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY`"
         # The controllers name the group that they mean, because another group may have the same number.
-        if (identity := meant_for(command)) and identity != self.identity(txn):
-            return dumps(another_group())
+        if (identity := target_identity(command)) and identity != self.identity(txn):
+            return dumps(wrong_identity())
         epoch = split_epoch(command)[0]
         # A step of a move without an epoch has epoch 0, so it is refused after a rebuild. An EXPIRE has none either, but
         # comes from the group itself.
@@ -287,9 +287,9 @@ class VersionedMachine:
             return dumps(self.list_shards(txn))
         if isinstance(decoded, Identify):
             return dumps(self.identify(txn, decoded))
-        return self._apply_own(txn, decoded, at)
+        return self._apply_internal(txn, decoded, at)
 
-    def _apply_own(self, txn: WriteTxn, command: Control | Expire | RaiseFloor, at: AppliedAt) -> bytes:
+    def _apply_internal(self, txn: WriteTxn, command: Control | Expire | RaiseFloor, at: AppliedAt) -> bytes:
         """Apply a command that no client sends."""
         if isinstance(command, Handover) and command.level != at.level:
             # A command that hands a shard over names the level that both groups must have. An upgrade may have missed
@@ -313,7 +313,7 @@ class VersionedMachine:
             del self._starts[1][scope]
         reply = self.control(txn, command, at)
         if self.watchers is not None:  # they must learn if the shard is no longer served here
-            self.watchers.look_again(command.shard)
+            self.watchers.wake_all(command.shard)
         return dumps(reply)
 
     def _raise_floor(self, txn: WriteTxn, floor: int, only: int | None) -> None:
@@ -327,13 +327,13 @@ class VersionedMachine:
                 self.put_record(txn, shard, record._replace(changes=changes, removed=changes, floor=floor))
                 self._recent.pop(shard, None)
                 if self.watchers is not None:
-                    self.watchers.look_again(shard)
+                    self.watchers.wake_all(shard)
 
     def for_client(self, reply: bytes) -> bytes:
         """Convert a reply of `apply` to the form that is sent, with its reason in words."""
-        return reasons.worded(reply)
+        return reasons.encoded_with_reason_text(reply)
 
-    def _begin(self, txn: ReadTxn, shard: int) -> versioned.Contents | ShardRecord:
+    def _open_shard(self, txn: ReadTxn, shard: int) -> versioned.ShardContents | ShardRecord:
         """Open a shard's contents for changes until `settle`. If this group does not serve it, return only its record."""
         record = self.record(txn, shard)
         if record.state is not _SERVING:
@@ -342,8 +342,8 @@ class VersionedMachine:
         # After a move or a snapshot, the remembered keys do not lead up to this record: watches would miss changes.
         if recent is None or (recent.scope, recent.last) != (scope_of(shard, record), record.changes):
             recent = self._recent[shard] = RecentKeys(scope_of(shard, record), record.changes)
-        contents = self._changing[shard] = versioned.Contents(shard, record, recent)
-        contents.notes = self.notes.of(shard, contents.scope)
+        contents = self._changing[shard] = versioned.ShardContents(shard, record, recent)
+        contents.notes = self.notes.for_shard(shard, contents.scope)
         return contents
 
     def settle(self, txn: WriteTxn) -> None:
@@ -363,7 +363,7 @@ class VersionedMachine:
         view, starts = self._starts
         for scope, first in expiry.first_expiries(txn, starts if view is txn else {}):
             shard = int.from_bytes(scope[:2], "big")
-            _, record, present = self._place(txn, shard)
+            _, record, present = self._cached_shard(txn, shard)
             # Rows of another incarnation are garbage, and those of a frozen or staged shard must match their summary.
             if present == scope and record.state is _SERVING:
                 first_ms = first - record.ahead_ms
@@ -374,11 +374,11 @@ class VersionedMachine:
         """Expire the due keys of all shards, but remove only a limited number of rows. Return whether more are left."""
         if self._starts[0] is not txn:  # the starts of the scans hold only for the view that they were found in
             self._starts = txn, {}
-        due: list[tuple[int, int, int, versioned.Contents]] = []
+        due: list[tuple[int, int, int, versioned.ShardContents]] = []
         for shard, due_ms, first_ms in self._expiries(txn):
             if due_ms <= at.time_ms:
-                contents = self._begin(txn, shard)
-                assert isinstance(contents, versioned.Contents)
+                contents = self._open_shard(txn, shard)
+                assert isinstance(contents, versioned.ShardContents)
                 # Advancing the shard's time is what expires its keys. Their rows may be removed by a later EXPIRE.
                 contents.time_ms = max(contents.time_ms, at.time_ms + contents.ahead_ms)
                 due.append((first_ms, shard, contents.changes, contents))
@@ -395,7 +395,7 @@ class VersionedMachine:
             rows_allowed -= removed
             more = more or has_rest
         for _, shard, before, changed in due:
-            self._tell(shard, changed, changed.changes - before)
+            self._notify_watchers(shard, changed, changed.changes - before)
         # Each start costs a lookup in every EXPIRE. But during a backlog they stay: a scan without one would step over
         # every removal that is not flushed yet.
         if not more and len(starts) > expiry.STARTS_MAX:
@@ -411,7 +411,7 @@ class VersionedMachine:
             return None
         return Alarm(max(self._next_expiry_ms, self._expire_after_ms), _EXPIRE)
 
-    def _tell(self, shard: int, contents: versioned.Contents, count: int) -> None:
+    def _notify_watchers(self, shard: int, contents: versioned.ShardContents, count: int) -> None:
         """Wake the requests that wait for the last `count` changes."""
         if self.watchers is not None and self.watchers.waiting:
             self.watchers.changed(shard, contents.recent.newest(count), contents.changes)
@@ -441,8 +441,8 @@ class VersionedMachine:
         """
         shards = self.shard_count(txn)
         digest = blake2b(dumps([shards]), digest_size=16)
-        (absent, begins), hashed = _absent(shards), 0
-        for shard in self._held(txn):
+        (absent, begins), hashed = _absent_hash_input(shards), 0
+        for shard in self._held_shards(txn):
             digest.update(absent[begins[hashed] : begins[shard]])
             record, hashed = self.record(txn, shard), shard + 1
             items: list[Any] = [shard, int(record.state), record.num, record.gid, list(record.addresses)]
@@ -484,7 +484,7 @@ class VersionedMachine:
                     return answer(txn, shard, prefix, exact, after, now_ms)
                 # The tick is the clock of a shard's sessions. It moves with the shard, so only the owner can tell it.
                 case Method.TICK:
-                    _, record, scope = self._place(txn, self.checked_shard(txn, args[0]))
+                    _, record, scope = self._cached_shard(txn, self.checked_shard(txn, args[0]))
                     tick = sessions.counters(txn, scope).tick
                     return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
                 case Method.IDENTITY:
@@ -496,13 +496,13 @@ class VersionedMachine:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
         except CodecError as problem:
             return bad_request(problem)
-        except versioned.Due:
+        except versioned.ExpiryDue:
             return DUE
 
     def get(self, txn: ReadTxn, key: bytes, now_ms: int = 0) -> list[Any]:
         """Answer GET."""
         shard = shard_of(key, self.shard_count(txn))
-        _, record, scope = self._place(txn, shard)
+        _, record, scope = self._cached_shard(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
         return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
@@ -510,7 +510,7 @@ class VersionedMachine:
     def ttl(self, txn: ReadTxn, key: bytes, now_ms: int, *, as_time: bool = False) -> list[Any]:
         """Answer TTL, or with `as_time` EXPIRY."""
         shard = shard_of(key, self.shard_count(txn))
-        _, record, scope = self._place(txn, shard)
+        _, record, scope = self._cached_shard(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
         row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
@@ -527,7 +527,7 @@ class VersionedMachine:
         """Answer WATCH with the keys that have changed after the position `after`, without waiting. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
         watch = Watch(shard, prefix, exact)
-        _, record, scope = self._place(txn, shard)
+        _, record, scope = self._cached_shard(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
         if after is None:  # a new watch only asks for the position at which to begin
@@ -561,7 +561,7 @@ class VersionedMachine:
         """Answer CHANGES like WATCH, and add whether no change or removal of an expired row is left. Raises `CodecError`."""
         reply = self.watch(txn, shard, prefix, exact, after, now_ms)
         if reply[0] == Code.OK:
-            _, record, scope = self._place(txn, shard)
+            _, record, scope = self._cached_shard(txn, shard)
             reply.append(reply[1] == record.changes and not versioned.has_expired_rows(txn, scope, record.time_ms))
         return reply
 
@@ -603,7 +603,7 @@ class VersionedMachine:
     def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
         """List the state of every shard, in order. With `held`, leave out absent shards, but for the last shard."""
         table = []
-        for shard in self._held(txn) if held else list(range(self.shard_count(txn))):
+        for shard in self._held_shards(txn) if held else list(range(self.shard_count(txn))):
             record = self.record(txn, shard)
             # Each peer removes the rows of a dead incarnation in its own time, so they are not counted.
             live = record.state in _DESCRIBED
@@ -616,35 +616,35 @@ class VersionedMachine:
 
     def record(self, txn: ReadTxn, shard: int) -> ShardRecord:
         """Return the shard's record in this view."""
-        return self._place(txn, shard).record
+        return self._cached_shard(txn, shard).record
 
     def records(self, txn: ReadTxn, shards: slice) -> list[ShardRecord]:
         """Return the records of a range of shards."""
         return [self.record(txn, shard) for shard in range(self.shard_count(txn))[shards]]
 
-    def _held(self, txn: ReadTxn) -> list[int]:
+    def _held_shards(self, txn: ReadTxn) -> list[int]:
         """List the shards that have a record, and the last shard, in order. All others are absent."""
         # The last shard is listed even without a record, and only once. It tells the reader of a status how many shards
         # there are, and makes `state_hash` cover the absent ones at the end.
         last = self.shard_count(txn) - 1
-        return [*(shard for shard in recorded(txn) if shard < last), last]
+        return [*(shard for shard in recorded_shards(txn) if shard < last), last]
 
-    def _place(self, txn: ReadTxn, shard: int) -> _Place:
+    def _cached_shard(self, txn: ReadTxn, shard: int) -> _CachedShard:
         payload = txn.get(SHARDS, u16(shard))
         if payload is None:
-            missing = self.missing()
-            return _Place(b"", missing, scope_of(shard, missing))
+            missing = self.default_record()
+            return _CachedShard(b"", missing, scope_of(shard, missing))
         known = self._places.get(shard)
         if known is None or known.payload != payload:
             record = decode_record(shard, payload)
-            self._places[shard] = known = _Place(payload, record, scope_of(shard, record))
+            self._places[shard] = known = _CachedShard(payload, record, scope_of(shard, record))
         return known
 
     def put_record(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
         """Store the shard's record."""
         payload = encode_record(record)
         txn.put(SHARDS, u16(shard), payload)
-        self._places[shard] = _Place(payload, record, scope_of(shard, record))
+        self._places[shard] = _CachedShard(payload, record, scope_of(shard, record))
 
     def checked_shard(self, txn: ReadTxn, shard: Any) -> int:
         """Return `shard` if there is such a shard. Raises `CodecError`."""
@@ -699,7 +699,7 @@ class KvMachine(VersionedMachine):
         """Return 1."""
         return 1
 
-    def missing(self) -> ShardRecord:
+    def default_record(self) -> ShardRecord:
         """Return the record of an empty shard that is served."""
         return ShardRecord(State.SERVING)
 

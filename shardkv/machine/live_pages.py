@@ -28,7 +28,7 @@ from shardkv.machine.pages import (
     read_page,
 )
 from shardkv.machine.shards import ShardRecord
-from shardkv.machine.versioned import HASH_MODULUS, ROWS, Contents, last_key
+from shardkv.machine.versioned import HASH_MODULUS, ROWS, ShardContents, last_key
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.wire.codes import Code, error
@@ -51,7 +51,7 @@ def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, m
     """Read the patches after `mark` for the keys up to `position`: as many as fit, but at least one if there is any."""
     patches: list[tuple[bytes, bytes]] = []
     room = max_bytes
-    for key, changed, old_bytes in notes.after(mark, position[1:]) if position else []:
+    for key, changed, old_bytes in notes.keys_changed_after(mark, position[1:]) if position else []:
         payload = txn.get(ROWS, notes.scope + key) or b""
         room -= len(key) + max(len(payload), old_bytes) + ENTRY_OVERHEAD_BYTES  # the target must hash the old row
         if (room < 0 and patches) or len(patches) == MAX_COPY_ROWS:
@@ -121,7 +121,7 @@ def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, byte
 
 def store_patches(txn: WriteTxn, shard: int, record: ShardRecord, patches: list[tuple[bytes, bytes]]) -> ShardRecord:
     """Patch the rows of a copy, and their expiry index, which no digest covers. Returns the record with the new counts."""
-    contents = Contents(shard, record)
+    contents = ShardContents(shard, record)
     for key, payload in patches:
         old = txn.get(ROWS, contents.scope + key)
         if payload:

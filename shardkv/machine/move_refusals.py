@@ -25,13 +25,13 @@ def wrong_state(step: str, shard: int, num: int, record: ShardRecord) -> list[An
     return error(Code.REFUSED, f"{step} of shard {shard} at num {num}: {why}")
 
 
-def another_group(missing: int | None = None) -> list[Any]:
+def wrong_identity(missing: int | None = None) -> list[Any]:
     """Make the reply of a group that lacks the identity that the controllers expect, or the shard `missing`."""
     why = "" if missing is None else f"it does not hold shard {missing}: "
     return error(Code.REFUSED, why + _ANOTHER_GROUP)
 
 
-def has_lost_it(reply: Reply) -> bool:
+def is_data_lost_reply(reply: Reply) -> bool:
     """Return whether a group runs on new disks: as a source it never had the shard, or as a target it is not meant."""
     return reply.code is Code.REFUSED and reason_of(reply).endswith((_NEVER_HAD_IT, _ANOTHER_GROUP))
 

@@ -21,7 +21,7 @@ _NOTE_BYTES = 360
 _COUNT_BITS = 32
 
 
-def _end_of(index: int) -> int:
+def _mark_after_entry(index: int) -> int:
     """Return a mark above all changes of this entry, and below those of the next."""
     return (index + 1) << _COUNT_BITS
 
@@ -31,19 +31,19 @@ class ShardNotes:
 
     def __init__(self, scope: bytes, index: int) -> None:
         self.scope = scope
-        self.since = self.until = _end_of(index)
+        self.since = self.until = _mark_after_entry(index)
         self.sent = 0
         """The mark of the last page that this peer has sent. It only serves to estimate the target's work."""
         self.renewed_ms = 0
         self.max_bytes = NOTES_BYTES
-        self._mark = _end_of(index - 1)
+        self._mark = _mark_after_entry(index - 1)
         self._bytes = 0
         self._keys: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
 
-    def enter(self, index: int) -> None:
+    def begin_entry(self, index: int) -> None:
         """Give the following changes the marks of the entry `index`."""
-        if self.until != _end_of(index):
-            self._mark, self.until = _end_of(index - 1), _end_of(index)
+        if self.until != _mark_after_entry(index):
+            self._mark, self.until = _mark_after_entry(index - 1), _mark_after_entry(index)
 
     def add(self, key: bytes, old_bytes: int) -> None:
         """Note a change of a key whose row had `old_bytes`. Drop the oldest notes beyond `max_bytes`."""
@@ -59,7 +59,7 @@ class ShardNotes:
             self._bytes -= len(oldest) + _NOTE_BYTES
             self.since = max(self.since, mark)
 
-    def after(self, mark: int, last_key: bytes) -> list[tuple[bytes, int, int]]:
+    def keys_changed_after(self, mark: int, last_key: bytes) -> list[tuple[bytes, int, int]]:
         """List the keys up to `last_key` that have changed after `mark`, the oldest change first.
 
         Each comes with its mark, and the size of the largest row that the target may have for it.
@@ -73,7 +73,7 @@ class ShardNotes:
         return newest_first[::-1]
 
 
-class Notes:
+class ChangedKeyNotes:
     """The notes of all shards of one peer."""
 
     def __init__(self) -> None:
@@ -82,19 +82,19 @@ class Notes:
 
     def begin(self, shard: int, scope: bytes, index: int, now_ms: int) -> None:
         """Take notes for a shard after the entry `index`. Existing notes are kept."""
-        notes = self.shards[shard] = self.of(shard, scope) or ShardNotes(scope, index)
+        notes = self.shards[shard] = self.for_shard(shard, scope) or ShardNotes(scope, index)
         notes.renewed_ms = now_ms
 
-    def of(self, shard: int, scope: bytes) -> ShardNotes | None:
+    def for_shard(self, shard: int, scope: bytes) -> ShardNotes | None:
         """Return the notes for this incarnation of a shard, if there are any."""
         notes = self.shards.get(shard)
         return notes if notes is not None and notes.scope == scope else None
 
-    def enter(self, index: int, now_ms: int) -> None:
+    def begin_entry(self, index: int, now_ms: int) -> None:
         """Advance to the entry `index`, and drop abandoned notes. Call this before each command while there are notes."""
         if index != self._index:
             self._index = index
             self.shards = {shard: one for shard, one in self.shards.items() if now_ms - one.renewed_ms < NOTES_MS}
             for notes in self.shards.values():
                 notes.max_bytes = NOTES_BYTES // len(self.shards)
-                notes.enter(index)
+                notes.begin_entry(index)

@@ -1,6 +1,7 @@
 """Rows in bulk: the pages in which moves, backups and restores carry a shard.
 
-A page is a list of entries (`shardkv.wire.shard_copy.encode_entries`) in the order of their positions: first rows, then sessions.
+A page is a list of entries (`shardkv.wire.shard_copy.encode_entries`) in the order of their positions: first rows, then
+sessions.
 
     position                 payload
     0, key                   the stored row, see `shardkv.machine.versioned`
@@ -58,7 +59,7 @@ class Page(NamedTuple):
     last: bytes
 
 
-def page_of(
+def fill_page(
     rows: Iterable[tuple[bytes, bytes]], max_bytes: int, skip: int = 0, then: Iterable[tuple[bytes, bytes]] = ()
 ) -> Page:
     """Fill a page with (key, stored row), and `then` sessions: as many as fit, but at least one entry.
@@ -86,7 +87,7 @@ def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_
         rows = txn.scan(ROWS, scope + after[1:] + b"\0" if after else scope, prefix_stop(scope))
     if with_sessions and after[:1] <= SESSION:
         then = sessions.export_sessions(txn, scope, after[1:] if after[:1] == SESSION else None)
-    return page_of(rows, max_bytes, SCOPE_BYTES, then)
+    return fill_page(rows, max_bytes, SCOPE_BYTES, then)
 
 
 def shard_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:

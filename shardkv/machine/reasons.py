@@ -4,7 +4,7 @@ A session keeps the replies of its client, so they are a part of the state and o
 reply is [code, [reason, detail ...]], and gets its words when it is sent. At level 1 it is [code, words].
 
 **The rule**: the numbers and `_WORDS` never change, because entries of level 1 are applied with these words for ever.
-To tell clients something else, give `worded` a table of its own.
+To tell clients something else, give `encoded_with_reason_text` a table of its own.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def impossible(reason: Reason, *details: bytes | int) -> list[Any]:
     return error(_WORDS[reason][0], [int(reason), *details])
 
 
-def in_words(reply: list[Any]) -> list[Any]:
+def with_reason_text(reply: list[Any]) -> list[Any]:
     """Replace the numbered reason in a reply by its words. Return other replies as they are."""
     if reply[0] not in _CODES or type(reply[1]) is not list:
         return reply
@@ -63,6 +63,6 @@ def is_overflow(why: str) -> bool:
     return why.endswith(_WORDS[Reason.SUM][1].partition("}")[2])
 
 
-def worded(reply: bytes) -> bytes:
-    """Apply `in_words` to an encoded reply. Its second byte is its code, so few replies need decoding."""
-    return dumps(in_words(loads_stored(reply))) if reply[1:2] in _ENCODED_CODES else reply
+def encoded_with_reason_text(reply: bytes) -> bytes:
+    """Apply `with_reason_text` to an encoded reply. Its second byte is its code, so few replies need decoding."""
+    return dumps(with_reason_text(loads_stored(reply))) if reply[1:2] in _ENCODED_CODES else reply

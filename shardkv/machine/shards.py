@@ -5,7 +5,7 @@
 
 Absent, frozen and deleted are the *dead* states. An *event* is a request of a controller. It carries `num`, the number of
 the configuration that wants it. The shard's record keeps the greatest `num` so far. `TABLE` gives the action for each
-state, event, and relation between the two numbers. `draw` prints the table.
+state, event, and relation between the two numbers. `format_transitions` prints the table.
 
 The rules behind the table:
 
@@ -199,7 +199,7 @@ def relation(num: int, stored: int) -> Relation:
     return Relation.LOWER if num < stored else Relation.HIGHER
 
 
-def draw() -> str:
+def format_transitions() -> str:
     """Return `TABLE` as text, with a row for each state and relation, and a column for each event."""
     heads = ["state", "num", *(event.name.lower() for event in Event)]
     lines = [heads]
@@ -258,7 +258,7 @@ class ShardRecord(NamedTuple):
 NO_SHARD = ShardRecord()
 
 
-def recorded(txn: ReadTxn) -> list[int]:
+def recorded_shards(txn: ReadTxn) -> list[int]:
     """List the shards that have a record in this group, in ascending order. In a large cluster, they are few."""
     return [int.from_bytes(key, "big") for key, _ in txn.scan(SHARDS)]
 
@@ -274,12 +274,12 @@ def incarnation_of(num: int, restarts: int = 0) -> int:
     return num * _RESTARTS + restarts
 
 
-def brought_by(record: ShardRecord) -> int:
+def arrival_config_num(record: ShardRecord) -> int:
     """Return the number of the configuration whose change has brought the shard to this group."""
     return record.incarnation // _RESTARTS
 
 
-def restarts_of(record: ShardRecord) -> int:
+def copy_restart_count(record: ShardRecord) -> int:
     """Return how often the copying of the shard to this group was started again from nothing."""
     return record.incarnation % _RESTARTS
 

@@ -7,12 +7,13 @@
 
 A missing key has version 0 and no row. A new key has version 1, and each put adds 1. If keys of the shard were removed
 before, a new key begins above the number of the last removal. So no version ever comes back. A move that is cancelled
-after the freeze counts as a removal with a much greater number (`GroupMachine._keep`). A shard that has come back from an
-old copy has a *floor*, above all versions that it has lost. A key whose version is below it goes on from the floor.
+after the freeze counts as a removal with a much greater number (`GroupMachine._keep_shard`). A shard that has come back
+from an old copy has a *floor*, above all versions that it has lost. A key whose version is below it goes on from the
+floor.
 
 **Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with such keys move
 this time, and they take it from their log entry. So all peers agree, and no key comes back. `expiry` removes the rows.
-A read that finds a key whose time has come, but which has not expired yet, raises `Due`.
+A read that finds a key whose time has come, but which has not expired yet, raises `ExpiryDue`.
 
 Each shard has a hash: the sum of `row_hash` over its rows, modulo 2^128. A change only adds or subtracts the rows
 that it touches. The hash does not depend on the order of the changes.
@@ -157,7 +158,7 @@ def is_row(payload: bytes, most: int) -> bool:
 # --- the contents of a shard -----------------------------------------------------------------------------------------
 
 
-class Contents:
+class ShardContents:
     """A shard's counts while commands change it, so that its record is written once. `recent` gets the changed keys."""
 
     __slots__ = (
@@ -272,7 +273,7 @@ def expiry_key(scope: bytes, key: bytes, payload: bytes) -> bytes:
 # --- single keys -----------------------------------------------------------------------------------------------------
 
 
-def put(txn: WriteTxn, contents: Contents, command: Put, now_ms: int) -> list[Any]:
+def put(txn: WriteTxn, contents: ShardContents, command: Put, now_ms: int) -> list[Any]:
     """Store a value. Returns the reply [OK, new version], [NO_KEY] or [VERSION, current version]."""
     key, value, expected = command
     old = contents.current(txn, key, now_ms)
@@ -285,7 +286,7 @@ def put(txn: WriteTxn, contents: Contents, command: Put, now_ms: int) -> list[An
     return [_OK, version]
 
 
-def delete(txn: WriteTxn, contents: Contents, command: Delete, now_ms: int) -> list[Any]:
+def delete(txn: WriteTxn, contents: ShardContents, command: Delete, now_ms: int) -> list[Any]:
     """Delete a key. Returns the reply [OK, deleted version], [NO_KEY] or [VERSION, current version]."""
     key, expected = command
     old = contents.current(txn, key, now_ms)
@@ -301,7 +302,7 @@ def delete(txn: WriteTxn, contents: Contents, command: Delete, now_ms: int) -> l
 # --- transactions ----------------------------------------------------------------------------------------------------
 
 
-class _Impossible(Exception):
+class _ImpossibleStep(Exception):
     """A step cannot be done. The transaction has no effect, and this is the reply."""
 
     def __init__(self, reason: Reason, *details: bytes | int) -> None:
@@ -310,7 +311,7 @@ class _Impossible(Exception):
 
 
 @dataclass(slots=True)
-class _Cell:
+class _KeyState:
     """A key in a transaction: its row before, and what it becomes. `version` is 0 while the key is missing."""
 
     old: bytes | None
@@ -324,61 +325,61 @@ class _Cell:
 class _Transaction:
     """The steps of a transaction, in memory until `commit`."""
 
-    def __init__(self, txn: WriteTxn, contents: Contents, now_ms: int) -> None:
+    def __init__(self, txn: WriteTxn, contents: ShardContents, now_ms: int) -> None:
         self._txn = txn
         self._contents = contents
         self._now_ms = now_ms
         self._time_ms = 0
         """The shard's time after this transaction, if a step has set when a key expires."""
-        self._cells: dict[bytes, _Cell] = {}
+        self._cells: dict[bytes, _KeyState] = {}
         self._result_bytes = 0
         self._work_bytes = 0
 
-    def _cell(self, key: bytes) -> _Cell:
+    def _key_state(self, key: bytes) -> _KeyState:
         cell = self._cells.get(key)
         if cell is None:
             old = self._contents.current(self._txn, key, self._now_ms)
             row = StoredRow(0, b"", 0) if old is None else decode_row(self._contents.scope, key, old)
-            cell = self._cells[key] = _Cell(old, *row)
+            cell = self._cells[key] = _KeyState(old, *row)
             self._count_work(row.value)
         return cell
 
     def _count_work(self, value: bytes) -> None:
         self._work_bytes += len(value)
         if self._work_bytes > MAX_WORK_BYTES:
-            raise _Impossible(Reason.WORK, MAX_WORK_BYTES)
+            raise _ImpossibleStep(Reason.WORK, MAX_WORK_BYTES)
 
     def load(self, parts: Sequence[Check | Step]) -> None:
         """Read the keys of all these checks or steps. Those that have expired are removed now, so that this does not change
-        the versions of new keys later. Raises `_Impossible`."""
+        the versions of new keys later. Raises `_ImpossibleStep`."""
         for key in keys_of(parts):
-            self._cell(key)
+            self._key_state(key)
 
     def holds(self, check: Check) -> bool:
         """Return whether a check is true now."""
-        cell = self._cell(check.key)
+        cell = self._key_state(check.key)
         if check.version is not None and check.version != cell.version:
             return False
         if check.value is not None:
             return cell.version > 0 and check.value == cell.value
         return check.version is not None or cell.version > 0
 
-    def do(self, step: Step) -> Any:
-        """Do one step, and return its result. Raises `_Impossible`."""
+    def run_step(self, step: Step) -> Any:
+        """Do one step, and return its result. Raises `_ImpossibleStep`."""
         # Even a result without a value takes room in the reply.
         self._result_bytes += 32
-        result = self._do(step, self._cell(step.key))
+        result = self._run_step(step, self._key_state(step.key))
         if self._result_bytes > MAX_RESULT_BYTES:
-            raise _Impossible(Reason.RESULT, MAX_RESULT_BYTES)
+            raise _ImpossibleStep(Reason.RESULT, MAX_RESULT_BYTES)
         return result
 
-    def _do(self, step: Step, cell: _Cell) -> Any:
+    def _run_step(self, step: Step, cell: _KeyState) -> Any:
         match step:
             case GetStep():
                 return self._read(cell)
             case SetStep(_, value, ttl_ms):
                 if ttl_ms != KEEP_TTL:
-                    cell.expires_ms = self._expires(ttl_ms)
+                    cell.expires_ms = self._expiry_ms(ttl_ms)
                 return self._write(cell, value)
             case DeleteStep():
                 version = cell.version
@@ -387,9 +388,9 @@ class _Transaction:
                 return version
             case AddStep(key, amount):
                 # Redis' INCRBY is this step, and fails if the sum leaves the signed 64-bit range.
-                number = self._number(key, cell) + amount
+                number = self._parse_integer(key, cell) + amount
                 if not -(1 << 63) <= number < 1 << 63:
-                    raise _Impossible(Reason.SUM, key)
+                    raise _ImpossibleStep(Reason.SUM, key)
                 self._write(cell, b"%d" % number)
                 return number
             case AppendStep(key, tail):
@@ -397,7 +398,7 @@ class _Transaction:
                 return self._write_within_limit(key, cell, (cell.value if cell.version else b"") + tail)
             case ExpireStep(_, ttl_ms):
                 if cell.version:  # or a later step that creates the key could inherit the expiry
-                    cell.expires_ms = self._expires(ttl_ms)
+                    cell.expires_ms = self._expiry_ms(ttl_ms)
                 return cell.version > 0
             case ExpireIfStep():
                 return self._expire_if(step, cell)
@@ -406,15 +407,15 @@ class _Transaction:
                 return cell.expires_ms and cell.expires_ms - self._contents.ahead_ms
             case Transact(checks, steps, otherwise):
                 holds = all(self.holds(check) for check in checks)
-                return [holds, *(self.do(inner) for inner in (steps if holds else otherwise))]
+                return [holds, *(self.run_step(inner) for inner in (steps if holds else otherwise))]
 
-    def _expire_if(self, step: ExpireIfStep, cell: _Cell) -> int:
+    def _expire_if(self, step: ExpireIfStep, cell: _KeyState) -> int:
         """Store the step's value, if any. Set the expiry if the key exists and meets `step.only`; return 1 if so, else 0."""
         # A value comes only from Redis' SET with EXAT or PXAT, which sets no `only`. It is stored first, so that a new key
         # exists and gets the expiry.
         if step.value is not None:
             self._write(cell, step.value)
-        new_ms = self._expires(step.ttl_ms)
+        new_ms = self._expiry_ms(step.ttl_ms)
         old_ms = cell.expires_ms or NEVER_MS
         # A ttl counts from this entry, so it ends a little late, but PEXPIRETIME must return exactly the time that was set.
         # `at_ms` is the same moment by the client's clock. It counts only if that clock agrees with the group's.
@@ -431,24 +432,24 @@ class _Transaction:
         cell.expires_ms = new_ms
         # That time has passed. Scans for expired rows do not look back (`expiry.Starts`), so such a row would stay.
         if new_ms <= self._time_ms:
-            self._do(DeleteStep(step.key), cell)
+            self._run_step(DeleteStep(step.key), cell)
         return 1
 
-    def _expires(self, ttl_ms: int | None) -> int:
+    def _expiry_ms(self, ttl_ms: int | None) -> int:
         if ttl_ms is None:
             return 0
         self._time_ms = max(self._contents.time_ms, self._now_ms)
         # At least 1, because 0 means that the key does not expire.
         return max(self._time_ms + ttl_ms, 1)
 
-    def _read(self, cell: _Cell) -> list[Any] | None:
+    def _read(self, cell: _KeyState) -> list[Any] | None:
         if not cell.version:
             return None
         self._result_bytes += len(cell.value)
         time_ms = max(self._contents.time_ms, self._time_ms)
         return [cell.value, cell.version, cell.expires_ms - time_ms if cell.expires_ms else None]
 
-    def _write(self, cell: _Cell, value: bytes) -> int:
+    def _write(self, cell: _KeyState, value: bytes) -> int:
         # Only the last value is stored, so a transaction gives a key one new version, however often it writes it.
         if not cell.written:
             before = 0 if cell.old is None else version_of(b"", b"", cell.old)
@@ -457,25 +458,25 @@ class _Transaction:
         self._count_work(value)
         return cell.version
 
-    def _write_within_limit(self, key: bytes, cell: _Cell, value: bytes) -> int:
+    def _write_within_limit(self, key: bytes, cell: _KeyState, value: bytes) -> int:
         """Write a value that a step has put together, and return its length."""
         if len(value) > MAX_VALUE_BYTES:
-            raise _Impossible(Reason.VALUE, key, len(value))
+            raise _ImpossibleStep(Reason.VALUE, key, len(value))
         self._write(cell, value)
         return len(value)
 
     @staticmethod
-    def _number(key: bytes, cell: _Cell) -> int:
+    def _parse_integer(key: bytes, cell: _KeyState) -> int:
         if not cell.version:
             return 0
         text = cell.value
         digits = text[1:] if text[:1] == b"-" else text
         # Accept what Redis' INCR does: a signed 64-bit number (at most 19 digits), without leading zeros, and not "-0".
         if not 0 < len(digits) <= 19 or not digits.isdigit() or (digits[:1] == b"0" and text != b"0"):
-            raise _Impossible(Reason.NO_INTEGER, key)
+            raise _ImpossibleStep(Reason.NO_INTEGER, key)
         number = int(text)
         if not -(1 << 63) <= number < 1 << 63:
-            raise _Impossible(Reason.LONG_INTEGER, key)
+            raise _ImpossibleStep(Reason.LONG_INTEGER, key)
         return number
 
     def commit(self, steps: Sequence[Step]) -> None:
@@ -496,7 +497,7 @@ class _Transaction:
                 contents.changed(key)
 
 
-def _put_all(txn: WriteTxn, contents: Contents, steps: Sequence[Step]) -> list[int] | None:
+def _put_all(txn: WriteTxn, contents: ShardContents, steps: Sequence[Step]) -> list[int] | None:
     """Do steps that only store values, as those of `put_many` do, in a third of the time of `_Transaction`.
 
     Returns the new versions. Returns None, and changes nothing, if there is another kind of step, a key comes twice or
@@ -537,7 +538,7 @@ def _put_all(txn: WriteTxn, contents: Contents, steps: Sequence[Step]) -> list[i
     return versions
 
 
-def transact(txn: WriteTxn, contents: Contents, command: Transact, now_ms: int) -> list[Any]:
+def transact(txn: WriteTxn, contents: ShardContents, command: Transact, now_ms: int) -> list[Any]:
     """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible, the
     reply is an error with a reason (`shardkv.machine.reasons`), and nothing has changed."""
     if not command.checks and (versions := _put_all(txn, contents, command.steps)):
@@ -548,8 +549,8 @@ def transact(txn: WriteTxn, contents: Contents, command: Transact, now_ms: int) 
         holds = all(work.holds(check) for check in command.checks)
         steps = command.steps if holds else command.otherwise
         work.load(steps)
-        results = [work.do(step) for step in steps]
-    except _Impossible as refusal:
+        results = [work.run_step(step) for step in steps]
+    except _ImpossibleStep as refusal:
         return refusal.reply
     work.commit(steps)
     return [_OK, [holds, *results]]
@@ -562,20 +563,21 @@ APPLY: dict[type, Callable[..., list[Any]]] = {Put: put, Delete: delete, Transac
 # --- reading ---------------------------------------------------------------------------------------------------------
 
 
-class Due(Exception):
+class ExpiryDue(Exception):
     """The time of a key has come, but no entry has let it expire. A read may not return it. It may not call it missing
     either: an entry under way may renew it, and the next leader may begin a little earlier."""
 
 
 def _has_expired(expires_ms: int, time_ms: int, now_ms: int) -> bool:
-    """Return whether a key has expired by the record's `time_ms`. Raises `Due` if only by the shard's time `now_ms`."""
+    """Return whether a key has expired by the record's `time_ms`. Raises `ExpiryDue` if only by the shard's time `now_ms`."""
     if time_ms < expires_ms <= now_ms:
-        raise Due
+        raise ExpiryDue
     return 0 < expires_ms <= time_ms
 
 
 def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> StoredRow | None:
-    """Return a key's row, or None if it is missing or has expired by `time_ms`. Raises `Due` if it expires by `now_ms`."""
+    """Return a key's row, or None if it is missing or has expired by `time_ms`. Raises `ExpiryDue` if it expires by
+    `now_ms`."""
     payload = txn.get(ROWS, scope + key)
     if payload is None:
         return None

@@ -79,7 +79,7 @@ class Watch(NamedTuple):
         return key == self.prefix if self.exact else key.startswith(self.prefix)
 
 
-class Waiting(NamedTuple):
+class WaitingRequest(NamedTuple):
     """A request that waits for a change, until `until`. `again` is called when there is one, `end` when it has waited long
     enough or this peer does not lead any more. Both get a position up to which none of its keys has changed. `token` is the
     id of its sender's token."""
@@ -107,7 +107,7 @@ class Watchers:
 
     def __init__(self, group: ReplicatedStateMachine) -> None:
         self._group = group
-        self.waiting: dict[Watch, dict[int, Waiting]] = {}
+        self.waiting: dict[Watch, dict[int, WaitingRequest]] = {}
         """The requests for each watch, by number."""
         self._lengths: dict[int, Counter[int]] = {}
         """By shard: how many watches have a prefix of each length."""
@@ -117,7 +117,7 @@ class Watchers:
         """By shard that has watches: up to this number, each change has woken the requests that watch its key."""
         self._queue: list[tuple[float, int, Watch]] = []
         """A heap of all requests, by when they end. Some of them are answered already."""
-        self._woken: deque[tuple[Waiting, int]] = deque()
+        self._woken: deque[tuple[WaitingRequest, int]] = deque()
         self._number = 0
         self._counts: Counter[bytes] = Counter()
         """How many requests wait, by token."""
@@ -125,7 +125,7 @@ class Watchers:
         self._rung = trio.Event()
         self._sleep = trio.CancelScope()
 
-    def add(self, watch: Watch, request: Waiting, position: int) -> int:
+    def add(self, watch: Watch, request: WaitingRequest, position: int) -> int:
         """Let a request wait that has just read the shard at this position. Returns its number; 0 if there are too many."""
         if self._counts.total() + self._counts[request.token] >= WAITING_MAX:
             return 0
@@ -148,20 +148,20 @@ class Watchers:
             self._sleep.deadline = request.until
         return self._number
 
-    def remove(self, watch: Watch, number: int) -> Waiting | None:
+    def remove(self, watch: Watch, number: int) -> WaitingRequest | None:
         """Take a request out without calling it. None if it does not wait any more."""
         waiting = self.waiting.get(watch, {}).pop(number, None)
         if waiting is not None:
             self._counts[waiting.token] -= 1
             if not self.waiting[watch]:
-                self._take(watch)
+                self._pop_requests(watch)
         return waiting
 
     def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
         """Wake the requests that watch these keys, which changed in this order. `last` is the number of the last change."""
         told = self._told
         if shard in told and told[shard] < last - len(keys):  # a snapshot has brought the changes in between
-            self.look_again(shard)
+            self.wake_all(shard)
         for number, key in enumerate(keys, last - len(keys) + 1):
             if shard not in told:
                 return
@@ -172,7 +172,7 @@ class Watchers:
             if shard in told and told[shard] < number:
                 told[shard] = number
 
-    def look_again(self, shard: int) -> None:
+    def wake_all(self, shard: int) -> None:
         """Wake all requests of a shard, for example because it was frozen, installed or removed."""
         for watch in [watch for watch in self.waiting if watch.shard == shard]:
             self._wake(watch)
@@ -180,10 +180,10 @@ class Watchers:
     def _wake(self, watch: Watch) -> None:
         if watch in self.waiting:
             position = self._told[watch.shard]
-            self._woken.extend((request, position) for request in self._take(watch).values())
+            self._woken.extend((request, position) for request in self._pop_requests(watch).values())
             self._rung.set()
 
-    def _take(self, watch: Watch) -> dict[int, Waiting]:
+    def _pop_requests(self, watch: Watch) -> dict[int, WaitingRequest]:
         requests = self.waiting.pop(watch)
         self._watches[watch.shard] -= 1
         if not self._watches[watch.shard]:
@@ -200,7 +200,7 @@ class Watchers:
         """Answer the requests, for ever."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._answer_woken)
-            nursery.start_soon(self._end_late)
+            nursery.start_soon(self._end_overdue)
 
     async def _answer_woken(self) -> None:
         while True:
@@ -212,7 +212,7 @@ class Watchers:
                     request.again(position)
                 await trio.lowlevel.checkpoint()
 
-    async def _end_late(self) -> None:
+    async def _end_overdue(self) -> None:
         """End the requests that have waited long enough, and all of them when this peer does not lead any more."""
         while True:
             if not self._queue:
@@ -229,7 +229,7 @@ class Watchers:
                     waiting.end(position)
 
 
-class ChangesElsewhere:
+class BufferedNotifications:
     """A stand-in for the `Watchers` while another thread applies commands. It collects what they must be told."""
 
     waiting = True
@@ -241,10 +241,10 @@ class ChangesElsewhere:
         """See `Watchers.changed`."""
         self._told.append((shard, keys, last))
 
-    def look_again(self, shard: int) -> None:
+    def wake_all(self, shard: int) -> None:
         """Do nothing: a kvsrv has no shards that move."""
 
-    def tell(self, watchers: Watchers) -> None:
+    def deliver_to(self, watchers: Watchers) -> None:
         """Pass the collected changes to `watchers`."""
         for shard, keys, last in self._told:
             watchers.changed(shard, keys, last)

@@ -32,7 +32,7 @@ These answer requests:
     shard_views     shows a shard as of one moment, for a backup
     disk_views      runs `shardkv inspect` for callers that cannot read the peer's files
     admin           answers the calls about the peer itself
-    askers          tells the journal who has asked for a change
+    change_authors  tells the journal who has asked for a change
     status          defines what a peer says about itself
     followers       finds out which followers are cut off or behind
     metrics         answers monitors over HTTP

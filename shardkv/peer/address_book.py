@@ -29,7 +29,7 @@ from shardkv.store.directory import inheriting_owner
 from shardkv.wire.methods import checked_address
 
 FILE = "addresses"
-LOOK_S = 1.0
+POLL_S = 1.0
 """How often a peer looks whether it misses a member."""
 
 
@@ -103,7 +103,7 @@ class MemberWatch:
         self._wake = trio.Event()
         for peer in book.peers:
             self._dial(peer)
-        self._follow_members()
+        self._drop_removed_peers()
 
     def members(self) -> GroupMembers:
         """Return the committed members and their addresses, as this peer tells them to others."""
@@ -127,27 +127,27 @@ class MemberWatch:
         with suppress(CodecError):
             self._named[peer] = checked_address(address)
             if peer not in self._book.peers:
-                self._use(peer, address)  # at once: it may wait for a vote
+                self._use_address(peer, address)  # at once: it may wait for a vote
             elif address != self._book.peers[peer]:
                 self._wake.set()
 
     async def run(self) -> None:
         """Run until this peer finds that it was removed."""
         while True:
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(POLL_S):
                 await self._wake.wait()
             self._wake = trio.Event()
-            self._follow_members()
-            if await self._look():
+            self._drop_removed_peers()
+            if await self._locate_members():
                 return
 
-    def _follow_members(self) -> None:
+    def _drop_removed_peers(self) -> None:
         """Stop dialling removed peers."""
         for peer in self._book.peers:
             if self._state.committed_membership.has_removed(peer):
                 self._transport.forget(peer)
 
-    async def _look(self) -> bool:
+    async def _locate_members(self) -> bool:
         """Look for the members that this peer cannot reach. Return whether this peer was removed."""
         state = self._state
         # The log may name members whose address the book lacks, and the book keeps those of removed peers.
@@ -168,7 +168,7 @@ class MemberWatch:
         for answer in answers:
             missing |= answer.reached - self._book.peers.keys()  # members that are new to this peer
         for peer in sorted(missing):
-            await self._try(peer, self._candidate_addresses(peer, answers))
+            await self._try_addresses(peer, self._candidate_addresses(peer, answers))
         return False
 
     async def _ask_for_members(self, peers: Sequence[int]) -> list[GroupMembers]:
@@ -189,7 +189,7 @@ class MemberWatch:
         first = self._settings.ancestors  # the members by which this peer recognizes its group until it has a log
         return told.has_removed(state.me) and not any(is_stranger(state, first, *voter) for voter in told.voters)
 
-    async def _try(self, peer: int, addresses: Sequence[str]) -> None:
+    async def _try_addresses(self, peer: int, addresses: Sequence[str]) -> None:
         """Use the first of these addresses at which the peer answers, unless it does at the one in the book."""
         present = [self._book.peers[peer]] if peer in self._book.peers else []
         # Without a new address there is nothing to try. And a member that lags may have named a peer that is removed.
@@ -198,10 +198,10 @@ class MemberWatch:
         answers = await members_at(self._rpc, self._settings.gid, [*present, *addresses])
         for address in (*present, *addresses):
             if address in answers and answers[address].peer == peer:
-                self._use(peer, address)
+                self._use_address(peer, address)
                 return
 
-    def _use(self, peer: int, address: str) -> None:
+    def _use_address(self, peer: int, address: str) -> None:
         self._book.set_peer(peer, address)
         self._dial(peer)
 

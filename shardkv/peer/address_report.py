@@ -17,8 +17,8 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.members import ANSWER_S
 from shardkv.peer.replica import Replica
-from shardkv.peer.shard_check import compare_shards
-from shardkv.peer.standing import OwnPast, past_of
+from shardkv.peer.shard_check import check_shard_count
+from shardkv.peer.standing import StoredHistory, read_own_past
 from shardkv.places import peer_name
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
@@ -31,7 +31,7 @@ from shardkv.wire.replies import code_in, controllers_in, reason_in, reply_array
 REPORT_AGAIN_S = 10.0
 """If the controllers refuse this peer's address, how long to wait before it is sent again. A leader repeats its report
 this often: a removed peer that starts again reports its address, too."""
-LOOK_S = 1.0
+POLL_S = 1.0
 """How often a leader looks whether it has something new to report."""
 FOLLOW_S = 2.0
 """How often a peer asks where the controllers are, unless their leader confirms the addresses that it knows."""
@@ -51,18 +51,18 @@ class AddressReport:
         """Return "", since a bug in this service ends the peer. See `Service`."""
         return ""
 
-    def past(self, view: ReadTxn) -> OwnPast:
+    def past(self, view: ReadTxn) -> StoredHistory:
         """See `Service`."""
-        return past_of(view)
+        return read_own_past(view)
 
     async def run(self) -> None:
         """Run until the peer ends."""
         if self._replica.controllers():
             async with trio.open_nursery() as nursery:
-                for task in (self._report_itself, self._report_members, self._follow):
+                for task in (self._report_own_address, self._report_members, self._poll_controller_addresses):
                     nursery.start_soon(task, self._replica.to_controllers)
 
-    async def _report_itself(self, controllers: ControllerCaller) -> None:
+    async def _report_own_address(self, controllers: ControllerCaller) -> None:
         """Report this peer's address once, since it may have changed since the last start. (Names never change.) Raises
         `FormatMismatch` if the controllers have another number of shards."""
         settings = self._replica.settings
@@ -81,21 +81,21 @@ class AddressReport:
                 self._replica.trouble(f"the controllers do not take this peer's address yet: {reason_in(reply)}")
             await trio.sleep(pause_s)
             pause_s = min(2 * pause_s, REPORT_AGAIN_S)
-        await compare_shards(controllers, settings.shards)
+        await check_shard_count(controllers, settings.shards)
 
     async def _report_members(self, controllers: ControllerCaller) -> None:
         told, again_at = None, 0.0
         while True:
             while not self._replica.node.is_leader():
                 await self._replica.node.role_change()
-            await trio.sleep(LOOK_S)
-            report = self._members()
+            await trio.sleep(POLL_S)
+            report = self._member_report()
             if report is not None and (report != told or trio.current_time() >= again_at):
                 with suppress(Refused, Unavailable):
                     if code_in(await controllers.call(MEMBERS, report, deadline_s=REPORT_AGAIN_S)) is Code.OK:
                         told, again_at = report, trio.current_time() + REPORT_AGAIN_S
 
-    def _members(self) -> list[Any] | None:
+    def _member_report(self) -> list[Any] | None:
         """Return the arguments of MEMBERS, if this peer leads a group that has removed a member."""
         gid, found = self._replica.settings.gid, self._replica.members()
         if found is None or not self._replica.node.is_leader() or found.membership.level < features.MEMBER_CHANGES:
@@ -104,7 +104,7 @@ class AddressReport:
         names = {peer_name(gid, peer): found.addresses[peer] for peer in sorted(found.reached)}
         return [gid, names, sorted(members.peers), members.next_id] if len(members.peers) < members.next_id else None
 
-    async def _follow(self, controllers: ControllerCaller) -> None:
+    async def _poll_controller_addresses(self, controllers: ControllerCaller) -> None:
         """Keep asking where the controllers are.
 
         The peer's other calls keep `likely_leader` up to date. While the controllers are silent, the caller asks the other
@@ -120,4 +120,4 @@ class AddressReport:
                 reply = await replica.rpc.call(at, Method.PEER_INFO, [], gid=0, timeout_s=ANSWER_S)
                 told = controllers_in(reply_array(reply))
                 replica.book.set_controllers(told)
-                controllers.know(told)
+                controllers.add_addresses(told)

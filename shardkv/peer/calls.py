@@ -15,14 +15,14 @@ from typing import Any
 import trio
 
 from shardkv.errors import Refused
-from shardkv.failures import Log, contain
+from shardkv.failures import Log, log_or_reraise
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Caller, ReplicatedStateMachine
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code, bad_request, error, unknown_method
-from shardkv.wire.methods import Methods, Row
+from shardkv.wire.methods import Methods, MethodSpec
 
 
 class Gate:
@@ -37,11 +37,11 @@ class Gate:
         """See `RequestSink`. All requests of a batch are from the same caller."""
         role = requests[0].role
         if role < Role.PEER:
-            requests = [request for request in requests if self._lets_in(request, role)]
+            requests = [request for request in requests if self._authorize(request, role)]
         if requests:
             self._sink(requests)
 
-    def _lets_in(self, request: Request, role: Role) -> bool:
+    def _authorize(self, request: Request, role: Role) -> bool:
         needed = self._needs.get(request.method) or Role.ADMIN
         if role < needed:
             why = f"this call needs the role {needed.name.lower()}, and the token gives {role.name.lower()}"
@@ -54,7 +54,7 @@ class Call:
 
     __slots__ = ("_log", "_resting", "answered", "args", "method", "request", "row")
 
-    def __init__(self, request: Request, row: Row, args: list[Any], log: Log | None) -> None:
+    def __init__(self, request: Request, row: MethodSpec, args: list[Any], log: Log | None) -> None:
         self.request = request
         self.method = request.method
         self.row = row
@@ -109,7 +109,7 @@ class Call:
 
     def failure(self, problem: BaseException) -> list[Any]:
         """Log an error, and return the reply for it. Raises it if it must end the peer."""
-        why = contain(problem, f"method {self.method}", self._log)
+        why = log_or_reraise(problem, f"method {self.method}", self._log)
         return error(Code.REFUSED if self.row.only_reads else Code.MAYBE, why)
 
     def fail(self, problem: BaseException) -> None:
@@ -126,7 +126,7 @@ def refuse_unknown(request: Request | Call) -> None:
 
 class Checker:
     """A filter that gives `serve` the calls whose arguments are right, and refuses the others. For `log` see
-    `shardkv.failures.contain`."""
+    `shardkv.failures.log_or_reraise`."""
 
     def __init__(self, serve: Callable[[Call], None], methods: Methods, log: Log | None = None) -> None:
         self._serve = serve
@@ -154,5 +154,9 @@ class Checker:
     def _refusal(self, request: Request, problem: Exception) -> list[Any]:
         if isinstance(problem, CodecError):
             return bad_request(problem)
-        why = str(problem) if isinstance(problem, Refused) else contain(problem, f"method {request.method}", self._log)
+        why = (
+            str(problem)
+            if isinstance(problem, Refused)
+            else log_or_reraise(problem, f"method {request.method}", self._log)
+        )
         return error(Code.REFUSED, why)

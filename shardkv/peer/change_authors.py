@@ -19,12 +19,12 @@ from shardkv.raftlog.node import Node
 from shardkv.wire.protocol import Method
 
 
-def _groups(gids: list[int]) -> str:
+def _format_groups(gids: list[int]) -> str:
     noun = "groups" if len(gids) > 1 else "group"
     return f"{noun} {', '.join(map(str, gids)):.200}"
 
 
-def _cancellation(args: list[Any]) -> str:
+def _format_cancellation(args: list[Any]) -> str:
     change = f"change {args[0]}" if type(args[0]) is int else "a change"
     loss = " and accept a loss" if args[1] is True else ""
     return f"cancel {change}{loss}"
@@ -36,14 +36,14 @@ CHANGES: Mapping[int, Callable[[list[Any]], str]] = {
     Method.PEER_REPLACE: lambda args: f"replace the disk of peer {args[0]}",
     Method.PEER_TRANSFER: lambda args: f"hand over to peer {args[0]}",
     # These are the numbers of `shardkv.ctrler.api.Control`, which this layer may not import.
-    33: lambda args: f"begin with {_groups([gid for gid, _ in args[1]])}",
-    34: lambda args: f"let {_groups([gid for gid, _ in args[1]])} join",
-    35: lambda args: f"let {_groups(args[1])} leave",
+    33: lambda args: f"begin with {_format_groups([gid for gid, _ in args[1]])}",
+    34: lambda args: f"let {_format_groups([gid for gid, _ in args[1]])} join",
+    35: lambda args: f"let {_format_groups(args[1])} leave",
     36: lambda args: f"move shard {args[1]} to group {args[2]}",
-    40: _cancellation,
+    40: _format_cancellation,
     46: lambda args: f"raise the feature level to {args[1]}",
     55: lambda args: "rebuild the configuration",
-    58: lambda args: f"recover the shards of {_groups(args[1])}",
+    58: lambda args: f"recover the shards of {_format_groups(args[1])}",
 }
 """For each method that asks for a change, a function that puts the checked arguments of the request into words."""
 
@@ -88,7 +88,7 @@ class Askers:
         # Only a request over TCP has a sender's address.
         client = request._client if isinstance(request, TcpRequest) else None
         place = f" at {client.who.rpartition(':')[0]}" if client else ""
-        line = f"{ASKED}{self._name_of(request.token)}{place} to {CHANGES[call.method](request.args)}"
+        line = f"{ASKED}{self._caller_name(request.token)}{place} to {CHANGES[call.method](request.args)}"
 
         # The first two arguments tell a new request from a repeat with the same words. They have the id of a request to
         # the controllers, or the incarnation of a peer's new disk. A leader that is elected again records a repeat anew,
@@ -100,7 +100,7 @@ class Askers:
             self._seen_at[key] = now
             return
 
-        lines_left = self._allowance(request.token, now) - 1
+        lines_left = self._lines_allowed(request.token, now) - 1
         if lines_left < 0:
             return
         self._allowances[request.token] = lines_left, now
@@ -109,11 +109,11 @@ class Askers:
             line += "; this caller asks so often that its next requests may not be listed"
         self._node.note(line)
 
-    def _allowance(self, token: bytes, now: float) -> float:
+    def _lines_allowed(self, token: bytes, now: float) -> float:
         lines_left, since = self._allowances.get(token, (LINES_MAX, now))
         return min(lines_left + (now - since) / REFILL_S, LINES_MAX)
 
-    def _name_of(self, token: bytes) -> str:
+    def _caller_name(self, token: bytes) -> str:
         if self._authors is None:
             return "a caller without a token"
         if token in self._authors:

@@ -54,7 +54,7 @@ from shardkv.store.directory import inheriting_owner, sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
 from shardkv.store.lmdb_engine import LmdbEngine, open_engines
 from shardkv.store.map_size import map_size
-from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, shortage, shrinking_helps
+from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, format_shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
 
@@ -114,12 +114,12 @@ def open_disk(
         undo.callback(_close_unless_gone, directory, open_engines(directory))
         try:
             log = open_shrunk(directory / "log", LOG_TABLES, stamp, map_bytes=map_bytes)
-            state, initial = with_state(
+            state, initial = open_or_renew_state(
                 log,
                 directory,
                 damage,
-                partial(_opened, log, path, of_state, machine, time_ms, map_bytes, config_after, alone),
-                lambda: _renew(path, of_state, machine, map_bytes),
+                partial(_open_and_recover, log, path, of_state, machine, time_ms, map_bytes, config_after, alone),
+                lambda: _renew_state(path, of_state, machine, map_bytes),
             )
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
             why = "Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it"
@@ -159,7 +159,7 @@ def stored_fork(directory: Path) -> str:
     return f"before this start, {seen or 'it saw a fork'}"
 
 
-def with_state(
+def open_or_renew_state(
     log: Engine,
     directory: Path | None,
     damage: str,
@@ -175,18 +175,18 @@ def with_state(
             damage = str(error)
     if directory is not None and (forked := stored_fork(directory)):
         raise fork_error(forked, damage)
-    _check_refill(log, damage)
+    _check_state_rebuildable(log, damage)
     renew()
     state, initial = opened(damage)
     return state, replace(initial, repaired=(damage, *initial.repaired))
 
 
-def _renew(path: Path, stamp: Stamp, machine: StateMachine, map_bytes: int | None) -> None:
+def _renew_state(path: Path, stamp: Stamp, machine: StateMachine, map_bytes: int | None) -> None:
     _set_aside(path)
     LmdbEngine.create(path, state_tables(machine.tables), stamp, fill_state, map_size_bytes=map_bytes)
 
 
-def _opened(
+def _open_and_recover(
     log: LmdbEngine,
     path: Path,
     stamp: Stamp,
@@ -204,7 +204,7 @@ def _opened(
     try:
         return state, recover(log, state, time_ms, renewed, config_after, alone, save_cut)
     except _UNUSABLE_STATE:
-        state.close()  # `with_state` replaces it. After other errors, `open_disk` decides
+        state.close()  # `open_or_renew_state` replaces it. After other errors, `open_disk` decides
         raise
 
 
@@ -232,7 +232,7 @@ def _should_shrink(engine: LmdbEngine, disk_free_bytes: int) -> bool:
     return shrinking_helps(engine, disk_free_bytes, SHRINK_LOG_BYTES if engine.path.name == "log" else SHRINK_BYTES)
 
 
-def _check_refill(log: Engine, why: str) -> None:
+def _check_state_rebuildable(log: Engine, why: str) -> None:
     """Raise `CorruptLog` if an empty state could never be filled: the log is compacted and there is no other peer."""
     try:
         with log.read() as txn:
@@ -256,7 +256,7 @@ def _set_aside(path: Path) -> None:
 
 # --- while the peer runs ---------------------------------------------------------------------------------------------
 
-LOOK_S = 1.0
+POLL_S = 1.0
 """How often the disk is checked."""
 READER_CHECK_S = 30.0
 """How often LMDB's table of readers is cleaned of dead processes."""
@@ -268,7 +268,7 @@ STATE_STALL_S = 30.0
 hundred megabytes to a slow disk."""
 
 
-class Progress(Protocol):
+class CommitProgress(Protocol):
     """What shows a hanging commit. See `Writer`."""
 
     @property
@@ -283,7 +283,7 @@ class Progress(Protocol):
 async def watch_disk(
     directory: Path,
     engines: Sequence[LmdbEngine],
-    writers: Sequence[tuple[Progress, float]],
+    writers: Sequence[tuple[CommitProgress, float]],
     *,
     on_shortage: Callable[[str], Any],
     trouble: Callable[[str], Any],
@@ -306,17 +306,17 @@ async def watch_disk(
     * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
-    stall_detectors = [(writer, StallDetector(limit_s, LOOK_S)) for writer, limit_s in writers]
+    stall_detectors = [(writer, StallDetector(limit_s, POLL_S)) for writer, limit_s in writers]
     last_shortage = ""
     readers_checked_at = trio.current_time()
     while True:
         before_look()
         try:
-            spaces = [monitor.look() for monitor in monitors]
-            new_shortage = shortage(spaces, missing_bytes()) if spaces else ""  # a simulated peer has no files
+            spaces = [monitor.poll() for monitor in monitors]
+            new_shortage = format_shortage(spaces, missing_bytes()) if spaces else ""  # a simulated peer has no files
             for writer, detector in stall_detectors:
                 # The count of finished commits identifies the running one. If it stays too long, this raises `CommitStalled`.
-                detector.look(None if writer.busy_since is None else writer.finished)
+                detector.poll(None if writer.busy_since is None else writer.finished)
         except CommitStalled as error:
             fatal(error)
             return
@@ -327,7 +327,7 @@ async def watch_disk(
             on_free(min(min(space.map_free_bytes, space.disk_free_bytes) for space in spaces))
         if new_shortage != last_shortage:
             on_shortage(new_shortage)
-        if _without_figures(new_shortage) != _without_figures(last_shortage):  # or each look could log a line
+        if _shortage_headline(new_shortage) != _shortage_headline(last_shortage):  # or each look could log a line
             trouble(new_shortage or "there is space again: puts pass")
         last_shortage = new_shortage
         # Shrinking restarts the peer, which is only worth it while writes are refused.
@@ -338,14 +338,14 @@ async def watch_disk(
             readers_checked_at = trio.current_time()
             for engine in engines:
                 engine.check_readers()  # a killed reader keeps LMDB from reusing pages
-        await trio.sleep(LOOK_S)
+        await trio.sleep(POLL_S)
 
 
-def _without_figures(shortage_text: str) -> str:
+def _shortage_headline(shortage_text: str) -> str:
     return shortage_text.partition(":")[0]
 
 
 def _is_time_to_shrink(directory: Path, engines: Sequence[LmdbEngine]) -> bool:
     """Decide at random whether to shrink now, if that helps, so that the peers of a group do not restart together."""
-    is_its_turn = SystemRandom().random() < LOOK_S / SHRINK_WITHIN_S
+    is_its_turn = SystemRandom().random() < POLL_S / SHRINK_WITHIN_S
     return is_its_turn and any(_should_shrink(engine, disk_free(directory)) for engine in engines)

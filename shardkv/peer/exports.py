@@ -61,12 +61,12 @@ class ExportKeeper:
         """Run until cancelled. This ends the process that writes an export."""
         async for applied, go in self._asked:
             try:
-                await self._retain(applied)
+                await self._export_and_prune(applied)
             except (OSError, ValueError, KeyError, subprocess.CalledProcessError) as error:
-                self._trouble(f"no export was written before a compaction: {_reason(error)}")
+                self._trouble(f"no export was written before a compaction: {_failure_reason(error)}")
             go()
 
-    async def _retain(self, applied: int) -> None:
+    async def _export_and_prune(self, applied: int) -> None:
         folder = self._directory / FOLDER
         with inheriting_owner(folder):
             folder.mkdir(0o700, exist_ok=True)
@@ -74,13 +74,13 @@ class ExportKeeper:
             leftover.unlink()
         if max(kept_exports(self._directory), default=-1) < applied:
             made = folder / UNFINISHED
-            index = await self._make(made)
+            index = await self._write_export(made)
             made.rename(folder / f"export-{index:020}.skv")
             await trio.to_thread.run_sync(sync_directory, folder)
         for old in list(kept_exports(self._directory).values())[: -self._keep]:
             old.unlink()
 
-    async def _make(self, path: Path) -> int:
+    async def _write_export(self, path: Path) -> int:
         command = [*self._command, str(self._directory), str(path)]
         with trio.move_on_after(EXPORT_S) as limit:
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
@@ -89,6 +89,6 @@ class ExportKeeper:
         return int(json.loads(done.stdout)["applied"])
 
 
-def _reason(error: Exception) -> str:
+def _failure_reason(error: Exception) -> str:
     said = error.stdout + error.stderr if isinstance(error, subprocess.CalledProcessError) else b""
     return " ".join(said.decode("utf-8", "replace").split())[-300:] or str(error)

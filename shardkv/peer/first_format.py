@@ -46,7 +46,7 @@ def is_old_settings(keys: Container[str]) -> bool:
     return ("insecure" in keys or "retain_bases" in keys) and "keep_exports" not in keys
 
 
-def way_on(path: Path) -> str:
+def upgrade_advice(path: Path) -> str:
     """Advise how to upgrade a file or a peer's directory of the first release."""
     from shardkv.shell import command  # a call that succeeds need not load it
 
@@ -56,10 +56,11 @@ def way_on(path: Path) -> str:
     )
 
 
-def old_data_elsewhere(file: Path, name: str, directory: Path) -> str:
+def old_directory_advice(file: Path, name: str, directory: Path) -> str:
     """Advise a peer whose file is upgraded, but names a directory of the first release that is not beside it.
 
-    Return "" for any other peer. `way_on` would be wrong here: without the settings, the upgrade makes another cluster."""
+    Return "" for any other peer. `upgrade_advice` would be wrong here: without the settings, the upgrade makes another
+    cluster."""
     beside = file.absolute().parent / name
     if beside.resolve() == directory or not is_old_peer(directory):
         return ""
@@ -77,7 +78,7 @@ def refuse_old_peer(directory: Path) -> None:
     from shardkv.store.engine import FormatMismatch
 
     if is_old_peer(directory):
-        raise FormatMismatch(way_on(directory))
+        raise FormatMismatch(upgrade_advice(directory))
 
 
 def needs_migration(folder: Path) -> bool:

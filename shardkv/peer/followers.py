@@ -42,7 +42,7 @@ class FollowerWatch:
             while isinstance(role := self._node.core.state.role, Leader):
                 goal = (self._node.core.state.commit, self._node.clock())
                 self._goals = {
-                    peer: self._open_goal(peer, progress) or goal
+                    peer: self._pending_catch_up_goal(peer, progress) or goal
                     for peer, progress in role.progress.items()
                     if progress.match < goal[0]
                 }
@@ -66,7 +66,7 @@ class FollowerWatch:
             is_connected(peer) and progress.heard >= since for peer, progress in role.progress.items()
         )
 
-    def _open_goal(self, peer: int, progress: Progress) -> tuple[int, float] | None:
+    def _pending_catch_up_goal(self, peer: int, progress: Progress) -> tuple[int, float] | None:
         goal = self._goals.get(peer)
         return goal if goal is not None and progress.match < goal[0] else None
 
@@ -78,5 +78,5 @@ class FollowerWatch:
             return Problem.RECOVERING.value
         if peer in self._node.comparison.diverged:
             return Problem.DIVERGED.value
-        goal = self._open_goal(peer, progress)
+        goal = self._pending_catch_up_goal(peer, progress)
         return Problem.BEHIND.value if goal is not None and goal[1] < long_ago else None

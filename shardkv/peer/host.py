@@ -13,7 +13,7 @@ from typing import Protocol
 import trio
 
 from shardkv.errors import leaves
-from shardkv.failures import contain
+from shardkv.failures import log_or_reraise
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord
 from shardkv.peer.address_report import AddressReport
@@ -25,14 +25,14 @@ from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.metrics import MetricsServer
 from shardkv.peer.open_files import REDIS_CONNECTIONS, allow_files
-from shardkv.peer.ports import about_the_secret, access_of, authors_of, listen
+from shardkv.peer.ports import access_of, authors_of, listen, reword_token_refusal
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.rescue import rescue
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
-from shardkv.peer.standing import OwnPast, Standing, refuse_if_retired
+from shardkv.peer.standing import Standing, StoredHistory, refuse_if_retired
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
 from shardkv.raftlog.net.access import Access
@@ -42,7 +42,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.systems import need_linux
-from shardkv.wire.methods import METHODS, Methods, Way
+from shardkv.wire.methods import METHODS, Dispatch, Methods
 
 
 class Service(Protocol):
@@ -52,7 +52,7 @@ class Service(Protocol):
         """Take a call of the controllers."""
         ...
 
-    def past(self, view: ReadTxn) -> OwnPast:
+    def past(self, view: ReadTxn) -> StoredHistory:
         """Return what the peer's state says about epochs and shards."""
         ...
 
@@ -121,18 +121,20 @@ class _Host:
         self._askers = self._askers_of(replica)
         self._free_bytes: int | None = None
         self._had_lost_locks = False
-        self._admin = Admin(replica, lambda: self._port.status(), self._status, self._broken, self._views, stop, tasks)
+        self._admin = Admin(
+            replica, lambda: self._port.status(), self._status, self._service_failure, self._views, stop, tasks
+        )
         self._server = GroupServer(
             replica.node,
             replica.machine,
             replica.address_of,
-            self._not_for_the_group,
+            self._on_non_group_call,
             authors_of(settings),
             methods=methods,
             log=replica.failed,
         )
-        about_peer = {method: row for method, row in METHODS.items() if row.way is Way.PEER}
-        without_group = Checker(self._not_for_the_group, about_peer, replica.failed)
+        about_peer = {method: row for method, row in METHODS.items() if row.way is Dispatch.PEER}
+        without_group = Checker(self._on_non_group_call, about_peer, replica.failed)
         self._shards = None
         if isinstance(replica, RaftReplica) and settings.gid:
             self._shards = ShardViews(replica.node, self._server)
@@ -152,7 +154,7 @@ class _Host:
             limits=self._limits,
             level=replica.level.committed,
         )
-        self._port.on_bug = lambda problem: contain(problem, "a frame", replica.failed)
+        self._port.on_bug = lambda problem: log_or_reraise(problem, "a frame", replica.failed)
         replica.use_port(self._port)
 
     async def run(self) -> None:
@@ -162,7 +164,7 @@ class _Host:
             replica.machine.shard_count(txn)  # raises if the disk has another number
         if replica.controllers() and (self._access is not None or settings.gid):
             me = {settings.name: address_text(settings.peers[settings.peer])}
-            standing = Standing(replica.to_controllers, settings.gid, me, self._past, settings.directory)
+            standing = Standing(replica.to_controllers, settings.gid, me, self._read_own_past, settings.directory)
             self._tokens = TokenWatch(self._access or Access({}), standing, settings.directory, self._port.check_tokens)
             replica.store_tokens = self._tokens.store_again
             if settings.gid:  # a group that was given up must not open its port
@@ -170,7 +172,7 @@ class _Host:
             else:
                 tasks.start_soon(self._tokens.run, replica.call_trouble)
         if settings.metrics is not None:
-            monitors = MetricsServer(self._admin.brief_status, self._records, replica.failed, replica.lag)
+            monitors = MetricsServer(self._admin.brief_status, self._shard_records, replica.failed, replica.lag)
             await listen(tasks, "metrics", monitors.serve, settings.metrics)
         address = await listen(tasks, "listen", self._port.serve, settings.listen)
         if settings.redis is not None:
@@ -185,11 +187,11 @@ class _Host:
         tasks.start_soon(self._stop_when, replica.removed)
         await replica.run(tasks)
 
-    def _past(self) -> OwnPast:
+    def _read_own_past(self) -> StoredHistory:
         with self._replica.reading() as txn:
-            return OwnPast() if self._service is None else self._service.past(txn)
+            return StoredHistory() if self._service is None else self._service.past(txn)
 
-    def _broken(self) -> str:
+    def _service_failure(self) -> str:
         return "" if self._service is None else self._service.broken()
 
     def _status(self) -> HostStatus:
@@ -197,7 +199,7 @@ class _Host:
         if self._tokens is not None:
             status["controllers_unheard_s"] = round(self._tokens.unheard_s(), 3)
             if refusal := self._replica.to_controllers.refusal() or self._replica.denied_by_group():
-                status["refusal"] = about_the_secret(refusal)
+                status["refusal"] = reword_token_refusal(refusal)
         if self._free_bytes is not None:
             status["free_bytes"] = self._free_bytes
         if leftovers := self._replica.databases.leftovers():
@@ -210,18 +212,18 @@ class _Host:
             return None
         return Askers(replica.node, authors_of(replica.settings), lambda: self._tokens._grants if self._tokens else ())
 
-    def _not_for_the_group(self, call: Call) -> None:
+    def _on_non_group_call(self, call: Call) -> None:
         way = call.row.way
         if self._askers is not None:
             self._askers.record(call)
-        if way is Way.BACKUP and self._shards is not None:
+        if way is Dispatch.BACKUP and self._shards is not None:
             self._shards.on_request(call, self._tasks)
-        elif way in (Way.CONTROL, Way.CHANGE) and self._service is not None:
+        elif way in (Dispatch.CONTROL, Dispatch.CHANGE) and self._service is not None:
             self._service.on_request(call)
         elif not self._admin.on_request(call):
             refuse_unknown(call)
 
-    def _records(self, shards: slice) -> list[ShardRecord]:
+    def _shard_records(self, shards: slice) -> list[ShardRecord]:
         with self._replica.reading() as txn:
             return self._replica.machine.records(txn, shards)
 
@@ -252,12 +254,12 @@ class _Host:
             trouble=replica.trouble,
             fatal=replica.fatal,
             shrink=replica.ask_to_shrink,
-            before_look=self._before_look,
-            on_free=self._note_free,
+            before_look=self._before_disk_poll,
+            on_free=self._record_free_bytes,
             missing_bytes=lambda: sum(writer.missing_bytes() for writer, _ in replica.writers),
         )
 
-    def _before_look(self) -> None:
+    def _before_disk_poll(self) -> None:
         """End the replica if its files are gone. Otherwise free what space it can, so that this space raises no alarm."""
         replica = self._replica
         replica.gone = replica.gone or replica.databases.gone()
@@ -279,7 +281,7 @@ class _Host:
             replica.store_lists()
             replica.shrink.set()
 
-    def _note_free(self, free_bytes: int) -> None:
+    def _record_free_bytes(self, free_bytes: int) -> None:
         self._free_bytes = free_bytes
 
     async def _stop_when(self, stop: trio.Event) -> None:

@@ -39,7 +39,7 @@ class InitialCopy:
         # own first shard has set `_has_history`.
         if self._has_history and not self._running:
             return False
-        changed = {key: _record(key, payload) for key, payload in changes[SHARDS].writes.items()}
+        changed = {key: _decode_shard_record(key, payload) for key, payload in changes[SHARDS].writes.items()}
         staged_bytes = sum(record.size for record in changed.values() if record.state is State.STAGING)
         if not self._running:
             # A small copy is cheap to record. `_has_history` knows only the flushes since this start, so the stored
@@ -63,14 +63,14 @@ def _follows_a_pause(txn: ReadTxn, entries: Sequence[Entry]) -> bool:
 
 def _installs_a_shard(txn: ReadTxn, changed: dict[bytes, ShardRecord]) -> bool:
     return any(
-        record.state in _OWNED and _record(key, txn.get(SHARDS, key)).state not in _OWNED
+        record.state in _OWNED and _decode_shard_record(key, txn.get(SHARDS, key)).state not in _OWNED
         for key, record in changed.items()
     )
 
 
 def _owns_a_shard(txn: ReadTxn) -> bool:
-    return any(_record(key, payload).state in _OWNED for key, payload in txn.scan(SHARDS))
+    return any(_decode_shard_record(key, payload).state in _OWNED for key, payload in txn.scan(SHARDS))
 
 
-def _record(key: bytes, payload: bytes | None) -> ShardRecord:
+def _decode_shard_record(key: bytes, payload: bytes | None) -> ShardRecord:
     return NO_SHARD if payload is None else decode_record(int.from_bytes(key, "big"), payload)

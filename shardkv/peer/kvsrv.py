@@ -21,10 +21,10 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.watches import ChangesElsewhere, Watchers
+from shardkv.machine.watches import BufferedNotifications, Watchers
 from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog import features
-from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack, StoredTime
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, StoredTime, StoreThreshold
 from shardkv.raftlog.levels import check_offered
 from shardkv.raftlog.machine import (
     Alarm,
@@ -56,7 +56,7 @@ BATCH_MAX = 256
 """The most operations in one commit."""
 BATCH_BYTES = 4 << 20
 """A commit that has this many bytes of commands takes no more operations."""
-LOOK_S = 1.0
+POLL_S = 1.0
 """While keys wait to expire, the clocks are read this often: no timer notices a suspend, or that a clock was set."""
 
 Item = tuple[Operation, Callable[[OperationOutcome], Any]]
@@ -123,12 +123,12 @@ class KvServer:
         """See `ReplicatedStateMachine.time_ms`."""
         return self._clock.time_ms()
 
-    def _to_store(self, slack: Slack) -> StoredTime | None:
-        return self._clock.to_store(slack) if self._level >= features.STORED_CLOCK else None
+    def _time_to_store(self, slack: StoreThreshold) -> StoredTime | None:
+        return self._clock.take_time_to_store(slack) if self._level >= features.STORED_CLOCK else None
 
-    def _store_time(self, slack: Slack) -> None:
+    def _store_time(self, slack: StoreThreshold) -> None:
         """Store the time in a commit of its own, if a key depends on it and the stored one is not good enough."""
-        if self._alarm is not None and (stored := self._to_store(slack)) is not None:
+        if self._alarm is not None and (stored := self._time_to_store(slack)) is not None:
             self.writer.submit(partial(write_clock, stored=stored), lambda _: None, WRITE)
 
     def committed(self) -> int:
@@ -147,7 +147,7 @@ class KvServer:
         self.writer.submit(lambda txn: mark_level(txn, level), done, WRITE)
         await stored.wait()
 
-    async def follow_alarms(self) -> None:
+    async def run_alarms(self) -> None:
         """Do what the machine needs at certain times, for ever."""
         while True:
             if self._alarm is None:
@@ -156,7 +156,7 @@ class KvServer:
                 if not self._committing:
                     self._store_time(ALONE if self.no_space else ALONE_IF_AWAITED)
                 left_s = self._clock.clock_at(self._alarm.time_ms) - self._now()
-                with trio.move_on_after(min(max(left_s, 0.0002), LOOK_S)):
+                with trio.move_on_after(min(max(left_s, 0.0002), POLL_S)):
                     await self._alarm_set.wait()
             else:
                 answer, answers = trio.open_memory_channel[OperationOutcome](1)
@@ -184,9 +184,9 @@ class KvServer:
         else:
             self._queue.append((operation, done))
             self._queue_bytes += len(operation.command)
-            self._next()
+            self._commit_next_batch()
 
-    def _batch(self) -> list[Item]:
+    def _take_batch(self) -> list[Item]:
         """Take the operations of the next commit from the queue."""
         batch: list[Item] = []
         size = 0
@@ -196,15 +196,15 @@ class KvServer:
         self._queue_bytes -= size
         return batch
 
-    def _next(self) -> None:
+    def _commit_next_batch(self) -> None:
         if self._committing or not self._queue:
             return
         self._committing = True
-        batch = self._batch()
+        batch = self._take_batch()
         self._count += 1
         at = AppliedAt(LogId(0, self._count), self.time_ms(), self._level)  # without a log, it is only a counter
-        stored = self._to_store(WITH_A_COMMIT)
-        watchers, changes = self.machine.watchers, ChangesElsewhere()
+        stored = self._time_to_store(WITH_A_COMMIT)
+        watchers, changes = self.machine.watchers, BufferedNotifications()
         self.machine.watchers = changes  # the others belong to this thread
 
         def job(txn: WriteTxn) -> tuple[list[bytes], Alarm | None]:
@@ -218,7 +218,7 @@ class KvServer:
                 for _, done in batch:
                     done(NotTaken(Shortage.NO_SPACE))
                 self._after_commit()
-                self._next()
+                self._commit_next_batch()
                 return
             replies, alarm = found
             self._set_alarm(alarm)
@@ -226,9 +226,9 @@ class KvServer:
             for (_, done), reply in zip(batch, replies, strict=True):
                 done(Applied(reply, at.position))
             if isinstance(watchers, Watchers):
-                changes.tell(watchers)
+                changes.deliver_to(watchers)
             self._after_commit()
-            self._next()
+            self._commit_next_batch()
 
         self.writer.submit(job, committed, WRITE)
 

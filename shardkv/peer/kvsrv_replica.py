@@ -119,7 +119,7 @@ class KvsrvReplica(Replica):
     async def run(self, tasks: trio.Nursery) -> None:
         """See `Replica`."""
         self.on_event({"event": "leader", "term": 0, "leader": self.settings.peer})
-        await self.node.follow_alarms()
+        await self.node.run_alarms()
 
     async def stop(self) -> None:
         """See `Replica`."""

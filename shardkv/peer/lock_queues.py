@@ -21,11 +21,11 @@ from typing import Any
 import trio
 
 from shardkv.config import shard_of
-from shardkv.failures import Log, contain
+from shardkv.failures import Log, log_or_reraise
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine, wrong_group
 from shardkv.machine.shards import State, scope_of
-from shardkv.machine.watches import WAITING_MAX, Waiting, Watch, Watchers
+from shardkv.machine.watches import WAITING_MAX, WaitingRequest, Watch, Watchers
 from shardkv.peer.calls import Call
 from shardkv.raftlog.group_clock import DRIFT
 from shardkv.raftlog.machine import ReplicatedStateMachine
@@ -49,7 +49,7 @@ _FULL = error(Code.REFUSED, "too many requests wait at this peer")
 
 
 @dataclass(slots=True)
-class _Waiter:
+class _LockWaiter:
     value: bytes
     """What it will write into the key."""
     number: int
@@ -69,12 +69,12 @@ class _Waiter:
 
 
 @dataclass(slots=True)
-class _Queue:
+class _LockQueue:
     watch: Watch
     sweep_at: float
-    waiters: OrderedDict[bytes, _Waiter] = field(default_factory=OrderedDict)
+    waiters: OrderedDict[bytes, _LockWaiter] = field(default_factory=OrderedDict)
     arrivals: int = 0
-    offered: _Waiter | None = None
+    offered: _LockWaiter | None = None
     offered_at: float = 0.0
     offer_until: float = inf
     was_overtaken: bool = False
@@ -84,7 +84,7 @@ class _Queue:
     watching: int = 0
     """Its number at the `Watchers`, which wake it at a change of the key, at its next timeout, and at an election."""
 
-    def answer(self, waiter: _Waiter, now: float) -> None:
+    def answer(self, waiter: _LockWaiter, now: float) -> None:
         """Tell a waiter roughly how many are ahead of it, the holder included. 0 is the offer."""
         place = min(waiter.number - next(iter(self.waiters.values())).number + 1, len(self.waiters))
         waiter.reply([_OK, 0 if waiter is self.offered else place], now)
@@ -106,7 +106,7 @@ class LockQueues:
         self._watchers = watchers
         self._not_leader = not_leader
         self._log = log
-        self._queues: dict[bytes, _Queue] = {}
+        self._queues: dict[bytes, _LockQueue] = {}
         self._counts: Counter[bytes] = Counter()
         """How many waiters each token has."""
         self._finished: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
@@ -141,10 +141,10 @@ class LockQueues:
         now = trio.current_time()
         if (queue := self._queues.get(key)) is None:
             shard = shard_of(key, self._machine.shard_count(self._group.view))
-            queue = self._queues[key] = _Queue(Watch(shard, key, exact=True), now + SWEEP_S)
+            queue = self._queues[key] = _LockQueue(Watch(shard, key, exact=True), now + SWEEP_S)
         if (waiter := queue.waiters.get(value)) is None:
             queue.arrivals += 1
-            waiter = queue.waiters[value] = _Waiter(value, queue.arrivals, call.request.token)
+            waiter = queue.waiters[value] = _LockWaiter(value, queue.arrivals, call.request.token)
             self._counts[waiter.token] += 1
         queue.answer(waiter, now)  # its earlier request, if that is still open
         waiter.call, waiter.since, waiter.deadline = call, now, now + left_ms / 1000
@@ -155,7 +155,7 @@ class LockQueues:
             else:
                 queue.answer(waiter, now)
 
-    def _advance(self, queue: _Queue, _position: int = 0) -> None:
+    def _advance(self, queue: _LockQueue, _position: int = 0) -> None:
         """Do what the key and the time demand. If the queue cannot go on, all its waiters are told why."""
         key = queue.watch.prefix
         if self._queues.get(key) is not queue:
@@ -163,15 +163,15 @@ class LockQueues:
         self._watchers.remove(queue.watch, queue.watching)
         try:
             refusal = self._follow_key(queue) if self._group.is_leader() else self._not_leader(self._group.leader())
-        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-            refusal = error(Code.REFUSED, contain(problem, "the queue of a lock", self._log))
+        except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
+            refusal = error(Code.REFUSED, log_or_reraise(problem, "the queue of a lock", self._log))
         if refusal is not None:
             for waiter in list(queue.waiters.values()):
                 self._remove(queue, waiter, refusal)
         if not queue.waiters:
             del self._queues[key]
 
-    def _follow_key(self, queue: _Queue) -> list[Any] | None:
+    def _follow_key(self, queue: _LockQueue) -> list[Any] | None:
         shard, key, _ = queue.watch
         view, now = self._group.view, trio.current_time()
         record = self._machine.record(view, shard)
@@ -180,7 +180,7 @@ class LockQueues:
         time_ms = max(record.time_ms, self._group.time_ms() + record.ahead_ms)
         row = versioned.live_row(view, scope_of(shard, record), key, time_ms)
         if now >= queue.sweep_at:
-            self._sweep(queue, now)
+            self._expire_waiters(queue, now)
         if row is not None:
             queue.was_overtaken = True
             if row.value in queue.waiters:
@@ -196,11 +196,11 @@ class LockQueues:
         if not queue.waiters:
             return None
         again, token = partial(self._advance, queue), next(iter(queue.waiters.values())).token
-        waiting = Waiting(token, min(until, queue.sweep_at), again, again)
+        waiting = WaitingRequest(token, min(until, queue.sweep_at), again, again)
         queue.watching = self._watchers.add(queue.watch, waiting, record.changes)
         return None if queue.watching else _FULL
 
-    def _check_offer(self, queue: _Queue, now: float) -> None:
+    def _check_offer(self, queue: _LockQueue, now: float) -> None:
         if queue.offered is None:
             return
         if queue.was_overtaken and queue.offered.call is not None:
@@ -212,7 +212,7 @@ class LockQueues:
             for waiter in queue.waiters.values():
                 queue.answer(waiter, now)
 
-    def _offer(self, queue: _Queue, now: float) -> float:
+    def _offer(self, queue: _LockQueue, now: float) -> float:
         """Offer the free lock to the first waiter that is present. Return when the next waiter may try out of turn, or
         earlier."""
         if queue.offered is None:
@@ -233,7 +233,7 @@ class LockQueues:
                     until = min(until, half_way)
         return until
 
-    def _sweep(self, queue: _Queue, now: float) -> None:
+    def _expire_waiters(self, queue: _LockQueue, now: float) -> None:
         queue.sweep_at = now + SWEEP_S
         for waiter in list(queue.waiters.values()):
             if waiter.call is None:
@@ -249,7 +249,7 @@ class LockQueues:
         if (queue := self._queues.get(key)) is not None and value in queue.waiters:
             self._remove(queue, queue.waiters[value], [_OK, 0])
 
-    def _remove(self, queue: _Queue, waiter: _Waiter, reply: list[Any]) -> None:
+    def _remove(self, queue: _LockQueue, waiter: _LockWaiter, reply: list[Any]) -> None:
         """Remove a waiter, and answer its open request, if any, with `reply`."""
         del queue.waiters[waiter.value]
         self._counts[waiter.token] -= 1

@@ -98,7 +98,7 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
 
     It needs no leader, and returns None if no peer knows the members. In the result, `reached` has those that have
     answered, and `addresses` says where they did. A learner that has never run may have no address."""
-    answers = await _ask_all_named(rpc, gid, seeds)
+    answers = await _crawl_members(rpc, gid, seeds)
     # A new peer without a log answers too, but knows no members.
     with_log = [answer for answer in answers.values() if answer.membership.voters]
     if not with_log:
@@ -110,7 +110,7 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
     addresses: dict[int, str] = {}
     for answer in with_log:
         addresses.update(answer.addresses)
-    answered = _where_each_answered(answers)
+    answered = _answering_addresses(answers)
     addresses.update(answered)
 
     # Older answers may name peers that were removed since, and such a peer may still answer.
@@ -119,7 +119,7 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
     return GroupMembers(newest.peer, newest.commit, newest.membership, addresses, frozenset(answered.keys() & members))
 
 
-async def _ask_all_named(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict[str, GroupMembers]:
+async def _crawl_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict[str, GroupMembers]:
     """Ask the peers at `seeds`, then those that they name, and so on. Return the answers by address."""
     answers: dict[str, GroupMembers] = {}
     asked: set[str] = set()
@@ -132,7 +132,7 @@ async def _ask_all_named(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict
     return answers
 
 
-def _where_each_answered(answers: Mapping[str, GroupMembers]) -> dict[int, str]:
+def _answering_addresses(answers: Mapping[str, GroupMembers]) -> dict[int, str]:
     """Map each peer to an address at which it has answered. Of several, prefer the one that it calls its own."""
     # A peer answers twice if a seed is another name for its address, such as localhost, which others may not reach.
     addresses = {answer.peer: address for address, answer in answers.items()}
@@ -147,10 +147,10 @@ async def change_members(
 ) -> LogId:
     """Call PEER_ADD or PEER_REMOVE at the group's leader, until it is committed. Returns its position. Raises `Refused`,
     and `Unavailable` at the deadline; then the change may still happen."""
-    return (await _change(rpc, gid, addresses, method, args, deadline_s))[0]
+    return (await _request_change(rpc, gid, addresses, method, args, deadline_s))[0]
 
 
-async def _change(
+async def _request_change(
     rpc: RpcClient, gid: int, addresses: Sequence[str], method: Method, args: list[Any], deadline_s: float
 ) -> tuple[LogId, int | None]:
     """Do `change_members`, and also return the incarnation, if the reply has one."""
@@ -175,7 +175,7 @@ async def admit_disk(
     while True:
         try:
             args = [peer, known, settings.address_of(peer), disk]
-            at, incarnation = await _change(rpc, gid, seeds, Method.PEER_ADD, args, deadline_s)
+            at, incarnation = await _request_change(rpc, gid, seeds, Method.PEER_ADD, args, deadline_s)
             return replace(settings, incarnations={**settings.incarnations, peer: incarnation or known}), at
         except Refused:  # perhaps only because the settings are from before an earlier disk
             found = await find_members(rpc, gid, seeds)

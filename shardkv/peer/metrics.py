@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from shardkv.failures import Log, contain
+from shardkv.failures import Log, log_or_reraise
 from shardkv.machine.shards import ShardRecord
 from shardkv.peer.status import BriefStatus, Follower, Member, Problem, failures_survived
 
@@ -36,67 +36,72 @@ Family = tuple[str, str, str, list[Sample]]
 """The name, type, description and samples of a figure."""
 
 
-def _one(value: float) -> list[Sample]:
+def _sample(value: float) -> list[Sample]:
     """Return the samples of a figure without labels."""
     return [({}, value)]
 
 
-def _healthy(*, is_ok: bool) -> Family:
-    return "shardkv_healthy", "gauge", "1 if the peer can do its part.", _one(is_ok)
+def _health_family(*, is_ok: bool) -> Family:
+    return "shardkv_healthy", "gauge", "1 if the peer can do its part.", _sample(is_ok)
 
 
-def _families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iterator[Family]:
+def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iterator[Family]:
     port = status["port"]
     named = {"name": status["name"], "cluster": status["cluster"], "gid": status["gid"], "peer": status["peer"]}
     yield "shardkv_peer", "info", "Who this peer is.", [(named, 1)]
-    yield _healthy(is_ok=status["health"] == "ok")
-    yield "shardkv_leader", "gauge", "1 if it leads its group.", _one(status["role"] == "leader")
-    yield "shardkv_term", "gauge", "Its Raft term.", _one(status["term"])
-    yield "shardkv_commit_index", "gauge", "The last log entry known to be committed.", _one(status["commit"])
-    yield "shardkv_applied_index", "gauge", "The last log entry applied.", _one(status["applied"][1])
-    yield "shardkv_last_index", "gauge", "The last log entry.", _one(status["last"][1])
-    yield "shardkv_log_bytes", "gauge", "Size of the log.", _one(status["log_bytes"])
-    yield "shardkv_state_bytes", "gauge", "Size of the state on the disk.", _one(status["map_used_bytes"])
-    yield "shardkv_pending_bytes", "gauge", "Changes that are not in state/ yet.", _one(status["pending_bytes"])
-    yield "shardkv_no_space", "gauge", "1 if only deletes are accepted.", _one(status["no_space"])
-    yield "shardkv_snapshots", "counter", "Snapshots installed.", _one(status["snapshots"])
-    yield "shardkv_disk_commits", "counter", "Commits to the disk.", _one(status["commits"])
-    yield "shardkv_commit_seconds", "gauge", "How long the last commits took on average.", _one(status["commit_s"])
-    yield "shardkv_messages_sent", "counter", "Messages to other peers.", _one(status["messages_sent"])
+    yield _health_family(is_ok=status["health"] == "ok")
+    yield "shardkv_leader", "gauge", "1 if it leads its group.", _sample(status["role"] == "leader")
+    yield "shardkv_term", "gauge", "Its Raft term.", _sample(status["term"])
+    yield "shardkv_commit_index", "gauge", "The last log entry known to be committed.", _sample(status["commit"])
+    yield "shardkv_applied_index", "gauge", "The last log entry applied.", _sample(status["applied"][1])
+    yield "shardkv_last_index", "gauge", "The last log entry.", _sample(status["last"][1])
+    yield "shardkv_log_bytes", "gauge", "Size of the log.", _sample(status["log_bytes"])
+    yield "shardkv_state_bytes", "gauge", "Size of the state on the disk.", _sample(status["map_used_bytes"])
+    yield "shardkv_pending_bytes", "gauge", "Changes that are not in state/ yet.", _sample(status["pending_bytes"])
+    yield "shardkv_no_space", "gauge", "1 if only deletes are accepted.", _sample(status["no_space"])
+    yield "shardkv_snapshots", "counter", "Snapshots installed.", _sample(status["snapshots"])
+    yield "shardkv_disk_commits", "counter", "Commits to the disk.", _sample(status["commits"])
+    yield "shardkv_commit_seconds", "gauge", "How long the last commits took on average.", _sample(status["commit_s"])
+    yield "shardkv_messages_sent", "counter", "Messages to other peers.", _sample(status["messages_sent"])
     yield "shardkv_shards", "gauge", "Shards by state.", [({"state": key}, shards[key]) for key in sorted(shards)]
-    yield "shardkv_keys", "gauge", "Keys in its shards.", _one(keys)
-    yield "shardkv_connections", "gauge", "Open connections.", _one(port["connections"])
-    yield "shardkv_clients", "gauge", "Connected clients.", _one(port["clients"])
-    yield "shardkv_waiting_requests", "gauge", "Requests that are not answered yet.", _one(port["waiting"])
-    yield "shardkv_refused_connections", "counter", "Connections that were refused.", _one(port["refused"])
-    yield "shardkv_refusing_clients", "gauge", "1 while new clients are refused.", _one(int(bool(port.get("refusing"))))
+    yield "shardkv_keys", "gauge", "Keys in its shards.", _sample(keys)
+    yield "shardkv_connections", "gauge", "Open connections.", _sample(port["connections"])
+    yield "shardkv_clients", "gauge", "Connected clients.", _sample(port["clients"])
+    yield "shardkv_waiting_requests", "gauge", "Requests that are not answered yet.", _sample(port["waiting"])
+    yield "shardkv_refused_connections", "counter", "Connections that were refused.", _sample(port["refused"])
+    yield (
+        "shardkv_refusing_clients",
+        "gauge",
+        "1 while new clients are refused.",
+        _sample(int(bool(port.get("refusing")))),
+    )
     cut: list[Sample] = [({"why": why}, count) for why, count in sorted(port["cut"].items())]
     yield "shardkv_cut_connections", "counter", "Connections that ended because of a limit.", cut
-    yield "shardkv_requests", "counter", "Requests answered.", _one(port["answered"])
-    yield "shardkv_request_seconds", "counter", "Time that all of them took together.", _one(port["answered_s"])
+    yield "shardkv_requests", "counter", "Requests answered.", _sample(port["answered"])
+    yield "shardkv_request_seconds", "counter", "Time that all of them took together.", _sample(port["answered_s"])
     if port["certificate"] is not None:
         about = "When its certificate or its authority's expires, in unix time."
-        yield "shardkv_certificate_expiry_seconds", "gauge", about, _one(port["certificate"]["expires_s"])
+        yield "shardkv_certificate_expiry_seconds", "gauge", about, _sample(port["certificate"]["expires_s"])
     if "controllers_unheard_s" in status:
         about = "Time since the controllers last told it the tokens."
-        yield "shardkv_controllers_unheard_seconds", "gauge", about, _one(status["controllers_unheard_s"])
+        yield "shardkv_controllers_unheard_seconds", "gauge", about, _sample(status["controllers_unheard_s"])
     if "free_bytes" in status:
-        yield "shardkv_free_bytes", "gauge", "How much its databases can still grow.", _one(status["free_bytes"])
-    yield from _of_the_group(status)
+        yield "shardkv_free_bytes", "gauge", "How much its databases can still grow.", _sample(status["free_bytes"])
+    yield from _group_families(status)
 
 
-def _of_the_group(status: BriefStatus) -> Iterator[Family]:
+def _group_families(status: BriefStatus) -> Iterator[Family]:
     """Yield the figures about the peer's group."""
     alone = [[status["peer"], True, None]]  # a kvsrv lists no members
     members = [Member(*row) for row in status.get("members", alone)]
     voters = {member.peer for member in members if member.votes}
-    yield "shardkv_has_leader", "gauge", "1 if it leads, or hears a leader.", _one(status["leader"] is not None)
-    yield "shardkv_voters", "gauge", "Voters of its group.", _one(len(voters))
+    yield "shardkv_has_leader", "gauge", "1 if it leads, or hears a leader.", _sample(status["leader"] is not None)
+    yield "shardkv_voters", "gauge", "Voters of its group.", _sample(len(voters))
     if status["role"] == "leader":  # only a leader knows how the other members are
-        yield from _of_the_members(status, voters)
+        yield from _member_families(status, voters)
 
 
-def _of_the_members(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
+def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
     """Yield a leader's figures about each member, itself included."""
     leader = Follower(status["peer"], _own_problem(status), lag=0)
     followers = [Follower(*row) for row in status.get("followers", ())]  # a kvsrv lists none
@@ -104,7 +109,7 @@ def _of_the_members(status: BriefStatus, voters: set[int]) -> Iterator[Family]:
     working_voters = sum(member.peer in voters and member.problem is None for member in members)
     # Negative if the working voters are no majority any more.
     spare = failures_survived(len(voters), working_voters)
-    yield "shardkv_survives_failures", "gauge", "How many more voters of its group may fail.", _one(max(0, spare))
+    yield "shardkv_survives_failures", "gauge", "How many more voters of its group may fail.", _sample(max(0, spare))
     lags: list[Sample] = [({"member": member.peer}, member.lag) for member in members]
     yield "shardkv_member_lag_entries", "gauge", "Committed entries that a member lacks.", lags
     problems: list[Sample] = []
@@ -127,10 +132,10 @@ def _own_problem(status: BriefStatus) -> Problem | None:
 def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int, kind: str = OPEN_METRICS) -> str:
     """Format the status of a peer as `OPEN_METRICS` or `PROMETHEUS_TEXT`. `shards` has the number of its shards in each
     state. The samples are the same in both. The second names a family as its samples, and has no type info."""
-    return _text(_families(status, shards, keys), kind)
+    return _format_families(_metric_families(status, shards, keys), kind)
 
 
-def _text(families: Iterable[Family], kind: str) -> str:
+def _format_families(families: Iterable[Family], kind: str) -> str:
     lines = []
     for family, of_type, about, samples in families:
         name = family + {"counter": "_total", "info": "_info"}.get(of_type, "")
@@ -143,7 +148,7 @@ def _text(families: Iterable[Family], kind: str) -> str:
     return "\n".join([*lines, "# EOF\n" if kind == OPEN_METRICS else ""])
 
 
-def format_asked(head: bytes) -> str:
+def negotiate_format(head: bytes) -> str:
     """Choose the format that the header Accept of a request prefers. Programs that name neither expect OpenMetrics."""
     weights = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
     for line in head.decode("latin-1").lower().split("\r\n"):
@@ -155,7 +160,7 @@ def format_asked(head: bytes) -> str:
     return PROMETHEUS_TEXT if weights["text/plain"] > weights["application/openmetrics-text"] else OPEN_METRICS
 
 
-def reason_against(status: BriefStatus) -> str:
+def not_ready_reason(status: BriefStatus) -> str:
     """Say why the peer cannot do its work now. Empty if it can."""
     if status["health"] != "ok":
         return status["health"]
@@ -164,7 +169,7 @@ def reason_against(status: BriefStatus) -> str:
 
 class ProbeServer:
     """The HTTP server of a peer that has no figures. `reason` says why it is not ready. For `log` see
-    `shardkv.failures.contain`."""
+    `shardkv.failures.log_or_reraise`."""
 
     def __init__(self, reason: Callable[[], Awaitable[str]], log: Log | None = None) -> None:
         self._reason = reason
@@ -187,19 +192,19 @@ class ProbeServer:
                 del self._callers[oldest]
                 oldest.cancel()
             try:
-                head = await _head(stream)
-                if request := request_line(head):
-                    await stream.send_all(await self._reply(*request, format_asked(head)))
+                head = await _read_request_head(stream)
+                if request := parse_request_line(head):
+                    await stream.send_all(await self._reply(*request, negotiate_format(head)))
             except trio.BrokenResourceError:
                 pass
-            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-                contain(problem, "metrics", self._log)
+            except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
+                log_or_reraise(problem, "metrics", self._log)
             finally:
                 self._callers.pop(scope, None)
         await trio.aclose_forcefully(stream)
 
     async def _metrics(self, kind: str) -> str:
-        return _text([_healthy(is_ok=False)], kind)
+        return _format_families([_health_family(is_ok=False)], kind)
 
     async def _reply(self, method: str, path: str, asked: str) -> bytes:
         code, kind, text = "200 OK", TEXT, "ok\n"
@@ -228,7 +233,7 @@ class MetricsServer(ProbeServer):
         lag: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         async def reason() -> str:
-            return reason_against(status()) or ("" if lag is None else await lag())
+            return not_ready_reason(status()) or ("" if lag is None else await lag())
 
         super().__init__(reason, log)
         self._status = status
@@ -246,7 +251,7 @@ class MetricsServer(ProbeServer):
         return metrics_text(self._status(), shards, keys, kind)
 
 
-async def _head(stream: trio.SocketStream) -> bytes:
+async def _read_request_head(stream: trio.SocketStream) -> bytes:
     """Read the head of a request. Empty if it is too long, or cut off."""
     data = b""
     while b"\r\n\r\n" not in data:
@@ -257,7 +262,7 @@ async def _head(stream: trio.SocketStream) -> bytes:
     return data.partition(b"\r\n\r\n")[0]
 
 
-def request_line(data: bytes) -> tuple[str, str] | None:
+def parse_request_line(data: bytes) -> tuple[str, str] | None:
     """Return the method and the path in the head of a request. None if this is not HTTP/1."""
     match data.partition(b"\r\n")[0].decode("latin-1").split(" "):
         case [method, target, version] if version.startswith("HTTP/1."):

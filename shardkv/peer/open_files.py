@@ -21,7 +21,7 @@ REDIS_CONNECTIONS = 10_000
 """The most connections at the Redis port."""
 
 
-class Shares(NamedTuple):
+class PortFileLimits(NamedTuple):
     """What the ports of a peer may have."""
 
     limits: ServerLimits
@@ -31,7 +31,7 @@ class Shares(NamedTuple):
     """For the operator, if the limits were lowered; otherwise ""."""
 
 
-def allow_files(limits: ServerLimits, redis: int) -> Shares:
+def allow_files(limits: ServerLimits, redis: int) -> PortFileLimits:
     """Raise this process's limit for these connections, as far as the system allows, and share out what it has then."""
     wanted = limits.connections_max + redis + OWN_FILES + MORE_FILES
     files, hard = (
@@ -43,22 +43,22 @@ def allow_files(limits: ServerLimits, redis: int) -> Shares:
                 resource.RLIMIT_NOFILE, (min(wanted, hard), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
             )
             files = min(wanted, hard)
-    return share_files(files, limits, redis)
+    return divide_file_limit(files, limits, redis)
 
 
-def share_files(files: int, limits: ServerLimits, redis: int) -> Shares:
+def divide_file_limit(files: int, limits: ServerLimits, redis: int) -> PortFileLimits:
     """Divide `files` among the ports. The Redis port, which wants `redis` connections, gets what the peer's own port
     leaves, but at least a quarter."""
     room = max(files - OWN_FILES, files // 2)
     for_redis = min(redis, max(room - limits.connections_max, room // 4))
     connections = room - for_redis
     if connections >= limits.connections_max:
-        return Shares(limits, for_redis, "")
+        return PortFileLimits(limits, for_redis, "")
     for_peers = min(limits.connections_max - limits.clients_max, max(connections // 4, 16), connections // 2)
     clients = connections - for_peers
     of_token = min(limits.clients_of_token_max, clients - clients // 7)
     needed = limits.connections_max + min(redis, limits.connections_max // 3) + OWN_FILES
-    return Shares(
+    return PortFileLimits(
         replace(limits, connections_max=connections, clients_max=clients, clients_of_token_max=of_token),
         for_redis,
         f"it may open only {files} files, so it takes {clients} clients instead of {limits.clients_max}: "

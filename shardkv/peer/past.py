@@ -51,7 +51,7 @@ class PastKeeper:
         if isinstance(rsm.machine, GroupMachine) and not self.size_bytes:
             self._initial_copy = InitialCopy(self.budget // LARGE_COPY_SHARE)
         if self.budget:
-            rsm.record_flush, rsm.make_room = self._record, self.trim
+            rsm.record_flush, rsm.make_room = self._record_flush, self.trim
 
     @property
     def size_bytes(self) -> int:
@@ -59,7 +59,7 @@ class PastKeeper:
         segments = self._segments
         return 0 if segments is None else segments.size_bytes
 
-    def _room(self, needed_bytes: int = 0) -> tuple[Segments, int]:
+    def _files_and_budget(self, needed_bytes: int = 0) -> tuple[Segments, int]:
         """Return the files, and how large they may be now."""
         segments = self._segments = self._segments or Segments(self._files)
         return segments, min(self.budget, segments.size_bytes + self._files.free_bytes() - SPARE_BYTES - needed_bytes)
@@ -69,22 +69,22 @@ class PastKeeper:
         for a flush, which trims too."""
         if self._lock.acquire(blocking=False):
             try:
-                segments, room = self._room(needed_bytes)
+                segments, room = self._files_and_budget(needed_bytes)
                 segments.trim(room)
             except OSError as error:
                 self._segments, self.problem = None, str(error)
             finally:
                 self._lock.release()
 
-    def _record(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers, write: Callable[[], None]) -> None:
+    def _record_flush(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers, write: Callable[[], None]) -> None:
         """See `Rsm.record_flush`."""
         with self._lock:
-            self.problem = self._left_out(txn, entries, changes)
-            self.problem = self.problem or self._append(self._before(txn, entries, changes), begins=True)
+            self.problem = self._skip_reason(txn, entries, changes)
+            self.problem = self.problem or self._append(self._frames_before_flush(txn, entries, changes), begins=True)
             write()
-            self.problem = self.problem or self._append(self._after(txn), begins=False)
+            self.problem = self.problem or self._append(self._frames_after_flush(txn), begins=False)
 
-    def _left_out(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> str:
+    def _skip_reason(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> str:
         """Say why this flush is not to be recorded, or ""."""
         try:
             copying = self._initial_copy and self._initial_copy.continues_after(txn, entries, changes)
@@ -95,10 +95,10 @@ class PastKeeper:
     def _append(self, frames: Iterator[bytes], *, begins: bool) -> str:
         """Write frames of a piece; `begins` says that they are its first. Return why that has failed, or ""."""
         try:
-            segments, room = self._room()
+            segments, room = self._files_and_budget()
             if begins:
                 segments.rotate(room)
-            if all(segments.append(data, room) for data in _joined(frames)):
+            if all(segments.append(data, room) for data in _join_frames(frames)):
                 return ""
         except (OSError, StoreError) as error:
             self._segments = None
@@ -108,7 +108,7 @@ class PastKeeper:
             return str(error)
         return "the disk is short of space" if room < self.budget else "one flush was larger than past_bytes"
 
-    def _before(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> Iterator[bytes]:
+    def _frames_before_flush(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> Iterator[bytes]:
         yield frame(Kind.BEGIN, checkpoint(txn, self._tables))
         packed, size = [], 0
         for entry in entries:
@@ -122,13 +122,13 @@ class PastKeeper:
             unknown = sorted(filterfalse(layer.old.__contains__, layer.writes))
             yield from _old_rows(txn, table, unknown)
             keys = list(filter(layer.old.__contains__, layer.writes) if unknown else layer.writes)
-            yield from _known_rows(table, keys, list(map(layer.old.__getitem__, keys)))
+            yield from _cached_row_frames(table, keys, list(map(layer.old.__getitem__, keys)))
 
-    def _after(self, txn: ReadTxn) -> Iterator[bytes]:
+    def _frames_after_flush(self, txn: ReadTxn) -> Iterator[bytes]:
         yield frame(Kind.END, checkpoint(txn, self._tables))
 
 
-def _known_rows(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
+def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
     """Yield the frames of rows whose old payloads are in memory. That is the usual case, so it runs no Python code for each
     row."""
     size = sum(map(len, filter(None, payloads)))
@@ -164,7 +164,7 @@ def _read_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | Non
     return payloads
 
 
-def _joined(frames: Iterator[bytes]) -> Iterator[bytes]:
+def _join_frames(frames: Iterator[bytes]) -> Iterator[bytes]:
     """Join small frames, so that they share one system call."""
     some, size = [], 0
     for one in frames:

@@ -67,19 +67,19 @@ def frame(kind: Kind, value: Any) -> bytes:
     return _HEAD.pack(_VERSION, kind, len(payload), crc32(payload, kind)) + payload
 
 
-class Piece(NamedTuple):
-    """One flush. Its methods decode its frames, and raise `CodecError`."""
+class FlushRecord(NamedTuple):
+    """The piece of one flush. Its methods decode its frames, and raise `CodecError`."""
 
     before: Checkpoint
     after: Checkpoint
     frames: list[tuple[int, bytes]]
 
-    def _values(self, kind: Kind) -> Iterator[Any]:
+    def _decode_frames(self, kind: Kind) -> Iterator[Any]:
         return (loads_stored(payload) for its_kind, payload in self.frames if its_kind == kind)
 
     def entries(self) -> list[Entry]:
         """Return the entries after `before`, up to `after`."""
-        found = [unpack_entry(one) for some in self._values(Kind.ENTRIES) for one in array(some)]
+        found = [unpack_entry(one) for some in self._decode_frames(Kind.ENTRIES) for one in array(some)]
         first = self.before.at.index + 1
         if first + len(found) != self.after.at.index + 1 or any(one.index != n for n, one in enumerate(found, first)):
             raise CodecError(f"{FOLDER}/ lacks some of the entries {first}..{self.after.at.index}")
@@ -88,7 +88,7 @@ class Piece(NamedTuple):
     def rows(self) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
         """Yield, frame by frame, a table and some of its keys with their payloads at `before`. None means that the key did
         not exist."""
-        for value in self._values(Kind.ROWS):
+        for value in self._decode_frames(Kind.ROWS):
             table, keys, payloads = array(value, 3)
             types = {*map(type, array(keys))} | ({*map(type, array(payloads, len(keys)))} - {type(None)})
             if type(table) is not str or types - {bytes}:
@@ -96,11 +96,11 @@ class Piece(NamedTuple):
             yield table, list(zip(keys, payloads, strict=True))
 
 
-def pieces_before(files: Files, state: Checkpoint) -> Iterator[Piece]:
+def flushes_before(files: Files, state: Checkpoint) -> Iterator[FlushRecord]:
     """Yield the pieces that lead to this state without a gap, newest first. Raises `OSError`."""
     for number in reversed(files.sizes()):
         with suppress(FileNotFoundError):  # a running peer has deleted it
-            for piece in reversed(list(_pieces(files.read(number)))):
+            for piece in reversed(list(_parse_flushes(files.read(number)))):
                 if piece.after == state and piece.before.at <= state.at:
                     state = piece.before
                     yield piece
@@ -110,11 +110,11 @@ def corrupt_files(files: Files) -> Iterator[int]:
     """Yield the numbers of the files with a corrupt frame. Raises `OSError`."""
     for number in files.sizes():
         with suppress(FileNotFoundError):
-            if any(payload is None for _, payload in _frames(files.read(number))):
+            if any(payload is None for _, payload in _parse_frames(files.read(number))):
                 yield number
 
 
-def _frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
+def _parse_frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
     """Yield the kind and payload of each frame; None for a corrupt one. A last frame that is cut off is left out: its peer
     may be writing it, or was killed."""
     offset = 0
@@ -131,23 +131,23 @@ def _frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
             yield kind, None
 
 
-def _pieces(data: bytes) -> Iterator[Piece]:
+def _parse_flushes(data: bytes) -> Iterator[FlushRecord]:
     """Yield the undamaged pieces of one file."""
     frames: list[tuple[int, bytes]] = []
-    for kind, payload in _frames(data):
+    for kind, payload in _parse_frames(data):
         if payload is None:
             frames = []
         elif kind == Kind.BEGIN:
             frames = [(kind, payload)]
         elif kind == Kind.END and frames:
             with suppress(CodecError):
-                yield Piece(_checkpoint(frames[0][1]), _checkpoint(payload), frames[1:])
+                yield FlushRecord(_decode_checkpoint(frames[0][1]), _decode_checkpoint(payload), frames[1:])
             frames = []
         elif frames:
             frames.append((kind, payload))
 
 
-def _checkpoint(payload: bytes) -> Checkpoint:
+def _decode_checkpoint(payload: bytes) -> Checkpoint:
     at, time_ms, digest = array(loads_stored(payload), 3)
     if type(time_ms) is not int or not 0 <= time_ms < 1 << 63 or type(digest) is not bytes:
         raise CodecError("not a checkpoint")

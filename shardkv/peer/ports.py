@@ -25,7 +25,7 @@ async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitab
     return bound
 
 
-def about_the_secret(text: str) -> str:
+def reword_token_refusal(text: str) -> str:
     """Reword a refusal of one of the peer's own calls. The server advises a client, but a peer's token is its secret."""
     return text.replace(UNKNOWN_TOKEN, "the two peers have different cluster secrets (`secret`, or --secret-file)")
 

@@ -23,7 +23,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import read_stamp
 
 
-class Promises(NamedTuple):
+class LogProgress(NamedTuple):
     """How far a log/ has come. On one disk, none of this ever goes back."""
 
     boot: int
@@ -32,12 +32,12 @@ class Promises(NamedTuple):
     highest: LogId
 
     @classmethod
-    def read(cls, log: ReadTxn) -> Promises:
+    def read(cls, log: ReadTxn) -> LogProgress:
         """Read the promises of a log/. Raises `StoreError`."""
         hard = read_hard(log)
         return cls(read_boot(log), hard.term, hard.vote, hard.highest)
 
-    def include(self, other: Promises) -> bool:
+    def is_at_or_after(self, other: LogProgress) -> bool:
         """Return whether `other` can be this log/, as it is or as it once was."""
         keeps_vote = self.term > other.term or (self.term == other.term and other.vote in (None, self.vote))
         return keeps_vote and self.boot >= other.boot and self.highest >= other.highest
@@ -66,7 +66,7 @@ def find_disk(directory: Path) -> FoundDisk:
     elif not marked:
         doubt = "the copy was unpacked, moved or changed, or has no marker, so it may be stale"
     else:
-        doubt = _objection(directory, marked)
+        doubt = _put_back_refusal(directory, marked)
     if not doubt:
         return FoundDisk(in_place | marked, copy)
     cause = "its files were deleted, moved or replaced while the peer ran"
@@ -75,8 +75,8 @@ def find_disk(directory: Path) -> FoundDisk:
     if any(map(has_writer, in_place.values())):
         return FoundDisk(in_place, refusal=refusal)
     with suppress(StoreError, OSError):
-        present, saved = _promises(directory / "log"), _promises_of_copies(directory, copies)
-        if all(map(present.include, saved)):
+        present, saved = _read_progress(directory / "log"), _progress_of_copies(directory, copies)
+        if all(map(present.is_at_or_after, saved)):
             # If it equals a copy, it is not newer, and the general refusal stands.
             if present not in saved:
                 names = " and ".join(map(str, copies))
@@ -87,7 +87,7 @@ def find_disk(directory: Path) -> FoundDisk:
     return FoundDisk({}, refusal=refusal)
 
 
-def _objection(directory: Path, marked: Mapping[str, Path]) -> str:
+def _put_back_refusal(directory: Path, marked: Mapping[str, Path]) -> str:
     """Say why the marked databases may not replace those in the directory; "" if they may."""
     # A rival lies in the place of a marked database. One that an interrupted start has moved there already is no rival.
     rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
@@ -99,15 +99,15 @@ def _objection(directory: Path, marked: Mapping[str, Path]) -> str:
     with suppress(StoreError, OSError):
         if "state" in rivals and _owner(directory / "state") != _owner(marked["state"]):
             return "the state/ in its directory is of another disk than the copy"
-    return _objection_of_log(directory / "log", marked["log"]) if "log" in rivals else ""
+    return _log_replacement_refusal(directory / "log", marked["log"]) if "log" in rivals else ""
 
 
-def _objection_of_log(present: Path, rescued: Path) -> str:
+def _log_replacement_refusal(present: Path, rescued: Path) -> str:
     """Say why replacing the `present` log/ could make the peer forget a promise; "" if it cannot."""
     try:
         if _owner(present) != _owner(rescued):
             return "the log/ in its directory is of another disk than the copy"
-        if not _promises(rescued).include(_promises(present)):
+        if not _read_progress(rescued).is_at_or_after(_read_progress(present)):
             return "the log/ in its directory has a start, a vote or an entry that the copy lacks"
     except (StoreError, OSError) as error:
         return f"the log/ in its directory cannot be compared with the copy ({error})"
@@ -129,16 +129,16 @@ def _owner(database: Path) -> tuple[bytes, int, int, int]:
     return stamp.cluster, stamp.gid, stamp.peer, stamp.incarnation
 
 
-def _promises(log: Path) -> Promises:
+def _read_progress(log: Path) -> LogProgress:
     with closing(LmdbEngine.open_readonly(log, LOG_TABLES, lock=False)) as engine, engine.read() as txn:
-        return Promises.read(txn)
+        return LogProgress.read(txn)
 
 
-def _promises_of_copies(directory: Path, copies: Sequence[Path]) -> list[Promises]:
+def _progress_of_copies(directory: Path, copies: Sequence[Path]) -> list[LogProgress]:
     """Read the promises of each copy. Raises `StoreError` unless they can be compared with those of the directory's log/."""
     if any(_owner(copy / "log") != _owner(directory / "log") for copy in copies):
         raise StoreError("a copy is of another disk")
-    return [_promises(copy / "log") for copy in copies]
+    return [_read_progress(copy / "log") for copy in copies]
 
 
 def put_back(directory: Path) -> str:

@@ -30,7 +30,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
 from shardkv.raftlog import incarnations
 from shardkv.raftlog.codec import CodecError, array
-from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
+from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, scale_timeouts
 from shardkv.raftlog.integrity import ACCEPT_LOSS, Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.member_rules import is_stranger
@@ -100,7 +100,9 @@ def create_peer(
 
 def raft_config(settings: PeerSettings) -> RaftConfig:
     """Return the configuration of the peer's Raft core, scaled to the timeouts in its settings."""
-    return slowed(settings.config, settings.election_timeout_ms / ELECTION_MS, settings.heartbeat_ms / HEARTBEAT_MS)
+    return scale_timeouts(
+        settings.config, settings.election_timeout_ms / ELECTION_MS, settings.heartbeat_ms / HEARTBEAT_MS
+    )
 
 
 def health(node: Node, shortage: str = "") -> str:
@@ -347,7 +349,7 @@ class RaftReplica(Replica):
         try:
             refuse_if_outgrown(state, self._forming.disk_ids, peer)
         except DiskWasLost as lost:
-            self.fatal(self._with_way_out(lost))
+            self.fatal(self._with_advice(lost))
             return True
         return False
 
@@ -441,7 +443,7 @@ class RaftReplica(Replica):
             exports = ExportKeeper(settings.directory, settings.export_command, settings.keep_exports, self.trouble)
             self.node.maintenance.before_compaction = exports.before_compaction
             tasks.start_soon(exports.run)
-        for task in (self._transport.run, self._form, self._report_roles, self._scrub.run, self._followers.run):
+        for task in (self._transport.run, self._form_group, self._report_roles, self._scrub.run, self._followers.run):
             tasks.start_soon(task)
         tasks.start_soon(self._watch_members)
         tasks.start_soon(self._report_health)
@@ -465,14 +467,14 @@ class RaftReplica(Replica):
             )
         return answer
 
-    async def _form(self) -> None:
+    async def _form_group(self) -> None:
         """Let a new peer become a voter (`shardkv.raftlog.membership`)."""
         try:
             await self._forming.run()
         except DiskWasLost as lost:
-            raise self._with_way_out(lost) from None
+            raise self._with_advice(lost) from None
 
-    def _with_way_out(self, lost: DiskWasLost) -> DiskWasLost:
+    def _with_advice(self, lost: DiskWasLost) -> DiskWasLost:
         name = self.settings.name
         return DiskWasLost(
             f"{lost}: the old disk of {name} is lost, with its votes and acknowledged writes. The new one may not vote. "

@@ -32,7 +32,7 @@ from shardkv.peer.disk import PeerEngine, PeerWriter
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.output import wait_for_output
-from shardkv.peer.ports import about_the_secret
+from shardkv.peer.ports import reword_token_refusal
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.peer.tokens import FILE as TOKENS_FILE
@@ -43,7 +43,7 @@ from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import ReplicatedStateMachine
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_link import Troubles
+from shardkv.raftlog.net.tcp_link import ProblemRateLimiter
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.directory import sync_file
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
@@ -120,7 +120,7 @@ class Replica(ABC):
         replaces lost lock files."""
         self.store_tokens: Callable[[], None] = lambda: None
         """The function that writes the list of tokens again. The host sets it."""
-        self._failures = Troubles(self.trouble)
+        self._failures = ProblemRateLimiter(self.trouble)
         self._die = die
 
     def trouble(self, text: str) -> None:
@@ -129,7 +129,7 @@ class Replica(ABC):
 
     def call_trouble(self, text: str) -> None:
         """Report that something is wrong with the calls that this peer makes."""
-        self.trouble(about_the_secret(text))
+        self.trouble(reword_token_refusal(text))
 
     def failed(self, text: str, error: BaseException) -> None:
         """Report that a request has failed (`shardkv.failures.Log`), but not each time that it is sent again."""
@@ -167,14 +167,14 @@ class Replica(ABC):
         find out."""
         known = (*self.controllers(), *self.settings.controllers)  # new controllers may come to the old addresses
         caller = ControllerCaller(self.rpc, tuple(dict.fromkeys(known)), rng=SystemRandom())
-        caller.peers = self._others
+        caller.peers = self._fallback_peers
         return caller
 
     async def lag(self) -> str:
         """Say why this peer is not a voter that has caught up with its leader. Empty if it is."""
         return ""
 
-    def _others(self) -> list[tuple[int, str]]:
+    def _fallback_peers(self) -> list[tuple[int, str]]:
         """List the peers to ask where the controllers are, if they are silent."""
         found, settings = self.members(), self.settings
         if found is None or found.membership.level < features.MEMBER_CHANGES:

@@ -21,7 +21,7 @@ from shardkv.errors import leaves
 from shardkv.peer.disk import store_fork
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.replica import Event, Replica
-from shardkv.peer.rescue_marker import put_back_text
+from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.waiting import Waiting
 from shardkv.raftlog.net.address import CannotListen
@@ -90,7 +90,7 @@ async def _rescue(
         close()  # at once, because the copy was there a moment ago
         outcome = f"{settings.directory} is gone: No such file or directory"
         if folder is not None:
-            outcome = f"{cause}. {put_back_text(folder)}"
+            outcome = f"{cause}. {put_back_advice(folder)}"
         ports.cancel_scope.cancel()
     raise StoreError(outcome)
 

@@ -69,7 +69,7 @@ def marked_databases(copy: Path) -> dict[str, Path]:
     with suppress(OSError, ValueError):
         match _read_marker(copy.parent):
             case {"copy": copy.name, "folder": str(folder), "files": {"state": str()} as files}:
-                databases = {kind: _find(copy, kind, files[kind]) for kind in KINDS if kind in files}
+                databases = {kind: _find_marked_database(copy, kind, files[kind]) for kind in KINDS if kind in files}
                 # A peer of 0.9.0 ignores the marker, and may have run while the copy's folder was elsewhere. But taking a
                 # database out changes that folder too. Then this database shows that no peer has run.
                 is_half_back = any(path.parent != copy for path in databases.values())
@@ -106,7 +106,7 @@ def _read_marker(directory: Path) -> object:
     return json.loads(marker.read_bytes())
 
 
-def _find(copy: Path, kind: str, marked: object) -> Path:
+def _find_marked_database(copy: Path, kind: str, marked: object) -> Path:
     """Find a marked database, which an interrupted start may have moved already. Raises `FileNotFoundError`."""
     path = copy / kind if (copy / kind).exists() else copy.parent / kind
     was_opened = (path / OWNER_FILE).exists()
@@ -120,7 +120,7 @@ def is_marked(copy: Path) -> bool:
     return rescued_copies(copy.parent) == [copy] and bool(marked_databases(copy))
 
 
-def put_back_text(copy: Path) -> str:
+def put_back_advice(copy: Path) -> str:
     """Advise the operator of a peer that has saved its deleted files in the folder `copy`."""
     if is_marked(copy):
         return f"The peer has saved its data in {copy}. Start the peer: it puts that copy back, or says why it may not"

@@ -23,10 +23,10 @@ from shardkv.client.throttle import THROTTLED_BYTES
 from shardkv.failures import Log
 from shardkv.machine.expiry import ROWS_PER_EXPIRE
 from shardkv.machine.kv_machine import DUE, VersionedMachine
-from shardkv.machine.watches import Waiting, Watch, Watchers
+from shardkv.machine.watches import WaitingRequest, Watch, Watchers
 from shardkv.peer.calls import Call, Checker, refuse_unknown
 from shardkv.peer.lock_queues import LockQueues
-from shardkv.raftlog.authors import ANYBODY, own
+from shardkv.raftlog.authors import ANYBODY, leader_operation
 from shardkv.raftlog.machine import (
     Applied,
     NotLeader,
@@ -42,16 +42,16 @@ from shardkv.store.engine import ReadTxn
 from shardkv.store.failpoints import failpoint
 from shardkv.wire.codes import Code, error
 from shardkv.wire.limits import WATCH_S
-from shardkv.wire.methods import METHODS, Methods, Way
+from shardkv.wire.methods import METHODS, Dispatch, Methods
 from shardkv.wire.protocol import Expire, Method, encode_command
-from shardkv.wire.replies import code_in, quiet_position_in, reply_array
+from shardkv.wire.replies import code_in, idle_watch_position_in, reply_array
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 # Python 3.11 takes long to find the member of an enum.
 _GET, _WRITE, _MOVE, _READ_SHARD = Method.GET, Method.WRITE, Method.MOVE, Method.READ_SHARD
 _READ_LIVE = Method.READ_LIVE
-_READS, _READS_ANYWHERE, _WRITES, _WATCHES = Way.READ, Way.READ_ANYWHERE, Way.WRITE, Way.WATCH
+_READS, _READS_ANYWHERE, _WRITES, _WATCHES = Dispatch.READ, Dispatch.READ_ANYWHERE, Dispatch.WRITE, Dispatch.WATCH
 
 _OK, _WRONG_GROUP = int(Code.OK), int(Code.WRONG_GROUP)
 _ENCODED_WRONG_GROUP = bytes([_WRONG_GROUP])
@@ -60,14 +60,14 @@ _ENCODED_WRONG_GROUP = bytes([_WRONG_GROUP])
 BUSY_CALLS, BUSY_MS = 32, 500
 """A peer is busy with clients if it has served one to two times so many calls in this time: about 100 in a second."""
 
-_EXPIRE = own(encode_command(Expire()))
+_EXPIRE = leader_operation(encode_command(Expire()))
 
 
 class GroupServer:
     """The handler of the requests of one peer. `address_of` returns the address of a peer, for hints. `extra` takes the
     methods that are not for the group: the calls about the peer, and those of the controllers. `authors` has the word that
     the log gets instead of a token's id (`shardkv.raftlog.authors`); it is None if nobody proves a token. For `log` see
-    `shardkv.failures.contain`."""
+    `shardkv.failures.log_or_reraise`."""
 
     def __init__(
         self,
@@ -111,13 +111,13 @@ class GroupServer:
             self._served_ms = (-inf, -inf)
         return self.page_reply(reply)
 
-    def _is_page(self, operation: Operation) -> bool:
+    def _is_move_operation(self, operation: Operation) -> bool:
         """Return whether the operation belongs to a move, so that `page_reply` may extend its reply.
 
         The reply of a session ends with its tick, and that of a user's state machine may be any bytes."""
         return not operation.client and self.machine.moves_shards(operation.command)
 
-    def _count(self) -> None:
+    def _count_served(self) -> None:
         self._served += 1
         if not self._served % BUSY_CALLS:
             self._served_ms = self._served_ms[1], self.group.time_ms()
@@ -156,12 +156,12 @@ class GroupServer:
                 if found is DUE:
                     self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
                 elif type(found) is not list:
-                    call.reply(self._not_read(found))
+                    call.reply(self._failed_read_reply(found))
                 elif call.method == _READ_LIVE:
                     call.reply(self.page_reply(found))
                 elif not anywhere:
                     if found[0] != _WRONG_GROUP:
-                        self._count()
+                        self._count_served()
                     call.reply(found)
                 else:
                     call.reply(self._shard_page(call, found) if call.method == _READ_SHARD else found)
@@ -175,17 +175,17 @@ class GroupServer:
         """Let the keys expire whose time has come, then call `again`. All reads that wait share one entry."""
         self._after_expiry.append((call, again))
         if len(self._after_expiry) == 1:
-            self.group.submit(_EXPIRE, self._expired)
+            self.group.submit(_EXPIRE, self._on_expire_done)
 
-    def _expired(self, outcome: OperationOutcome) -> None:
+    def _on_expire_done(self, outcome: OperationOutcome) -> None:
         def refuse(call: Call) -> None:
-            call.reply(self._not_read(outcome) if isinstance(outcome, Unknown) else self.encode(outcome))
+            call.reply(self._failed_read_reply(outcome) if isinstance(outcome, Unknown) else self.encode(outcome))
 
         waiting, self._after_expiry = self._after_expiry, []
         for call, again in waiting:
             call.run(again if isinstance(outcome, Applied) else refuse, call)
 
-    def _pay_debt(self, term: int) -> None:
+    def _propose_owed_expires(self, term: int) -> None:
         """Propose the EXPIREs that the writes so far call for."""
 
         def done(outcome: OperationOutcome) -> None:
@@ -206,13 +206,13 @@ class GroupServer:
             if found is DUE:
                 self._expire_first(call, lambda _: self._watch(call, position, until, now_ms))
             elif type(found) is not list:
-                call.reply(self._not_read(found))
+                call.reply(self._failed_read_reply(found))
             elif code_in(found) is Code.WRONG_GROUP and args[3] != call.args[3]:
                 call.reply([int(Code.OK), args[3], []])  # the next group knows no earlier position
-            elif args[3] is None or (quiet := quiet_position_in(found)) is None:
+            elif args[3] is None or (quiet := idle_watch_position_in(found)) is None:
                 call.reply(found)
             else:
-                self._wait(call, quiet, until or trio.current_time() + WATCH_S)
+                self._wait_for_change(call, quiet, until or trio.current_time() + WATCH_S)
 
         call.read(
             self.group,
@@ -222,7 +222,7 @@ class GroupServer:
             caller=call.request,
         )
 
-    def _wait(self, call: Call, seen: int, end: float) -> None:
+    def _wait_for_change(self, call: Call, seen: int, end: float) -> None:
         """Let a WATCH wait until `end`. None of its keys has changed up to the position `seen`."""
         shard, prefix, exact, after = call.args
 
@@ -237,13 +237,13 @@ class GroupServer:
             else:
                 call.reply(self.not_leader(self.group.leader()))
 
-        waiting = Waiting(call.request.token, end, partial(call.run, again), partial(call.run, over))
+        waiting = WaitingRequest(call.request.token, end, partial(call.run, again), partial(call.run, over))
         if self.watchers.add(Watch(shard, prefix, exact), waiting, seen):
             call.rest(resting=True)
         else:
             call.reply(error(Code.LATER))
 
-    def _not_read(self, found: NotLeader | Unknown) -> list[Any]:
+    def _failed_read_reply(self, found: NotLeader | Unknown) -> list[Any]:
         """Return the reply if nothing was read: the client may ask any peer again."""
         return self.not_leader(found.leader if isinstance(found, NotLeader) else None)
 
@@ -260,13 +260,13 @@ class GroupServer:
                 # The debt counts the rows with a ttl for which no EXPIRE was proposed yet. Pay it before the reply, so
                 # that the writer's next request follows the EXPIREs in the log.
                 if self._debt.rows >= ROWS_PER_EXPIRE and isinstance(outcome, Applied):
-                    self._pay_debt(outcome.at.term)
+                    self._propose_owed_expires(outcome.at.term)
                 body = self.encode(outcome)
                 if call.method == _WRITE:
                     # Only an applied write has an encoded reply. One that met a frozen shard must not slow the move.
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
-                        self._count()
-                elif len(operation.command) >= THROTTLED_BYTES and self._is_page(operation):
+                        self._count_served()
+                elif len(operation.command) >= THROTTLED_BYTES and self._is_move_operation(operation):
                     # A large page of a move competes with this peer's clients. After a smaller one the sender never
                     # rests.
                     body = self.page_reply(body)

@@ -15,7 +15,7 @@ from shardkv.wire.codes import Code
 from shardkv.wire.replies import code_in, decode_reply
 
 
-async def compare_shards(controllers: ControllerCaller, shards: int) -> None:
+async def check_shard_count(controllers: ControllerCaller, shards: int) -> None:
     """Raise `FormatMismatch` if the controllers have another number. A new peer has none on its disk to compare with."""
     with suppress(Refused, CodecError):
         body = await controllers.call(QUERY, [None], deadline_s=None)

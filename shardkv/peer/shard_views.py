@@ -35,7 +35,7 @@ AGE_S = 7200.0
 """No view lasts longer. A backup may rest for half of it."""
 FLUSH_S = 8.0
 """How long a request waits for state/. Then its caller is told to ask again."""
-LOOK_S = 1.0
+POLL_S = 1.0
 VIEWS_MAX = 16
 
 
@@ -46,7 +46,7 @@ def rows_page(view: ReadTxn, scope: bytes, after: bytes, max_bytes: int) -> list
 
 
 @dataclass(slots=True)
-class _View:
+class _ShardView:
     """An open view of a shard. `index` is the last entry that `txn` has. All peers have the same rows there."""
 
     shard: int
@@ -65,12 +65,12 @@ class ShardViews:
         self._machine = server.machine
         self._not_leader = server.not_leader
         self._page_reply = server.page_reply
-        self._views: dict[bytes, _View] = {}
+        self._views: dict[bytes, _ShardView] = {}
 
     def on_request(self, call: Call, tasks: trio.Nursery) -> None:
         """Answer BACKUP_OPEN or BACKUP_PAGE, now or later."""
         if call.method == Method.BACKUP_PAGE:
-            self._page(call, *call.args)
+            self._serve_page(call, *call.args)
             return
         shard, ticket = call.args
         try:
@@ -81,17 +81,19 @@ class ShardViews:
     async def _open(self, call: Call, shard: int, ticket: bytes) -> None:
         refusal: list[Any] | None = error(Code.LATER)
         with trio.move_on_after(FLUSH_S):
-            refusal = await self._prepare(shard)
+            refusal = await self._wait_for_flush(shard)
         if refusal is not None:
             call.reply(refusal)
         elif (view := self._views.get(ticket)) is not None:  # the request came twice
-            call.reply(self._head(view) if view.shard == shard else error(Code.BAD_REQUEST, "the ticket is in use"))
+            call.reply(
+                self._open_reply(view) if view.shard == shard else error(Code.BAD_REQUEST, "the ticket is in use")
+            )
         elif len(self._views) >= VIEWS_MAX:
             call.reply(error(Code.LATER))
         else:
-            await self._show(call, shard, ticket)
+            await self._hold_view(call, shard, ticket)
 
-    async def _prepare(self, shard: int) -> list[Any] | None:
+    async def _wait_for_flush(self, shard: int) -> list[Any] | None:
         """Wait until state/ has all writes that were acknowledged so far. Returns the reply if there will be no view."""
         send, receive = trio.open_memory_channel[Any](1)
         self._node.when_readable(lambda view: self._machine.record(view, shard), send.send_nowait)
@@ -105,30 +107,30 @@ class ShardViews:
         with self._node.rsm.live.read() as txn:
             if self._machine.record(txn, shard) == found:  # with many shards, a flush for each would take long
                 return None
-        await self._node.maintenance.all_flushed()
+        await self._node.maintenance.wait_until_flushed()
         return None if self._node.is_leader() else self._not_leader(self._node.leader())
 
-    async def _show(self, call: Call, shard: int, ticket: bytes) -> None:
+    async def _hold_view(self, call: Call, shard: int, ticket: bytes) -> None:
         with self._node.rsm.live.read() as txn, trio.move_on_after(AGE_S) as scope:
             record = self._machine.record(txn, shard)
             if record.state is not State.SERVING:
                 call.reply(wrong_group(record))
                 return
-            view = _View(shard, record, read_applied(txn)[0].index, txn, trio.current_time(), scope)
+            view = _ShardView(shard, record, read_applied(txn)[0].index, txn, trio.current_time(), scope)
             self._views[ticket] = view
             try:
-                call.reply(self._head(view))
+                call.reply(self._open_reply(view))
                 while trio.current_time() < view.used_at + IDLE_S and not self._node.no_space:
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
             finally:
                 del self._views[ticket]
 
-    def _head(self, view: _View) -> list[Any]:
+    def _open_reply(self, view: _ShardView) -> list[Any]:
         record = view.record
         time_ms = max(record.time_ms, self._node.time_ms() + record.ahead_ms)
         return [int(Code.OK), view.index, record.rows, record.size, record.digest, record.changes, time_ms]
 
-    def _page(self, call: Call, ticket: bytes, index: int, after: bytes | None, max_bytes: int) -> None:
+    def _serve_page(self, call: Call, ticket: bytes, index: int, after: bytes | None, max_bytes: int) -> None:
         def read(_: ReadTxn) -> list[Any]:
             view = self._views.get(ticket)
             if view is None or view.index != index:

@@ -51,19 +51,19 @@ def refuse_if_retired(gid: int, directory: Path) -> None:
         raise Retired(gid)
 
 
-class OwnPast(NamedTuple):
+class StoredHistory(NamedTuple):
     """What a peer's state says: the highest epoch in it, and whether its group has had shards."""
 
     epoch: int = 0
     had_shards: bool = False
 
 
-def past_of(view: ReadTxn) -> OwnPast:
-    """Read the `OwnPast` of a peer of a shard group, from its state."""
-    return OwnPast(stored_epoch(view), stored_shards(view) is not None)
+def read_own_past(view: ReadTxn) -> StoredHistory:
+    """Read the `StoredHistory` of a peer of a shard group, from its state."""
+    return StoredHistory(stored_epoch(view), stored_shards(view) is not None)
 
 
-def _age_of(reply: list[Any]) -> tuple[int, int]:
+def _epoch_and_config_num(reply: list[Any]) -> tuple[int, int]:
     epoch, num, _, _ = decode_reply(reply, 4).fields
     return checked_int(epoch, 0, MAX_EPOCH, "an epoch"), checked_int(num, 0, MAX_NUM, "a number")
 
@@ -76,7 +76,7 @@ class Standing:
         controllers: ControllerCaller,
         gid: int,
         me: Mapping[str, str],
-        past: Callable[[], OwnPast],
+        past: Callable[[], StoredHistory],
         directory: Path | None,
     ) -> None:
         self._controllers = controllers
@@ -100,12 +100,12 @@ class Standing:
         `Retired`, `Unavailable`, `CodecError`, and `Refused` if the controllers are not believed. If `poll` finds no
         leader, this waits `deadline_s` for one."""
         args = [self._gid, self._me if self._past().had_shards else None]
-        body = await self._controllers.poll(STANDING, args, _age_of)
+        body = await self._controllers.poll(STANDING, args, _epoch_and_config_num)
         if body is None:  # no leader was found: `call` waits for one, or raises an error that says why
             body = await self._controllers.call(STANDING, args, deadline_s=deadline_s)
         reply = decode_reply(body, 4)
         if reply.code is Code.BAD_REQUEST:  # they run an earlier release, which has neither STANDING nor epochs
-            self._believe(0)  # raises after a rebuild: they can then only be the old controllers
+            self._check_epoch(0)  # raises after a rebuild: they can then only be the old controllers
             reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=deadline_s), 1)
             if reply.code is Code.OK:
                 take(reply.fields[0])
@@ -113,13 +113,13 @@ class Standing:
         if reply.code is not Code.OK:
             raise Refused(f"they answer {reply.code.name}")
 
-        epoch, num = _age_of(body)
+        epoch, num = _epoch_and_config_num(body)
         retired, tokens = reply.fields[2:]
         has_configuration = num > 0
         # Only a configuration can have given this group shards, so these controllers do not know the cluster's past.
         if not has_configuration and self._past().had_shards:
             raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
-        self._believe(epoch)
+        self._check_epoch(epoch)
         if retired is True:  # the field is unchecked, and no other value may end the peer for ever
             self._store(RETIRED_FILE, f"{Retired(self._gid)}\n")
             raise Retired(self._gid)
@@ -134,12 +134,12 @@ class Standing:
         if self.epoch:
             self._store(EPOCH_FILE, f"{self.epoch}\n")
 
-    def _believe(self, epoch: int) -> None:
+    def _check_epoch(self, epoch: int) -> None:
         # A rebuild may be known from controllers that were believed, from the group's log, or from any controller that
         # has answered a poll, even one that does not lead.
         if epoch < max(self.epoch, self._past().epoch, self._controllers.epoch):
             # An old leader answers every call, so the caller would never turn to another address by itself.
-            self._controllers.likely_leader = self._controllers.other_than(self._controllers.likely_leader)
+            self._controllers.likely_leader = self._controllers.peer_after(self._controllers.likely_leader)
             raise Refused(OLDER_CONTROLLERS)
 
     def _store(self, name: str, text: str) -> None:

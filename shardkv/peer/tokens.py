@@ -94,13 +94,13 @@ class TokenWatch:
         """Ask for the list again and again, for ever. `trouble` is told when it gets too old, and when it is new again. It
         has started when all controllers were asked once. Raises `Retired`."""
         with suppress(OSError, CodecError):  # without a list nobody but the operator and the peers gets in
-            self._take(checked_grants(loads_stored(self._file.read_bytes())))
-        why = await self._ask(0.0)
+            self._apply_grants(checked_grants(loads_stored(self._file.read_bytes())))
+        why = await self._fetch_grants(0.0)
         task_status.started()
         await trio.sleep(0.0 if why else ASK_S)
         told = False
         while True:
-            why = await self._ask(ASK_S)
+            why = await self._fetch_grants(ASK_S)
             if told and not why:
                 told = False
                 trouble("hears the controllers again: its tokens are up to date")
@@ -111,18 +111,18 @@ class TokenWatch:
                 )
             await trio.sleep(ASK_S)
 
-    async def _ask(self, deadline_s: float) -> str:
+    async def _fetch_grants(self, deadline_s: float) -> str:
         """Get the list. Returns why that has failed, or "". Raises `Retired`."""
         try:
             if self._standing.is_outdated:
-                self._take(())
-            await self._standing.ask(lambda tokens: self._take(checked_grants(tokens)), deadline_s)
+                self._apply_grants(())
+            await self._standing.ask(lambda tokens: self._apply_grants(checked_grants(tokens)), deadline_s)
         except (Unavailable, Refused, CodecError) as error:
             return str(error) or type(error).__name__
         self._heard = trio.current_time()
         return ""
 
-    def _take(self, grants: tuple[Grant, ...]) -> None:
+    def _apply_grants(self, grants: tuple[Grant, ...]) -> None:
         if grants == self._grants:
             return
         self._grants = grants

@@ -18,7 +18,7 @@ import trio
 
 from shardkv.client.router import STANDING
 from shardkv.peer.metrics import ProbeServer
-from shardkv.peer.ports import about_the_secret, access_of, listen
+from shardkv.peer.ports import access_of, listen, reword_token_refusal
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import Problem
@@ -58,7 +58,7 @@ class Waiting:
         The reason of an empty peer is prefixed with "its directory is empty", unless `is_empty` is False because files have
         appeared there. `awaits_replacement` sets the attribute of that name."""
         self.awaits_replacement = awaits_replacement
-        reason = about_the_secret(reason)
+        reason = reword_token_refusal(reason)
         if is_empty and not self._is_rescuing:
             reason = f"{EMPTY}: {reason}"
         if reason != self.reason:

@@ -58,7 +58,7 @@ def error_of(error: KvError) -> RedisError:
 # --- the table -------------------------------------------------------------------------------------------------------
 
 
-class Entry(NamedTuple):
+class CommandSpec(NamedTuple):
     """A command: what does it, how many arguments it takes, and the role that it needs."""
 
     do: Callable[..., Any]
@@ -69,7 +69,7 @@ class Entry(NamedTuple):
     def check(self, name: bytes, words: Sequence[bytes]) -> None:
         """Raise `RedisError` if the number of arguments is wrong."""
         if not self.least <= len(words) <= self.most:
-            raise wrong_number(name)
+            raise arity_error(name)
 
 
 ANY = 1 << 20
@@ -83,7 +83,7 @@ Results = Sequence[StepResult]
 class Action(NamedTuple):
     """What a command does. `answer` makes the reply from the results of the steps. If `read` is GET or TTL, all steps only
     read, and `GetStep`s need only what this call returns. `needs_ttl`: the reply says when a key expires. `loud`: the
-    library that sends it hides ordinary errors (`loudly`)."""
+    library that sends it hides ordinary errors (`as_connection_error`)."""
 
     steps: tuple[Step, ...]
     answer: Callable[[Results], Any]
@@ -92,7 +92,7 @@ class Action(NamedTuple):
     loud: bool = False
 
 
-class Queued(NamedTuple):
+class QueuedCommand(NamedTuple):
     """A command between MULTI and EXEC. If it is `on_keys`, `do` makes its action. Otherwise `do` gets the connection first,
     and returns the reply."""
 
@@ -101,7 +101,7 @@ class Queued(NamedTuple):
     on_keys: bool
 
 
-def loudly(reply: Any) -> Any:
+def as_connection_error(reply: Any) -> Any:
     """Make the reply of a `loud` action.
 
     After an ordinary error django-redis reads, adds and writes, and so loses counts. To redis-py, LOADING is a failed
@@ -114,14 +114,14 @@ def loudly(reply: Any) -> Any:
 # --- arguments and replies -------------------------------------------------------------------------------------------
 
 
-def integer(text: bytes) -> int:
+def parse_integer(text: bytes) -> int:
     """Parse an argument that is a number of 64 bits. Raises `RedisError`."""
     if re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", text) and -(1 << 63) <= (number := int(text)) < 1 << 63:
         return number
     raise RedisError(NOT_AN_INTEGER)
 
 
-def wrong_number(name: bytes) -> RedisError:
+def arity_error(name: bytes) -> RedisError:
     """Make the reply to a command with too many or too few arguments."""
     return RedisError(f"ERR wrong number of arguments for '{name.decode('latin-1').lower()}' command")
 
@@ -137,7 +137,7 @@ def size_of(words: Sequence[bytes]) -> int:
     return sum(map(len, words)) + WORD_BYTES * len(words)
 
 
-def joined(steps: Sequence[Step]) -> Put | Transact:
+def join_steps(steps: Sequence[Step]) -> Put | Transact:
     """Join some steps into one command."""
     if len(steps) == 1:
         step = steps[0]
@@ -148,14 +148,14 @@ def joined(steps: Sequence[Step]) -> Put | Transact:
     return Transact((), tuple(steps))
 
 
-def split(steps: Sequence[Step], result: int | TxnOutcome) -> Results:
-    """Split the result of a `joined` command into those of its steps."""
+def split_results(steps: Sequence[Step], result: int | TxnOutcome) -> Results:
+    """Split the result of a command from `join_steps` into those of its steps."""
     if isinstance(result, int) or (len(steps) == 1 and isinstance(steps[0], Transact)):
         return [result]
     return result.results
 
 
-def answers(actions: Sequence[Action], results: Results) -> list[Any]:
+def build_replies(actions: Sequence[Action], results: Results) -> list[Any]:
     """Make the actions' replies from the results of all steps in order."""
     left = iter(results)
     return [action.answer([next(left) for _ in action.steps]) for action in actions]

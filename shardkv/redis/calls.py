@@ -20,13 +20,13 @@ from shardkv.redis.actions import (
     ANY,
     REPLY_BYTES,
     SYNTAX,
-    Entry,
+    CommandSpec,
     RedisError,
-    integer,
+    parse_integer,
     size_of,
 )
 from shardkv.redis.databases import OTHERS, database_of, prefix_of
-from shardkv.redis.patterns import glob, matching
+from shardkv.redis.patterns import glob, matching_keys
 from shardkv.store.records import prefix_stop
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS, MAX_TTL_MS
 from shardkv.wire.protocol import Check, DeleteStep, ExpireStep, GetStep, Method, Transact
@@ -44,7 +44,7 @@ REFRESH_S = 1.0
 """How long DBSIZE waits for the newest configuration, if no group is known for some shard."""
 
 
-class _Search:
+class _KeySearch:
     """The keys of a database that match a pattern."""
 
     def __init__(self, pattern: bytes, database: int) -> None:
@@ -61,10 +61,10 @@ class _Search:
         skip = len(prefix_of(self._database))
         # Database 0 has no prefix, so its pages also have the keys of the others.
         keys = [row.key[skip:] for row in rows if database_of(row.key) == self._database]
-        return await matching(keys, self._matches, self._pattern_bytes), len(rows), after
+        return await matching_keys(keys, self._matches, self._pattern_bytes), len(rows), after
 
 
-async def _count(client: Client, shard: int, prefix: bytes) -> Counter[int]:
+async def _count_keys(client: Client, shard: int, prefix: bytes) -> Counter[int]:
     """Count a shard's keys with this prefix, by database."""
     counts = Counter[int]()
     start: bytes | None = prefix
@@ -78,7 +78,7 @@ def _scan_options(words: tuple[bytes, ...]) -> dict[bytes, bytes]:
     """Parse the names and values after SCAN's cursor, and add Redis' defaults. Raises `RedisError`."""
     options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
     for name, value in zip_longest(map(bytes.upper, words[::2]), words[1::2]):
-        if name not in options or value is None or (name == b"COUNT" and integer(value) < 1):
+        if name not in options or value is None or (name == b"COUNT" and parse_integer(value) < 1):
             raise RedisError(SYNTAX)
         options[name] = value
     return options
@@ -104,17 +104,17 @@ class KeyCalls:
         self._cursors: OrderedDict[int, tuple[int, bytes, int]] = OrderedDict()
         """Where each SCAN continues: in which shard, and from which key on. And the cursor before."""
         self._random = SystemRandom()
-        self.table: dict[bytes, Entry] = {
-            b"KEYS": Entry(self.keys, 1, 1, Role.READ),
-            b"SCAN": Entry(self.scan, 1, ANY, Role.READ),
-            b"DBSIZE": Entry(self.dbsize, 0, 0, Role.READ),
-            b"FLUSHDB": Entry(self.flush, 0, ANY, Role.WRITE),
-            b"FLUSHALL": Entry(lambda *args, database: self.flush(*args, database=None), 0, ANY, Role.WRITE),
+        self.table: dict[bytes, CommandSpec] = {
+            b"KEYS": CommandSpec(self.keys, 1, 1, Role.READ),
+            b"SCAN": CommandSpec(self.scan, 1, ANY, Role.READ),
+            b"DBSIZE": CommandSpec(self.dbsize, 0, 0, Role.READ),
+            b"FLUSHDB": CommandSpec(self.flush, 0, ANY, Role.WRITE),
+            b"FLUSHALL": CommandSpec(lambda *args, database: self.flush(*args, database=None), 0, ANY, Role.WRITE),
         }
 
     async def keys(self, client: Client, pattern: bytes, *, database: int = 0) -> list[bytes]:
         """Do KEYS: return all keys that match, in order."""
-        search = _Search(pattern, database)
+        search = _KeySearch(pattern, database)
         found: list[bytes] = []
         size = 0
         for shard in range(await client._shards()):  # `client.scan` would keep a page of each shard
@@ -134,9 +134,9 @@ class KeyCalls:
             raise RedisError("ERR invalid cursor")
         number = int(cursor or b"0")
         given = _scan_options(options)
-        search = _Search(given[b"MATCH"], database)
+        search = _KeySearch(given[b"MATCH"], database)
         rows_left = min(int(given[b"COUNT"]), SCAN_ROWS)  # COUNT limits the rows that are looked at, not the matches
-        shard, start = self._place(number)
+        shard, start = self._resolve_cursor(number)
         if given[b"TYPE"].lower() != b"string":  # there are no other types here
             return [b"0", []]
         shards = await client._shards()
@@ -150,10 +150,10 @@ class KeyCalls:
                 start = b""
             else:
                 start = after
-        next_cursor = self._cursor(shard, start, number) if shard < shards else 0
+        next_cursor = self._new_cursor(shard, start, number) if shard < shards else 0
         return [b"%d" % next_cursor, matches]
 
-    def _place(self, cursor: int) -> tuple[int, bytes]:
+    def _resolve_cursor(self, cursor: int) -> tuple[int, bytes]:
         if not cursor:
             return 0, b""
         if cursor not in self._cursors:
@@ -162,7 +162,7 @@ class KeyCalls:
         self._cursors.pop(before, None)  # a client repeats only its last call
         return shard, start
 
-    def _cursor(self, shard: int, start: bytes, before: int) -> int:
+    def _new_cursor(self, shard: int, start: bytes, before: int) -> int:
         """Draw a new cursor for a place. Each SCAN has its own numbers, so it cannot make another one's invalid."""
         # Never 0, which means that the scan has ended.
         number = self._random.getrandbits(CURSOR_BITS) | 1
@@ -185,7 +185,7 @@ class KeyCalls:
                 keys.update((one.shard, one.rows) for one in statuses if one.state == State.SERVING.name.lower())
         counts = Counter[int]()
         for shard in filter(keys.get, keys):  # a shard knows only how many keys all databases have together
-            counts += await _count(client, shard, prefix_of(database) or OTHERS)
+            counts += await _count_keys(client, shard, prefix_of(database) or OTHERS)
         return counts[database] if database else max(sum(keys.values()) - (counts.total() - counts[0]), 0)
 
     async def flush(self, client: Client, *how: bytes, database: int | None = 0) -> str:
@@ -220,7 +220,7 @@ class KeyCalls:
         row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
         if row is None or row.value != token or row.ttl_ms is None:
             return 0
-        ttl_ms = integer(ttl) + (0 if replace == b"1" else row.ttl_ms)
+        ttl_ms = parse_integer(ttl) + (0 if replace == b"1" else row.ttl_ms)
         if ttl_ms <= 0:
             return 1
         step = ExpireStep(key, min(ttl_ms, MAX_TTL_MS))

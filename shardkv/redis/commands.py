@@ -17,12 +17,12 @@ from shardkv.redis.actions import (
     SYNTAX,
     TOO_MANY_STEPS,
     Action,
-    Entry,
+    CommandSpec,
     RedisError,
     Results,
     Unsupported,
-    integer,
-    wrong_number,
+    arity_error,
+    parse_integer,
 )
 from shardkv.wire.limits import CLOCK_GAP_MS, MAX_STEPS, MAX_TTL_MS
 from shardkv.wire.protocol import (
@@ -47,89 +47,97 @@ from shardkv.wire.protocol import (
 from shardkv.wire.replies import KeyRead, as_number, as_outcome, as_read
 
 
-class _Clock(NamedTuple):
+class _ExpiryClock(NamedTuple):
     """The time of day in ms, and the level of this peer's group."""
 
     wall_ms: Callable[[], int]
     level: Callable[[], int]
 
     @property
-    def exact(self) -> bool:
+    def supports_absolute_times(self) -> bool:
         """Whether groups can compare the times of keys, and take and tell them as times of day."""
         return self.level() >= features.EXPIRY_STEPS
 
 
-def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: LEVEL) -> dict[bytes, Entry]:
+def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: LEVEL) -> dict[bytes, CommandSpec]:
     """Return the commands that become an `Action`.
 
     `wall_ms` is the time of day: some say when a key expires, not how soon. `level` is that of this peer's group."""
     read, write = Role.READ, Role.WRITE
-    clock = _Clock(wall_ms, level)
+    clock = _ExpiryClock(wall_ms, level)
     return {
-        b"GET": Entry(_get, 1, 1, read),
-        b"MGET": Entry(_mget, 1, ANY, read),
-        b"GETRANGE": Entry(_getrange, 3, 3, read),
-        b"SUBSTR": Entry(_getrange, 3, 3, read),
-        b"STRLEN": Entry(_strlen, 1, 1, read),
-        b"EXISTS": Entry(_exists, 1, ANY, read),
-        b"TOUCH": Entry(_exists, 1, ANY, read),
-        b"TYPE": Entry(lambda key: _about(key, lambda found: "none" if found is None else "string"), 1, 1, read),
-        b"TTL": Entry(lambda key: _left(key, _seconds), 1, 1, read),
-        b"PTTL": Entry(lambda key: _left(key, int), 1, 1, read),
-        b"EXPIRETIME": Entry(lambda key: _expiry(clock, key, _seconds), 1, 1, read),
-        b"PEXPIRETIME": Entry(lambda key: _expiry(clock, key, int), 1, 1, read),
-        b"SET": Entry(partial(_set, clock, "set"), 2, ANY, write),
-        b"SETNX": Entry(lambda key, value: _if_missing([(key, value)]), 2, 2, write),
-        b"SETEX": Entry(lambda key, ttl, value: _set(clock, "setex", key, value, b"EX", ttl), 3, 3, write),
-        b"PSETEX": Entry(lambda key, ttl, value: _set(clock, "psetex", key, value, b"PX", ttl), 3, 3, write),
-        b"MSET": Entry(lambda *words: Action((Transact((), _sets(_pairs(b"MSET", words))),), _ok), 2, ANY, write),
-        b"MSETNX": Entry(lambda *words: _if_missing(_pairs(b"MSETNX", words)), 2, ANY, write),
-        b"GETSET": Entry(lambda key, value: Action((GetStep(key), SetStep(key, value)), _value), 2, 2, write),
-        b"GETDEL": Entry(lambda key: Action((GetStep(key), DeleteStep(key)), _value), 1, 1, write),
-        b"GETEX": Entry(partial(_getex, clock), 1, ANY, write),
-        b"APPEND": Entry(lambda key, value: Action((AppendStep(key, value),), _first), 2, 2, write),
-        b"INCR": Entry(lambda key: Action((AddStep(key, 1),), _first), 1, 1, write),
-        b"DECR": Entry(lambda key: Action((AddStep(key, -1),), _first), 1, 1, write),
-        b"INCRBY": Entry(lambda key, amount: Action((AddStep(key, integer(amount)),), _first), 2, 2, write),
-        b"DECRBY": Entry(_decrby, 2, 2, write),
-        b"DEL": Entry(_delete, 1, ANY, write),
-        b"UNLINK": Entry(_delete, 1, ANY, write),
-        b"DELEX": Entry(_delex, 1, 3, write),
-        b"EXPIRE": Entry(partial(_expire, clock, "expire", b"EX"), 2, ANY, write),
-        b"PEXPIRE": Entry(partial(_expire, clock, "pexpire", b"PX"), 2, ANY, write),
-        b"EXPIREAT": Entry(partial(_expire, clock, "expireat", b"EXAT"), 2, ANY, write),
-        b"PEXPIREAT": Entry(partial(_expire, clock, "pexpireat", b"PXAT"), 2, ANY, write),
-        b"PERSIST": Entry(_persist, 1, 1, write),
+        b"GET": CommandSpec(_get, 1, 1, read),
+        b"MGET": CommandSpec(_mget, 1, ANY, read),
+        b"GETRANGE": CommandSpec(_getrange, 3, 3, read),
+        b"SUBSTR": CommandSpec(_getrange, 3, 3, read),
+        b"STRLEN": CommandSpec(_strlen, 1, 1, read),
+        b"EXISTS": CommandSpec(_exists, 1, ANY, read),
+        b"TOUCH": CommandSpec(_exists, 1, ANY, read),
+        b"TYPE": CommandSpec(
+            lambda key: _key_info_action(key, lambda found: "none" if found is None else "string"), 1, 1, read
+        ),
+        b"TTL": CommandSpec(lambda key: _ttl_action(key, _round_to_seconds), 1, 1, read),
+        b"PTTL": CommandSpec(lambda key: _ttl_action(key, int), 1, 1, read),
+        b"EXPIRETIME": CommandSpec(lambda key: _expiretime_action(clock, key, _round_to_seconds), 1, 1, read),
+        b"PEXPIRETIME": CommandSpec(lambda key: _expiretime_action(clock, key, int), 1, 1, read),
+        b"SET": CommandSpec(partial(_set, clock, "set"), 2, ANY, write),
+        b"SETNX": CommandSpec(lambda key, value: _set_all_if_missing([(key, value)]), 2, 2, write),
+        b"SETEX": CommandSpec(lambda key, ttl, value: _set(clock, "setex", key, value, b"EX", ttl), 3, 3, write),
+        b"PSETEX": CommandSpec(lambda key, ttl, value: _set(clock, "psetex", key, value, b"PX", ttl), 3, 3, write),
+        b"MSET": CommandSpec(
+            lambda *words: Action((Transact((), _set_steps(_key_value_pairs(b"MSET", words))),), _ok), 2, ANY, write
+        ),
+        b"MSETNX": CommandSpec(lambda *words: _set_all_if_missing(_key_value_pairs(b"MSETNX", words)), 2, ANY, write),
+        b"GETSET": CommandSpec(
+            lambda key, value: Action((GetStep(key), SetStep(key, value)), _first_value), 2, 2, write
+        ),
+        b"GETDEL": CommandSpec(lambda key: Action((GetStep(key), DeleteStep(key)), _first_value), 1, 1, write),
+        b"GETEX": CommandSpec(partial(_getex, clock), 1, ANY, write),
+        b"APPEND": CommandSpec(lambda key, value: Action((AppendStep(key, value),), _first_number), 2, 2, write),
+        b"INCR": CommandSpec(lambda key: Action((AddStep(key, 1),), _first_number), 1, 1, write),
+        b"DECR": CommandSpec(lambda key: Action((AddStep(key, -1),), _first_number), 1, 1, write),
+        b"INCRBY": CommandSpec(
+            lambda key, amount: Action((AddStep(key, parse_integer(amount)),), _first_number), 2, 2, write
+        ),
+        b"DECRBY": CommandSpec(_decrby, 2, 2, write),
+        b"DEL": CommandSpec(_delete, 1, ANY, write),
+        b"UNLINK": CommandSpec(_delete, 1, ANY, write),
+        b"DELEX": CommandSpec(_delex, 1, 3, write),
+        b"EXPIRE": CommandSpec(partial(_expire, clock, "expire", b"EX"), 2, ANY, write),
+        b"PEXPIRE": CommandSpec(partial(_expire, clock, "pexpire", b"PX"), 2, ANY, write),
+        b"EXPIREAT": CommandSpec(partial(_expire, clock, "expireat", b"EXAT"), 2, ANY, write),
+        b"PEXPIREAT": CommandSpec(partial(_expire, clock, "pexpireat", b"PXAT"), 2, ANY, write),
+        b"PERSIST": CommandSpec(_persist, 1, 1, write),
     }
 
 
 # --- arguments and replies -------------------------------------------------------------------------------------------
 
 
-def _pairs(name: bytes, words: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
+def _key_value_pairs(name: bytes, words: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
     if len(words) % 2:
-        raise wrong_number(name)
+        raise arity_error(name)
     if len(words) > 2 * MAX_STEPS:
         raise Unsupported(TOO_MANY_STEPS)
     return list(zip(words[::2], words[1::2], strict=True))
 
 
-def _value(found: Results) -> bytes | None:
+def _first_value(found: Results) -> bytes | None:
     """Return the value that the first step has read."""
     row = as_read(found[0])
     return None if row is None else row.value
 
 
-def _first(found: Results) -> int:
+def _first_number(found: Results) -> int:
     return as_number(found[0])
 
 
-def held(found: Results) -> int:
+def checks_held(found: Results) -> int:
     """Return whether the checks of the first step held, as a number."""
     return int(as_outcome(found[0]).held)
 
 
-def _seconds(ms: int) -> int:
+def _round_to_seconds(ms: int) -> int:
     return (ms + 500) // 1000
 
 
@@ -141,22 +149,22 @@ def _ok(_: Results) -> str:
 
 
 def _get(key: bytes) -> Action:
-    return Action((GetStep(key),), _value, Method.GET)
+    return Action((GetStep(key),), _first_value, Method.GET)
 
 
 def _mget(*keys: bytes) -> Action:
-    return Action(tuple(map(GetStep, keys)), lambda found: [_value([row]) for row in found], Method.GET)
+    return Action(tuple(map(GetStep, keys)), lambda found: [_first_value([row]) for row in found], Method.GET)
 
 
 def _strlen(key: bytes) -> Action:
-    return Action((GetStep(key),), lambda found: len(_value(found) or b""), Method.GET)
+    return Action((GetStep(key),), lambda found: len(_first_value(found) or b""), Method.GET)
 
 
 def _getrange(key: bytes, first: bytes, last: bytes) -> Action:
-    begin, end = integer(first), integer(last)
+    begin, end = parse_integer(first), parse_integer(last)
 
     def part(found: Results) -> bytes:
-        value = _value(found) or b""
+        value = _first_value(found) or b""
         if end < begin < 0:
             return b""
         low, high = (max(at + len(value) if at < 0 else at, 0) for at in (begin, end))
@@ -169,11 +177,11 @@ def _exists(*keys: bytes) -> Action:
     return Action(tuple(map(GetStep, keys)), lambda found: sum(row is not None for row in found), Method.TTL)
 
 
-def _about(key: bytes, answer: Callable[[KeyRead | None], Any]) -> Action:
+def _key_info_action(key: bytes, answer: Callable[[KeyRead | None], Any]) -> Action:
     return Action((GetStep(key),), lambda found: answer(as_read(found[0])), Method.TTL)
 
 
-def _left(key: bytes, shown: Callable[[int], int]) -> Action:
+def _ttl_action(key: bytes, shown: Callable[[int], int]) -> Action:
     """Make the action of TTL or PTTL, which replies -2 for a missing key and -1 for one that does not expire."""
 
     def answer(row: KeyRead | None) -> int:
@@ -183,10 +191,10 @@ def _left(key: bytes, shown: Callable[[int], int]) -> Action:
             return -1
         return shown(max(row.ttl_ms, 0))
 
-    return _about(key, answer)._replace(needs_ttl=True)
+    return _key_info_action(key, answer)._replace(needs_ttl=True)
 
 
-def _expiry(clock: _Clock, key: bytes, shown: Callable[[int], int]) -> Action:
+def _expiretime_action(clock: _ExpiryClock, key: bytes, shown: Callable[[int], int]) -> Action:
     """Make the action that tells the time of day at which a key expires.
 
     The group's time is exact, but counts only if it agrees with our clock."""
@@ -199,7 +207,7 @@ def _expiry(clock: _Clock, key: bytes, shown: Callable[[int], int]) -> Action:
         exact_ms = as_number(found[1] or 0) if found[1:] else 0
         return shown(exact_ms if abs(exact_ms - rough_ms) <= CLOCK_GAP_MS else rough_ms)
 
-    steps = (GetStep(key), ExpiryStep(key)) if clock.exact else (GetStep(key),)
+    steps = (GetStep(key), ExpiryStep(key)) if clock.supports_absolute_times else (GetStep(key),)
     return Action(steps, answer, Method.TTL, needs_ttl=True)
 
 
@@ -234,7 +242,7 @@ _GETEX_OPTIONS = dict.fromkeys((*_TIMES, b"PERSIST"), "time")
 _EXPIRE_OPTIONS = {b"NX": IF_LASTING, b"XX": IF_EXPIRING, b"GT": IF_LATER, b"LT": IF_EARLIER}
 
 
-def _options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[str, tuple[bytes, bytes]]:
+def _parse_options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[str, tuple[bytes, bytes]]:
     """Return the option of each kind that is given, and its argument.
 
     It may be repeated, but excludes the others of its kind."""
@@ -248,16 +256,18 @@ def _options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[str, tup
     return given
 
 
-def _time(clock: _Clock, name: str, unit: bytes, text: bytes, least_ms: int = 1) -> tuple[int, int | None]:
+def _parse_expiry(
+    clock: _ExpiryClock, name: str, unit: bytes, text: bytes, least_ms: int = 1
+) -> tuple[int, int | None]:
     """Parse an expiry.
 
     Return the ms until then (0 if it has come), and its time of day if one is named and groups take it."""
-    ms = integer(text) * (1000 if unit[:2] == b"EX" else 1)
+    ms = parse_integer(text) * (1000 if unit[:2] == b"EX" else 1)
     is_time_of_day = unit[2:] == b"AT"
     ttl_ms = ms - clock.wall_ms() if is_time_of_day else ms
     if ms < least_ms or ttl_ms > MAX_TTL_MS:
         raise RedisError(f"ERR invalid expire time in '{name}' command")
-    return max(ttl_ms, 0), ms if is_time_of_day and ttl_ms > 0 and clock.exact else None
+    return max(ttl_ms, 0), ms if is_time_of_day and ttl_ms > 0 and clock.supports_absolute_times else None
 
 
 def _expire_step(key: bytes, ttl_ms: int, at_ms: int | None) -> Step:
@@ -266,25 +276,25 @@ def _expire_step(key: bytes, ttl_ms: int, at_ms: int | None) -> Step:
     return ExpireStep(key, ttl_ms) if ttl_ms else DeleteStep(key)
 
 
-def _set_step(clock: _Clock, name: str, key: bytes, value: bytes, unit: bytes = b"", text: bytes = b"") -> Step:
+def _set_step(clock: _ExpiryClock, name: str, key: bytes, value: bytes, unit: bytes = b"", text: bytes = b"") -> Step:
     if unit not in _TIMES:
         return SetStep(key, value, KEEP_TTL if unit else None)
-    ttl_ms, at_ms = _time(clock, name, unit, text)
+    ttl_ms, at_ms = _parse_expiry(clock, name, unit, text)
     if at_ms is not None:
         return ExpireIfStep(key, ttl_ms, at_ms, value=value)
     return SetStep(key, value, ttl_ms) if ttl_ms else DeleteStep(key)
 
 
-def _set(clock: _Clock, name: str, key: bytes, value: bytes, *options: bytes) -> Action:
+def _set(clock: _ExpiryClock, name: str, key: bytes, value: bytes, *options: bytes) -> Action:
     if not options:
         return Action((SetStep(key, value),), _ok)
-    given = _options(_SET_OPTIONS, options)
+    given = _parse_options(_SET_OPTIONS, options)
     step = _set_step(clock, name, key, value, *given.get("time", (b"", b"")))
     if "condition" in given:
         word, argument = given["condition"]
         step = _CONDITIONS[word](key, argument).then(step)
     if "get" in given:
-        return Action((GetStep(key), step), _value)
+        return Action((GetStep(key), step), _first_value)
     if "condition" not in given:
         return Action((step,), _ok)
     return Action((step,), lambda found: "OK" if as_outcome(found[0]).results else None)
@@ -292,35 +302,40 @@ def _set(clock: _Clock, name: str, key: bytes, value: bytes, *options: bytes) ->
 
 def set_if_equal(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
     """Make the action of SET with IFEQ, and perhaps with EX or PX. Those need no clock."""
-    return _set(_Clock(int, int), "set", key, value, b"IFEQ", old, *ttl)
+    return _set(_ExpiryClock(int, int), "set", key, value, b"IFEQ", old, *ttl)
 
 
-def _getex(clock: _Clock, key: bytes, *options: bytes) -> Action:
+def _getex(clock: _ExpiryClock, key: bytes, *options: bytes) -> Action:
     if not options:
         return _get(key)
-    unit, text = _options(_GETEX_OPTIONS, options)["time"]
+    unit, text = _parse_options(_GETEX_OPTIONS, options)["time"]
     try:
-        step = ExpireStep(key, None) if unit == b"PERSIST" else _expire_step(key, *_time(clock, "getex", unit, text))
+        step = (
+            ExpireStep(key, None)
+            if unit == b"PERSIST"
+            else _expire_step(key, *_parse_expiry(clock, "getex", unit, text))
+        )
     except RedisError as error:
         why = str(error)
-        return _about(key, lambda row: None if row is None else RedisError(why))  # Redis looks for the key first
-    return Action((GetStep(key), step), _value)
+        # Redis looks for the key first.
+        return _key_info_action(key, lambda row: None if row is None else RedisError(why))
+    return Action((GetStep(key), step), _first_value)
 
 
-def _sets(pairs: Sequence[tuple[bytes, bytes]]) -> tuple[Step, ...]:
+def _set_steps(pairs: Sequence[tuple[bytes, bytes]]) -> tuple[Step, ...]:
     return tuple(SetStep(key, value) for key, value in pairs)
 
 
-def _if_missing(pairs: Sequence[tuple[bytes, bytes]]) -> Action:
+def _set_all_if_missing(pairs: Sequence[tuple[bytes, bytes]]) -> Action:
     """Set all keys, if none of them exists."""
     checks = tuple(Check(key, version=0) for key, _ in pairs)
-    return Action((Transact(checks, _sets(pairs)),), held)
+    return Action((Transact(checks, _set_steps(pairs)),), checks_held)
 
 
 def _decrby(key: bytes, amount: bytes) -> Action:
-    if (number := integer(amount)) == -(1 << 63):
+    if (number := parse_integer(amount)) == -(1 << 63):
         raise RedisError("ERR decrement would overflow")
-    return Action((AddStep(key, -number),), _first)
+    return Action((AddStep(key, -number),), _first_number)
 
 
 def _delete(*keys: bytes) -> Action:
@@ -336,7 +351,7 @@ def _delex(key: bytes, *options: bytes) -> Action:
     return Action((step,), lambda found: int(any(as_outcome(found[0]).results)))
 
 
-def _expire(clock: _Clock, name: str, unit: bytes, key: bytes, text: bytes, *options: bytes) -> Action:
+def _expire(clock: _ExpiryClock, name: str, unit: bytes, key: bytes, text: bytes, *options: bytes) -> Action:
     only = 0
     for word in options:
         if word.upper() not in _EXPIRE_OPTIONS:
@@ -346,13 +361,13 @@ def _expire(clock: _Clock, name: str, unit: bytes, key: bytes, text: bytes, *opt
         raise RedisError("ERR NX and XX, GT or LT options at the same time are not compatible")
     if only & IF_LATER and only & IF_EARLIER:
         raise RedisError("ERR GT and LT options at the same time are not compatible")
-    ttl_ms, at_ms = _time(clock, name, unit, text, -(1 << 63))
-    if only and not clock.exact:
+    ttl_ms, at_ms = _parse_expiry(clock, name, unit, text, -(1 << 63))
+    if only and not clock.supports_absolute_times:
         raise Unsupported(
             f"ERR the options of {name.upper()} need level {features.EXPIRY_STEPS}: run `shardkv upgrade`"
         )
     step = ExpireIfStep(key, ttl_ms, at_ms, only) if only else _expire_step(key, ttl_ms, at_ms)
-    return Action((step,), lambda found: int(_first(found) > 0))
+    return Action((step,), lambda found: int(_first_number(found) > 0))
 
 
 def _persist(key: bytes) -> Action:

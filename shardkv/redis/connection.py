@@ -15,8 +15,8 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.client.api import Client
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles
-from shardkv.redis.actions import Action, Queued, RedisError, size_of
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter
+from shardkv.redis.actions import Action, QueuedCommand, RedisError, size_of
 from shardkv.redis.protocol import CommandReader, encode
 
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT  # epoll has the same numbers, but macOS lacks its names
@@ -27,12 +27,12 @@ UNREAD_TIMES = 8
 PLACE_S = 3.0
 """A long command that has no place after this time is refused. Its client would soon give up, and send it again."""
 ARRIVING_S = 1.0
-"""A long command that has not arrived after this time gives its place to the next one. Then only `Kept` limits it."""
+"""A long command that has not arrived after this time gives its place to the next one. Then only `BufferLimit` limits it."""
 STRANGER_COMMANDS = 16
 """A client that has sent so many commands, and has not proved a token, is disconnected."""
 
 
-class Kept:
+class BufferLimit:
     """A limit on the bytes that all connections keep together.
 
     Above the limit, the token that keeps most loses the connection that has kept some for longest."""
@@ -41,16 +41,16 @@ class Kept:
         self._most = most
         self._sizes: dict[Connection, int] = {}
 
-    def note(self, connection: Connection, size: int) -> None:
+    def record_size(self, connection: Connection, size: int) -> None:
         """Record how many bytes a connection keeps now, and enforce the limit. Up to `RECEIVE_BYTES` do not count."""
         if size <= RECEIVE_BYTES:
             self._sizes.pop(connection, None)
             return
         self._sizes[connection] = size
         while sum(self._sizes.values()) > self._most:
-            self._close(self._of_largest_token()[0], "has done so for longest")
+            self._close(self._heaviest_token_connections()[0], "has done so for longest")
 
-    def _of_largest_token(self) -> list[Connection]:
+    def _heaviest_token_connections(self) -> list[Connection]:
         sums = Counter[bytes]()
         for connection, size in self._sizes.items():
             sums[connection.token] += size
@@ -58,11 +58,11 @@ class Kept:
         return [connection for connection in self._sizes if connection.token == token]
 
     def _close(self, connection: Connection, why: str) -> None:
-        self.note(connection, 0)
+        self.record_size(connection, 0)
         connection.close(f"the clients of its token keep too many bytes, and this one {why}")
 
 
-class Unread(Kept):
+class UnreadReplyLimit(BufferLimit):
     """Replies that clients have not read. Above `enough` bytes, the large reads of tokens that have such replies wait."""
 
     def __init__(self, enough: int) -> None:
@@ -70,57 +70,57 @@ class Unread(Kept):
         self._enough = enough
         self._waiting = trio.lowlevel.ParkingLot()
 
-    def note(self, connection: Connection, size: int) -> None:
-        """See `Kept.note`."""
+    def record_size(self, connection: Connection, size: int) -> None:
+        """See `BufferLimit.record_size`."""
         if size < self._sizes.get(connection, 0):
             self._waiting.unpark_all()
-        super().note(connection, size)
+        super().record_size(connection, size)
 
-    def too_many(self) -> list[Connection]:
+    def connections_over_limit(self) -> list[Connection]:
         """List the connections with unread replies, if those are above the limit."""
         return list(self._sizes) if sum(self._sizes.values()) > self._enough else []
 
-    def full(self, token: bytes) -> bool:
+    def is_full(self, token: bytes) -> bool:
         """Return whether large reads of this token must wait."""
-        return any(connection.token == token for connection in self.too_many())
+        return any(connection.token == token for connection in self.connections_over_limit())
 
-    async def room(self, token: bytes) -> None:
+    async def wait_for_room(self, token: bytes) -> None:
         """Wait until large reads of this token may go on."""
-        while self.full(token):
+        while self.is_full(token):
             await self._waiting.park()
 
     def close_stalled(self) -> None:
         """Close connections above the limit: those of the token that keeps most, if they made no progress since the last
         call."""
-        for connection in self._of_largest_token() if self.too_many() else ():
+        for connection in self._heaviest_token_connections() if self.connections_over_limit() else ():
             if connection.stalled:
                 self._close(connection, "reads nothing")
         for connection in self._sizes:
             connection.stalled = True
 
 
-class Port(Protocol):
+class ServerInterface(Protocol):
     """What a connection uses of its `RedisServer`."""
 
     epoll: select.epoll  # type: ignore[name-defined, unused-ignore]
-    troubles: Troubles
-    arriving: Kept
-    unread: Unread
+    troubles: ProblemRateLimiter
+    arriving: BufferLimit
+    unread: UnreadReplyLimit
 
     def begin(self, connection: Connection, words: list[bytes]) -> None:
         """Do a command, or begin it: then the connection is busy."""
         ...
 
-    def ask(self, connection: Connection, actions: Sequence[Action]) -> None:
+    def start_actions(self, connection: Connection, actions: Sequence[Action]) -> None:
         """Begin some actions of the same kind."""
         ...
 
     def continue_soon(self, connection: Connection) -> None:
-        """Let the connection `go_on`, but not now."""
+        """Let the connection `process_commands`, but not now."""
         ...
 
-    def wait_for_place(self, connection: Connection, scope: trio.CancelScope) -> None:
-        """Let the connection `take_place` for a long command."""
+    def wait_for_slot(self, connection: Connection, scope: trio.CancelScope) -> None:
+        """Let the connection `acquire_slot` for a long command."""
         ...
 
 
@@ -131,7 +131,7 @@ class Connection:
     go on reading, because many clients send a whole pipeline before they read.
     """
 
-    def __init__(self, server: Port, fd: int, number: int) -> None:
+    def __init__(self, server: ServerInterface, fd: int, number: int) -> None:
         self.server = server
         self.fd = fd
         self.number = number
@@ -149,10 +149,10 @@ class Connection:
         self.busy = False
         """Whether a command is being done."""
         self.resumes = False
-        """Whether the server is about to call `go_on`."""
+        """Whether the server is about to call `process_commands`."""
         self.ends = False
         """Whether to close it when everything is sent."""
-        self.queued: list[Queued] | None = None
+        self.queued: list[QueuedCommand] | None = None
         """The commands since MULTI."""
         self.queued_bytes = 0
         """How many bytes they have."""
@@ -163,7 +163,7 @@ class Connection:
         self.failed_watches = 0
         """How many WATCH commands have not succeeded since the last EXEC, DISCARD or UNWATCH."""
         self.stalled = False
-        """Whether no byte came or went since `Unread.close_stalled`."""
+        """Whether no byte came or went since `UnreadReplyLimit.close_stalled`."""
         self._ahead = bytearray()
         """What came while replies waited. The reader gets it in pieces, as from the socket."""
         self._all_read = False
@@ -183,7 +183,7 @@ class Connection:
         self._long: trio.CancelScope | None = None
         """If the incomplete command is long: the scope in which it has a place, or waits for one."""
         self._moved = trio.lowlevel.ParkingLot()
-        """Here `take_place` waits until that command has arrived, and then until it is done."""
+        """Here `acquire_slot` waits until that command has arrived, and then until it is done."""
 
     def close(self, why: str = "") -> None:
         """Close it soon. Commands that are being done still take effect."""
@@ -196,7 +196,7 @@ class Connection:
         self.closed.set()
         self.known.set()
 
-    def _listen(self, events: int) -> None:
+    def _set_poll_events(self, events: int) -> None:
         if events != self._events:
             self._events = events
             self.server.epoll.modify(self.fd, events)
@@ -206,9 +206,9 @@ class Connection:
         if events & (select.POLLHUP | select.POLLERR):
             self.close()
         elif events & WRITABLE:
-            self.go_on()
+            self.process_commands()
         elif (self.busy or self.resumes) and not self._rest:
-            self._listen(0)
+            self._set_poll_events(0)
         else:
             self._read()
 
@@ -223,29 +223,30 @@ class Connection:
             self._ahead += data
             self._all_read, self.stalled = not data, False
             self._wait_for_client()
-            self._note_arriving()
+            self._record_input_size()
         elif data:
             self.reader.feed(data)
-            self.go_on()
+            self.process_commands()
         else:
             self.close()
 
     def _wait_for_client(self) -> None:
         # A socket at its end is always readable. A stranger must not fill the memory with commands that wait.
-        self._listen(WRITABLE if self._all_read or not self.known.is_set() else WRITABLE | READABLE)
+        self._set_poll_events(WRITABLE if self._all_read or not self.known.is_set() else WRITABLE | READABLE)
 
-    def _note_arriving(self) -> None:
+    def _record_input_size(self) -> None:
         size = self.reader.waiting + len(self._ahead) + self.queued_bytes
         if self._next:
             size += size_of(self._next)
         if not self.closed.is_set():
-            self.server.arriving.note(self, size)  # the server forgets a closed one, which would then count for ever
+            # The server forgets a closed one, which would then count for ever.
+            self.server.arriving.record_size(self, size)
 
     def _resume(self) -> None:
         self.resumes = True
         self.server.continue_soon(self)
 
-    def go_on(self) -> None:
+    def process_commands(self) -> None:
         """Do the next commands, until one has to wait, the client does not take the replies, or others have their turn."""
         self.resumes = False
         self.flush()
@@ -257,7 +258,7 @@ class Connection:
             if self.busy or self.ends or self.closed.is_set():
                 break
             if self.one_by_one:
-                self.server.ask(self, [self.one_by_one.pop(0)])
+                self.server.start_actions(self, [self.one_by_one.pop(0)])
                 break
             if (words := self._next_or_end()) is None:  # the reader has no complete command
                 if self._ahead:  # no event will come for bytes that have left the socket
@@ -271,7 +272,7 @@ class Connection:
                     # one. That takes much memory, so its rest stays in the socket until it has a place. With `_long` it
                     # has asked for one already, and a connection that ends needs none.
                     self._long, self.busy = trio.CancelScope(), True
-                    self.server.wait_for_place(self, self._long)
+                    self.server.wait_for_slot(self, self._long)
                 break
             if words:  # an empty command gets no reply
                 self.server.begin(self, words)
@@ -283,7 +284,7 @@ class Connection:
             if not self.busy:  # otherwise `finish` resumes it
                 self._resume()
         self.flush()
-        self._note_arriving()
+        self._record_input_size()
 
     def _next_or_end(self) -> list[bytes] | None:
         try:
@@ -302,7 +303,7 @@ class Connection:
             self._moved.unpark_all()
         return words
 
-    async def take_place(self, places: trio.Semaphore, scope: trio.CancelScope) -> None:
+    async def acquire_slot(self, places: trio.Semaphore, scope: trio.CancelScope) -> None:
         """Go on with a long command when there is a place, and keep that until the command is done."""
         with scope, trio.move_on_after(PLACE_S) as waiting:
             async with places:
@@ -317,7 +318,7 @@ class Connection:
         self.reader.drop()
         self.finish([])
 
-    def give_back(self, words: list[bytes]) -> None:
+    def push_back(self, words: list[bytes]) -> None:
         """Put a command back, so that `next` returns it again."""
         self._next = words
 
@@ -361,13 +362,13 @@ class Connection:
             self._rest = memoryview(self._rest)[sent:] if sent < len(self._rest) else b""
         # A view keeps its whole buffer in memory, so the part that was sent still counts.
         kept_bytes = self._rest_bytes + sum(map(len, self._replies)) if self._rest else 0
-        self.server.unread.note(self, kept_bytes)
+        self.server.unread.record_size(self, kept_bytes)
         if self._rest:
             self._wait_for_client()
         elif self.ends:
             self.close()
         elif not (self.busy or self.resumes):
-            self._listen(READABLE)
+            self._set_poll_events(READABLE)
         elif self._events & WRITABLE:
             # All is sent, but no command may begin yet. `epoll` would report the writable socket again and again.
-            self._listen(0)
+            self._set_poll_events(0)

@@ -7,11 +7,11 @@ from typing import Any
 from shardkv.redis.actions import (
     WORD_BYTES,
     RedisError,
-    wrong_number,
+    arity_error,
 )
 from shardkv.redis.connection import Connection
 from shardkv.redis.databases import DATABASES
-from shardkv.redis.scripts import SCRIPTS, script_of
+from shardkv.redis.scripts import SCRIPTS, known_script_sha
 
 NAME_BYTES = 1024
 """The longest name that a client may give itself."""
@@ -20,11 +20,11 @@ NAME_BYTES = 1024
 def ping(_: Connection, *words: bytes) -> bytes | str:
     """Do PING [message]."""
     if len(words) > 1:
-        raise wrong_number(b"PING")
+        raise arity_error(b"PING")
     return words[0] if words else "PONG"
 
 
-def too_long(connection: Connection) -> str:
+def reject_too_long(connection: Connection) -> str:
     """Raise the error reply to a command that was too long to be read."""
     if connection.reader.was_dropped:
         raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")
@@ -73,7 +73,7 @@ def script_command(_: Connection, what: bytes, *words: bytes) -> Any:
     """Do SCRIPT LOAD, EXISTS and FLUSH."""
     match what.upper(), words:
         case b"LOAD", (text,):
-            return script_of(text)
+            return known_script_sha(text)
         case b"EXISTS", _:
             return [int(word.lower() in SCRIPTS) for word in words]
         case b"FLUSH", _:

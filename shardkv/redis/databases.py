@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from shardkv.redis.actions import Action, RedisError, integer
+from shardkv.redis.actions import Action, RedisError, parse_integer
 from shardkv.wire.protocol import Step, Transact
 
 DATABASES = 16
@@ -14,9 +14,9 @@ _PREFIXES = [b"", *(b"%b%d:" % (OTHERS, number) for number in range(1, DATABASES
 _NUMBERS = {prefix: number for number, prefix in enumerate(_PREFIXES)}
 
 
-def selected(text: bytes) -> int:
+def parse_database(text: bytes) -> int:
     """Parse the argument of SELECT. Raises `RedisError`."""
-    number = integer(text)
+    number = parse_integer(text)
     if not -(1 << 31) <= number < 1 << 31:
         raise RedisError(f"ERR value is out of range, value must between {-(1 << 31)} and {(1 << 31) - 1}")
     if not 0 <= number < DATABASES:

@@ -17,8 +17,8 @@ from shardkv.redis.actions import (
     Action,
     RedisError,
     error_of,
-    joined,
-    split,
+    join_steps,
+    split_results,
 )
 from shardkv.wire.arguments import key_bytes
 from shardkv.wire.protocol import (
@@ -44,7 +44,7 @@ class ReplyTooLarge(RedisError):
     """The values of some reads have more than `REPLY_BYTES`."""
 
 
-async def _get_some(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
+async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
     """Return the results of `GetStep`s for the first keys, at least one.
 
     They are read at one moment, in one group, and have at most 1 MiB. (`Client.get_many` has no such limit.) Raises
@@ -82,7 +82,7 @@ class Job:
             case Method.GET:
                 await self._get_all()
             case Method.TTL:
-                for part in self._parts():
+                for part in self._read_batches():
                     await call_each(part, self._find_ttl)
             case _:
                 await self._write_all()
@@ -102,7 +102,7 @@ class Job:
             replies.append(error_of(error))
         return replies
 
-    def _parts(self) -> Iterator[list[int]]:
+    def _read_batches(self) -> Iterator[list[int]]:
         """Yield the numbers of the steps to read, some at a time. What has failed is left out."""
         for at in range(0, len(self._steps), KEYS_TOGETHER):
             if self._gone():
@@ -117,7 +117,7 @@ class Job:
                 self._errors[owner] = error.with_traceback(None)  # which has this job: a cycle
 
     async def _get_all(self) -> None:
-        for part in self._parts():
+        for part in self._read_batches():
             groups: defaultdict[int, list[int]] = defaultdict(list)
             for number in part:
                 owner, step = self._steps[number]
@@ -132,7 +132,7 @@ class Job:
     async def _get_in_group(self, numbers: Sequence[int]) -> None:
         while numbers and self._size <= REPLY_BYTES:
             try:
-                rows = await _get_some(self._client, [self._steps[number][1].key for number in numbers])
+                rows = await _get_first_keys(self._client, [self._steps[number][1].key for number in numbers])
             except KvError as error:
                 self._fail([self._steps[number][0] for number in numbers], error)
                 return
@@ -185,7 +185,7 @@ class Job:
         steps = [self._steps[number][1] for number in numbers]
         client = self._client
         # A single SET without a ttl becomes a plain `Put`, and all else a transaction.
-        command = joined(steps)
+        command = join_steps(steps)
         try:
             outcome = await client._write(command) if isinstance(command, Put) else await client._transact(command)
         except (NotANumber, SeveralShards, Refused) as error:  # one of them is impossible, so none was done
@@ -197,7 +197,7 @@ class Job:
         except KvError as error:
             self._fail(owners, error)
         else:
-            for number, result in zip(numbers, split(steps, outcome), strict=True):
+            for number, result in zip(numbers, split_results(steps, outcome), strict=True):
                 self._results[number] = result
 
     def _divide_refused(self, numbers: Sequence[int]) -> list[Sequence[int]]:
@@ -217,18 +217,18 @@ class Job:
         return []
 
 
-async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
+async def read_watched_versions(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
     """Read the versions of keys for WATCH, with 0 for those that are missing."""
     versions: dict[bytes, int] = {}
     left = sorted(map(key_bytes, keys), key=client._router.owner)
     while left:
-        found = [row.version if row else 0 for row in await _get_some(client, left[:KEYS_TOGETHER])]
+        found = [row.version if row else 0 for row in await _get_first_keys(client, left[:KEYS_TOGETHER])]
         versions.update(zip(left, found, strict=False))
         del left[: len(found)]
     return versions
 
 
-async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
+async def read_atomically(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
     """Return the results of `GetStep`s in one shard at one moment, without a write, and without the times until they
     expire."""
     shards = await client._shards()
@@ -236,7 +236,7 @@ async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[KeyRead | 
         raise SeveralShards("the keys are in several shards")
     distinct = list(dict.fromkeys(keys))
     for _ in range(2):  # the first attempt may only find out where the shard is now
-        found = dict(zip(distinct, await _get_some(client, distinct), strict=False))
+        found = dict(zip(distinct, await _get_first_keys(client, distinct), strict=False))
         if len(found) == len(distinct) and sum(len(row.value) for key in keys if (row := found[key])) <= REPLY_BYTES:
             return [found[key] for key in keys]
     raise RedisError(

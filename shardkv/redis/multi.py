@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 from shardkv.client.api import Client
-from shardkv.redis.actions import Action, Queued, RedisError, Results, Unsupported, answers, size_of
+from shardkv.redis.actions import Action, QueuedCommand, RedisError, Results, Unsupported, build_replies, size_of
 from shardkv.redis.connection import Connection
-from shardkv.redis.databases import in_database, prefix_of, selected
-from shardkv.redis.jobs import read_at_once, watched
+from shardkv.redis.databases import in_database, parse_database, prefix_of
+from shardkv.redis.jobs import read_atomically, read_watched_versions
 from shardkv.redis.protocol import ABORTED, COMMAND_BYTES
 from shardkv.wire.limits import MAX_STEPS
 from shardkv.wire.protocol import Transact
@@ -24,7 +24,7 @@ def begin(connection: Connection) -> str | RedisError:
     return "OK"
 
 
-def queue(connection: Connection, command: Queued) -> str:
+def queue(connection: Connection, command: QueuedCommand) -> str:
     """Keep a command until EXEC. Raises `RedisError` if there is no room."""
     assert connection.queued is not None
     connection.queued_bytes += size_of(command.words or [b""])
@@ -44,7 +44,7 @@ def discard(connection: Connection) -> str:
     return unwatch(connection)
 
 
-def end(connection: Connection, exec_arguments: Sequence[bytes]) -> tuple[list[Queued], dict[bytes, int]]:
+def end(connection: Connection, exec_arguments: Sequence[bytes]) -> tuple[list[QueuedCommand], dict[bytes, int]]:
     """Leave MULTI for EXEC, and return the queued commands and the watched versions.
 
     Raises `RedisError` if the transaction must not run. It is discarded then."""
@@ -70,7 +70,10 @@ async def watch(connection: Connection, keys: Sequence[bytes]) -> str:
     if len(connection.watched) + len(keys) > MAX_STEPS:
         raise RedisError(f"ERR a client can watch at most {MAX_STEPS} keys")
     prefix = prefix_of(connection.database)
-    connection.watched = {**await watched(connection.client, [prefix + key for key in keys]), **connection.watched}
+    connection.watched = {
+        **await read_watched_versions(connection.client, [prefix + key for key in keys]),
+        **connection.watched,
+    }
     connection.failed_watches -= 1
     return "OK"
 
@@ -83,11 +86,11 @@ def unwatch(connection: Connection) -> str:
 
 def select(connection: Connection, number: bytes) -> str:
     """Do SELECT: choose the connection's database."""
-    connection.database = selected(number)
+    connection.database = parse_database(number)
     return "OK"
 
 
-def actions_of(connection: Connection, queued: Sequence[Queued]) -> list[Action]:
+def actions_of(connection: Connection, queued: Sequence[QueuedCommand]) -> list[Action]:
     """Make the actions for EXEC.
 
     A command with wrong arguments has no steps, and its reply is the error. A command about the connection has none either:
@@ -99,16 +102,16 @@ def actions_of(connection: Connection, queued: Sequence[Queued]) -> list[Action]
                 actions.append(in_database(do(*words), database))
                 continue
             if do is select:
-                database = selected(*words)
-            actions.append(Action((), partial(_reply, partial(do, connection, *words))))
+                database = parse_database(*words)
+            actions.append(Action((), partial(_reply_or_error, partial(do, connection, *words))))
         except Unsupported:
             raise
         except RedisError as error:
-            actions.append(Action((), partial(_reply, partial(RedisError, *error.args))))
+            actions.append(Action((), partial(_reply_or_error, partial(RedisError, *error.args))))
     return actions
 
 
-def _reply(do: Callable[[], Any], _: Results) -> Any:
+def _reply_or_error(do: Callable[[], Any], _: Results) -> Any:
     try:
         return do()
     except RedisError as error:
@@ -118,11 +121,11 @@ def _reply(do: Callable[[], Any], _: Results) -> Any:
 async def execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
     """Commit the transaction, and return the reply to EXEC."""
     done = await client._transact(command)
-    return answers(queued, done.results) if done.held else ABORTED
+    return build_replies(queued, done.results) if done.held else ABORTED
 
 
 async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
     """Answer EXEC without a write. The first keys are watched, and must have these versions. The others are the steps'."""
-    rows = await read_at_once(client, keys)
+    rows = await read_atomically(client, keys)
     holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
-    return answers(queued, rows[len(versions) :]) if holds else ABORTED
+    return build_replies(queued, rows[len(versions) :]) if holds else ABORTED

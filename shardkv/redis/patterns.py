@@ -30,7 +30,7 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
     prefix = pattern if special is None else pattern[: special.start()]
     if pattern == prefix + b"*":
         return prefix, lambda key: True
-    first, *after_stars = _between_stars(pattern)
+    first, *after_stars = _regexes_between_stars(pattern)
     expression = first
     if after_stars:
         *middle, last = after_stars
@@ -41,7 +41,7 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
     return prefix, re.compile(expression, re.DOTALL).fullmatch
 
 
-def _between_stars(pattern: bytes) -> list[bytes]:
+def _regexes_between_stars(pattern: bytes) -> list[bytes]:
     """Split a pattern at its stars, and translate each piece into a regular expression."""
     pieces = [b""]
     for token in _TOKEN.finditer(pattern):
@@ -51,13 +51,13 @@ def _between_stars(pattern: bytes) -> list[bytes]:
         elif token[0] == b"?":
             pieces[-1] += b"."
         elif literal is None:
-            pieces[-1] += _one_of(in_brackets)
+            pieces[-1] += _character_class(in_brackets)
         else:
             pieces[-1] += re.escape(literal)
     return pieces
 
 
-async def matching(keys: Iterable[bytes], matches: Callable[[bytes], Any], pattern_bytes: int) -> list[bytes]:
+async def matching_keys(keys: Iterable[bytes], matches: Callable[[bytes], Any], pattern_bytes: int) -> list[bytes]:
     """Return the keys that match. Other tasks run after each `MATCH_WORK`."""
     found = []
     work = 0
@@ -71,7 +71,7 @@ async def matching(keys: Iterable[bytes], matches: Callable[[bytes], Any], patte
     return found
 
 
-def _one_of(inside: bytes) -> bytes:
+def _character_class(inside: bytes) -> bytes:
     """Return the regular expression for what stands in brackets."""
     other = inside[:1] == b"^"
     ranges = b""

@@ -61,7 +61,7 @@ class CommandReader:
         return max(len(self._data) - self._at, 0) + (self.limit_bytes - self._room if self._words else 0)
 
     @property
-    def _stranger(self) -> bool:
+    def _is_unauthenticated(self) -> bool:
         return self.limit_bytes == STRANGER_BYTES
 
     def feed(self, data: bytes) -> None:
@@ -101,14 +101,14 @@ class CommandReader:
         size = len(data)
         for _ in range(self._count - len(words) - self._skipped):
             head_end = data.find(b"\r\n", at, at + NUMBER_BYTES)
-            length = _number(data, at, head_end, b"$") if head_end > 0 else -1
+            length = _parse_length(data, at, head_end, b"$") if head_end > 0 else -1
             begin = head_end + 2
             end = begin + length
             # The word cannot be kept: its length is incomplete or invalid, or the command is too long or was dropped.
             if not 0 <= length <= room or self._drops:
                 if head_end < 0 and size - at < NUMBER_BYTES:  # the rest of the length is still to come
                     break
-                if self._stranger or not 0 <= length <= SKIPPED_BYTES:
+                if self._is_unauthenticated or not 0 <= length <= SKIPPED_BYTES:
                     raise RedisError("ERR Protocol error: invalid bulk length")
                 # Skip the word, so that the connection stays usable. `feed` drops its bytes as they come.
                 self._skipped += 1
@@ -148,12 +148,16 @@ class CommandReader:
         # Without the "*" of an array, the command is on a line.
         if data[begin] != 0x2A:
             # Quotes take long to read, and a stranger needs none.
-            words = data[begin:end].split(None, STRANGER_WORDS - 1) if self._stranger else _typed(data[begin:end])
+            words = (
+                data[begin:end].split(None, STRANGER_WORDS - 1)
+                if self._is_unauthenticated
+                else _split_inline_command(data[begin:end])
+            )
             self._at = end + 1
             return words
-        count = _number(data, begin, end, b"*")
+        count = _parse_length(data, begin, end, b"*")
         # -1 is RESP's null array, which counts as an empty command.
-        if not -1 <= count <= (STRANGER_WORDS if self._stranger else SKIPPED_WORDS):
+        if not -1 <= count <= (STRANGER_WORDS if self._is_unauthenticated else SKIPPED_WORDS):
             raise RedisError("ERR Protocol error: invalid multibulk length")
         self._at = end + 1
         if count <= 0:
@@ -162,7 +166,7 @@ class CommandReader:
         return None
 
 
-def _number(data: bytes, at: int, end: int, kind: bytes) -> int:
+def _parse_length(data: bytes, at: int, end: int, kind: bytes) -> int:
     """Parse the number after a character that says its kind. -2 if there is none."""
     try:
         return int(data[at + 1 : end]) if data[at] == kind[0] else -2
@@ -177,7 +181,7 @@ _LINE = re.compile(rb"(?>(?:\s++|%b)*)" % _WORD.pattern)
 _ESCAPED = re.compile(rb'\\(["\\])')
 
 
-def _typed(line: bytes) -> list[bytes]:
+def _split_inline_command(line: bytes) -> list[bytes]:
     """Split a line into words, with quotes as in a shell. (`shlex` takes 90 ms for one long word.)"""
     if not _LINE.fullmatch(line):
         raise RedisError("ERR Protocol error: unbalanced quotes in request")

@@ -7,13 +7,13 @@ from hashlib import sha1
 from shardkv.raftlog.net.access import Role
 from shardkv.redis.actions import (
     Action,
-    Entry,
+    CommandSpec,
     RedisError,
     Results,
     Unsupported,
-    integer,
+    parse_integer,
 )
-from shardkv.redis.commands import held, set_if_equal
+from shardkv.redis.commands import checks_held, set_if_equal
 from shardkv.wire.protocol import (
     AddStep,
     Check,
@@ -25,18 +25,18 @@ from shardkv.wire.protocol import (
 from shardkv.wire.replies import as_outcome, as_read
 
 
-def _release(key: bytes, token: bytes) -> Action:
+def _release_lock(key: bytes, token: bytes) -> Action:
     """Give a lock back, if it is still the caller's."""
-    return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), held)
+    return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), checks_held)
 
 
-def _renew(key: bytes, token: bytes, ttl: bytes) -> Action:
+def _renew_lock(key: bytes, token: bytes, ttl: bytes) -> Action:
     """Begin the time of a lock again, if it is still the caller's."""
-    steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := integer(ttl)) > 0 else ()
-    return Action((Transact((Check(key, value=token),), steps),), held)
+    steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := parse_integer(ttl)) > 0 else ()
+    return Action((Transact((Check(key, value=token),), steps),), checks_held)
 
 
-def _left(key: bytes, token: bytes) -> Action:
+def _lock_ttl(key: bytes, token: bytes) -> Action:
     """Tell for how many ms a lock is still the caller's. 0 if it is not, or does not expire."""
 
     def answer(found: Results) -> int:
@@ -46,7 +46,7 @@ def _left(key: bytes, token: bytes) -> Action:
     return Action((GetStep(key),), answer)
 
 
-def _replace(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
+def _compare_and_set(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
     """Store a value if the key has the old one."""
     action = set_if_equal(key, value, old, *ttl)
     return action._replace(answer=lambda found: action.answer(found) or 0)
@@ -54,7 +54,7 @@ def _replace(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
 
 def _add(key: bytes, amount: bytes) -> Action:
     """Do INCRBY."""
-    return Action((AddStep(key, integer(amount)),), lambda found: found[0], loud=True)
+    return Action((AddStep(key, parse_integer(amount)),), lambda found: found[0], loud=True)
 
 
 def _add_if_present(key: bytes, amount: bytes) -> Action:
@@ -63,13 +63,13 @@ def _add_if_present(key: bytes, amount: bytes) -> Action:
     return Action((step,), lambda found: next(iter(as_outcome(found[0]).results), None), loud=True)
 
 
-def _extend(*words: bytes) -> Action:
+def _extend_lock(*words: bytes) -> Action:
     """Add to the time of a lock. This takes two calls: see `KeyCalls.extend`."""
     raise Unsupported("ERR this script is not possible between MULTI and EXEC")
 
 
-EXTEND = Entry(_extend, 3, 4, Role.WRITE)
-_RELEASE, _RENEW = Entry(_release, 2, 2, Role.WRITE), Entry(_renew, 3, 3, Role.WRITE)
+EXTEND = CommandSpec(_extend_lock, 3, 4, Role.WRITE)
+_RELEASE, _RENEW = CommandSpec(_release_lock, 2, 2, Role.WRITE), CommandSpec(_renew_lock, 3, 3, Role.WRITE)
 SCRIPTS = {
     b"c3f8721cbb97f72bc19e972846bd7aaf91901658": _RELEASE,  # redis-py
     b"a4e8783852e6b949f9ef3a97212805108459a890": EXTEND,  # its versions 3 to 7
@@ -80,17 +80,17 @@ SCRIPTS = {
     b"e1439414a5c955ffdfc945cec183032fc9948d27": EXTEND,  # its versions 4 and 5
     b"e03e083d81632b90688e6621ceb7b922dea67c5d": EXTEND,
     b"ae3671744a5dbb24ea37ef607b8b10ac7856d43e": _RELEASE,  # aiocache
-    b"782e993d12091daacc7a3164ddf5c4624fe56042": Entry(_replace, 3, 5, Role.WRITE),
-    b"f4a7da3e5d8ea3b46642af08427151cae0190400": Entry(_add_if_present, 2, 2, Role.WRITE),  # django-redis
-    b"4d15273b16b10c15e1d9202cbe93c959ab7d250b": Entry(_add, 2, 2, Role.WRITE),
-    b"f5f7bd3a3aa4a63c507c1155c5ea1219b350d992": Entry(_left, 2, 2, Role.WRITE),  # pottery
+    b"782e993d12091daacc7a3164ddf5c4624fe56042": CommandSpec(_compare_and_set, 3, 5, Role.WRITE),
+    b"f4a7da3e5d8ea3b46642af08427151cae0190400": CommandSpec(_add_if_present, 2, 2, Role.WRITE),  # django-redis
+    b"4d15273b16b10c15e1d9202cbe93c959ab7d250b": CommandSpec(_add, 2, 2, Role.WRITE),
+    b"f5f7bd3a3aa4a63c507c1155c5ea1219b350d992": CommandSpec(_lock_ttl, 2, 2, Role.WRITE),  # pottery
     b"ba015a80261b616e7a62d35df0b8e3edbe6c9414": _RENEW,
     b"a4aada0b36710970eedaaaeec4a6b7d8c78c4f80": _RELEASE,
 }
 """By the SHA-1 of each script, what it does with a key and its arguments."""
 
 
-def script_of(text: bytes) -> bytes:
+def known_script_sha(text: bytes) -> bytes:
     """Return the SHA-1 of a script. Raises `RedisError` if it is none of `SCRIPTS`."""
     digest = sha1(text).hexdigest().encode()
     if digest not in SCRIPTS:

@@ -34,13 +34,13 @@ from shardkv.client import compare  # noqa: F401  # the client loads it late, wh
 from shardkv.client.api import Client, make_client
 from shardkv.client.router import Router
 from shardkv.errors import KvError, Maybe
-from shardkv.failures import contain
+from shardkv.failures import log_or_reraise
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import RequestSink
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles, tune
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter, tune
 from shardkv.raftlog.types import LEVEL
 from shardkv.redis import multi
 from shardkv.redis.actions import (
@@ -48,34 +48,42 @@ from shardkv.redis.actions import (
     SYNTAX,
     TOO_MANY_STEPS,
     Action,
-    Entry,
-    Queued,
+    CommandSpec,
+    QueuedCommand,
     RedisError,
     Results,
-    answers,
+    as_connection_error,
+    build_replies,
     error_of,
-    integer,
-    joined,
-    loudly,
+    join_steps,
+    parse_integer,
     size_of,
-    split,
+    split_results,
 )
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.commands import key_commands
-from shardkv.redis.connection import READABLE, TOGETHER, TOGETHER_BYTES, WRITABLE, Connection, Kept, Unread
+from shardkv.redis.connection import (
+    READABLE,
+    TOGETHER,
+    TOGETHER_BYTES,
+    WRITABLE,
+    BufferLimit,
+    Connection,
+    UnreadReplyLimit,
+)
 from shardkv.redis.connection_commands import (
     client_command,
     config_command,
     end_connection,
     ping,
+    reject_too_long,
     script_command,
     set_name,
-    too_long,
 )
 from shardkv.redis.databases import in_database, prefix_of
 from shardkv.redis.jobs import STEPS_TOGETHER, Job, ReplyTooLarge
 from shardkv.redis.protocol import COMMAND_BYTES, TOO_LONG, encode
-from shardkv.redis.scripts import EXTEND, SCRIPTS, script_of
+from shardkv.redis.scripts import EXTEND, SCRIPTS, known_script_sha
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_ROWS, MAX_STEPS
 from shardkv.wire.protocol import Check, Method, Put, Step, Transact, encode_command
@@ -111,7 +119,7 @@ VERSION = b"7.2.0"
 """The version of Redis whose commands these are. Some clients look at it."""
 
 
-class _Request:
+class _LocalRequest:
     """A request to this peer's own node. See `shardkv.raftlog.net.base.Request`."""
 
     __slots__ = ("args", "method", "reply", "token")
@@ -155,13 +163,13 @@ _ONE_READ: dict[Method, Decoder] = {
 }
 
 
-def _all_reads(count: int, reply: Reply) -> Results | None:
+def _decode_all_reads(count: int, reply: Reply) -> Results | None:
     reads = reads_of(reply)
     return reads if len(reads) == count else None
 
 
-def _written(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> Results:
-    return [number_of(reply)] if isinstance(command, Put) else split(steps, outcome_of(command, reply))
+def _decode_write_results(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> Results:
+    return [number_of(reply)] if isinstance(command, Put) else split_results(steps, outcome_of(command, reply))
 
 
 def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> list[Any] | None:
@@ -169,14 +177,14 @@ def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> lis
     if reply.code is Code.MAYBE:
         return [error_of(Maybe(reason_of(reply)))] * len(actions)
     if reply.code is Code.NO_KEY:  # only the read of a single key gets this
-        return answers(actions, [None])
+        return build_replies(actions, [None])
     if reply.code is not Code.OK:
         return None
     results = decode(reply)
-    return None if results is None else answers(actions, results)
+    return None if results is None else build_replies(actions, results)
 
 
-class _Share:
+class _TokenQuota:
     """The commands of one token that take much time and memory, so that few are done at once: those on many keys (`run`),
     and long ones (`long_places`). `room` waits until there is room for a reply."""
 
@@ -228,9 +236,9 @@ class RedisServer:
         self._clients: dict[bytes, Sequence[Client]] = {}
         self._router = clients_of(None)[0]._router
         """A router that knows the groups before the first user comes. By then the controllers may be down."""
-        self.troubles = Troubles(on_trouble)
-        self.arriving = Kept(self._limits.arriving_bytes_max)
-        self.unread = Unread(self._limits.unread_all_max)
+        self.troubles = ProblemRateLimiter(on_trouble)
+        self.arriving = BufferLimit(self._limits.arriving_bytes_max)
+        self.unread = UnreadReplyLimit(self._limits.unread_all_max)
         self._node = node
         self._access = access
         self._actions = key_commands(wall_ms, level)
@@ -240,8 +248,8 @@ class RedisServer:
         self._open: dict[int, Connection] = {}
         self._strangers: dict[Connection, None] = {}
         """The connections that have not proved a token."""
-        self._shares: dict[bytes, _Share] = {}
-        self._asked: list[_Request] = []
+        self._shares: dict[bytes, _TokenQuota] = {}
+        self._asked: list[_LocalRequest] = []
         """What the node gets next."""
         self._ready: list[Connection] = []
         self._wake = trio.Event()
@@ -257,11 +265,11 @@ class RedisServer:
         with select.epoll() as self.epoll:  # type: ignore[attr-defined, unused-ignore]
             async with trio.open_nursery() as self._nursery:
                 self._nursery.start_soon(self._read)
-                self._nursery.start_soon(self._continue)
+                self._nursery.start_soon(self._resume_connections)
                 self._nursery.start_soon(self._check_tokens)
                 self._nursery.start_soon(self._check_progress)
                 self._nursery.start_soon(self._find_groups)
-                await trio.serve_listeners(self._connection, listeners)
+                await trio.serve_listeners(self._serve_connection, listeners)
 
     async def _find_groups(self) -> None:
         while True:
@@ -272,7 +280,7 @@ class RedisServer:
         for clients in self._clients.values():
             clients[0]._router.learn_from(self._router)
 
-    async def _connection(self, stream: trio.SocketStream) -> None:
+    async def _serve_connection(self, stream: trio.SocketStream) -> None:
         self._count += 1
         connection = Connection(self, stream.socket.fileno(), self._count)
         async with stream:
@@ -290,7 +298,7 @@ class RedisServer:
             self.epoll.register(connection.fd, READABLE)
             try:
                 if self._access is None:
-                    self._welcome(connection, None)
+                    self._log_in(connection, None)
                 with trio.move_on_after(self._limits.handshake_s):
                     await connection.known.wait()
                 if connection.known.is_set():
@@ -300,8 +308,8 @@ class RedisServer:
                 self.epoll.unregister(connection.fd)
                 del self._open[connection.fd]
                 self._strangers.pop(connection, None)
-                self.arriving.note(connection, 0)
-                self.unread.note(connection, 0)
+                self.arriving.record_size(connection, 0)
+                self.unread.record_size(connection, 0)
 
     async def _check_tokens(self) -> None:
         while self._access is not None:
@@ -315,7 +323,7 @@ class RedisServer:
         while True:
             await trio.sleep(STALLED_S)
             # Try to send: `epoll` says nothing until a slow client has read a megabyte or so.
-            await self._serve_each([(connection, WRITABLE) for connection in self.unread.too_many()])
+            await self._serve_each([(connection, WRITABLE) for connection in self.unread.connections_over_limit()])
             self.unread.close_stalled()
 
     async def _read(self) -> None:
@@ -324,7 +332,7 @@ class RedisServer:
             await trio.lowlevel.wait_readable(self.epoll.fileno())
             await self._serve_each([(self._open[fd], events) for fd, events in self.epoll.poll(0, EVENTS)])
 
-    async def _continue(self) -> None:
+    async def _resume_connections(self) -> None:
         """Do the commands that had to wait for others of their connections."""
         while True:
             await self._wake.wait()
@@ -337,30 +345,30 @@ class RedisServer:
         until = perf_counter() + TURN_S
         for connection, events in ready:
             if not connection.closed.is_set():
-                self._or_close(connection, connection.on_events, events)
+                self._run_or_close(connection, connection.on_events, events)
             if perf_counter() >= until:
-                self._give()
+                self._submit_to_node()
                 await trio.lowlevel.checkpoint()
                 until = perf_counter() + TURN_S
-        self._give()
+        self._submit_to_node()
 
-    def _failure(self, problem: Exception, *, may_write: bool) -> RedisError:
+    def _report_bug(self, problem: Exception, *, may_write: bool) -> RedisError:
         """Log a bug, and return the reply for it. Raises the error if it must end the peer."""
-        why = contain(problem, "Redis port", lambda text, _: self.troubles(text))
+        why = log_or_reraise(problem, "Redis port", lambda text, _: self.troubles(text))
         return error_of(Maybe(why)) if may_write else RedisError(f"ERR {why}")
 
-    def _close_for(self, connection: Connection, problem: Exception) -> None:
+    def _close_after_bug(self, connection: Connection, problem: Exception) -> None:
         """Close a connection after a bug that may have lost commands or replies.
 
         The client would take later replies for theirs."""
-        self._failure(problem, may_write=True)
+        self._report_bug(problem, may_write=True)
         connection.close()
 
-    def _or_close(self, connection: Connection, work: Callable[[Any], None], argument: Any) -> None:
+    def _run_or_close(self, connection: Connection, work: Callable[[Any], None], argument: Any) -> None:
         try:
             work(argument)
-        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-            self._close_for(connection, problem)
+        except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
+            self._close_after_bug(connection, problem)
 
     def _start(self, connection: Connection, work: Callable[..., Awaitable[None]], *args: Any) -> None:
         """Run `work` in a task, and close the connection if it meets a bug."""
@@ -368,8 +376,8 @@ class RedisServer:
         async def task() -> None:
             try:
                 await work(*args)
-            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-                self._close_for(connection, problem)
+            except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
+                self._close_after_bug(connection, problem)
 
         self._nursery.start_soon(task)
 
@@ -378,11 +386,11 @@ class RedisServer:
         self._ready.append(connection)
         self._wake.set()
 
-    def wait_for_place(self, connection: Connection, scope: trio.CancelScope) -> None:
+    def wait_for_slot(self, connection: Connection, scope: trio.CancelScope) -> None:
         """Wait, in a task, for a place for a long command that has begun. Its rest stays in the socket meanwhile."""
-        self._start(connection, connection.take_place, self._shares[connection.token].long_places, scope)
+        self._start(connection, connection.acquire_slot, self._shares[connection.token].long_places, scope)
 
-    def _give(self) -> None:
+    def _submit_to_node(self) -> None:
         """Pass the requests to this peer's node, as one batch."""
         if self._asked and self._node is not None:
             asked, self._asked = self._asked, []
@@ -393,18 +401,18 @@ class RedisServer:
     def begin(self, connection: Connection, words: list[bytes]) -> None:
         """Do a command, or begin it: then the connection is busy."""
         try:
-            reply = self._do(connection, words[0].upper(), words[1:])
+            reply = self._dispatch(connection, words[0].upper(), words[1:])
         except RedisError as error:
             # Its traceback has this frame. That cycle would keep the words until the garbage collector comes.
             reply, connection.broken = RedisError(*error.args), True
-        except Exception as problem:  # tidy: `contain` raises those that must end the peer
+        except Exception as problem:  # tidy: `log_or_reraise` raises those that must end the peer
             if connection.busy:  # it may have taken further commands, or begun them
                 raise
-            reply, connection.broken = self._failure(problem, may_write=False), True
+            reply, connection.broken = self._report_bug(problem, may_write=False), True
         if not connection.busy:
             connection.reply(reply)
 
-    def _do(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
+    def _dispatch(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
         """Check a command, and then queue, begin or do it. Return its reply, unless the connection is busy now."""
         # Until it has succeeded, a WATCH counts as failed, whatever stops it. Otherwise EXEC would commit without its
         # guard. The reader gives `TOO_LONG` for a command that it has skipped, which may have been a WATCH.
@@ -413,29 +421,29 @@ class RedisServer:
         # The three kinds: commands on named keys, those on all keys (KEYS, SCAN, FLUSHDB), and the rest.
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
         if entry is None:
-            self._allow(connection, Role.READ)  # a client without a token gets NOAUTH instead
+            self._check_role(connection, Role.READ)  # a client without a token gets NOAUTH instead
             # The error quotes only the beginning, since a command may have megabytes.
             shown = " ".join(f"'{word[:128].decode('latin-1')}'" for word in words[:8])
             raise RedisError(f"ERR unknown command '{name.decode('latin-1'):.128}', with args beginning with: {shown}")
-        self._allow(connection, entry.role)
+        self._check_role(connection, entry.role)
         entry.check(name, words)
         is_in_multi = connection.queued is not None
-        # Not queued here: what controls the transaction or ends the connection, a script (`_run` queues its action), and
+        # Not queued here: what controls the transaction or ends the connection, a script (`_evalsha` queues its action), and
         # `TOO_LONG`, whose error must abort the transaction.
         if is_in_multi and name not in _NOT_QUEUED:
             # Commands on all keys need several calls, so they cannot be in one transaction. AUTH and HELLO may change the
             # token, but each command's role is checked when it is queued, and one client sends them all.
             if name in self._calls.table or name in (b"AUTH", b"HELLO"):
                 raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
-            return multi.queue(connection, Queued(entry.do, words, name in self._actions))
+            return multi.queue(connection, QueuedCommand(entry.do, words, name in self._actions))
         if name in self._actions:
-            return self._act(connection, entry.do(*words))
+            return self._start_action(connection, entry.do(*words))
         if name in self._calls.table:
             call = partial(entry.do, database=connection.database)
             return self._call_large(connection, words, call, connection.client, *words)
         return entry.do(connection, *words)
 
-    def _allow(self, connection: Connection, needed: Role) -> None:
+    def _check_role(self, connection: Connection, needed: Role) -> None:
         """Raise `RedisError` if the client's token does not give this role, or not any more."""
         if self._access is not None and needed:  # `Role.NOBODY` is 0: AUTH, HELLO and QUIT need no token
             found = self._access.find(connection.token)
@@ -445,44 +453,44 @@ class RedisServer:
                 why = f"this command needs the role {needed.name.lower()}, and the token gives {found[1].name.lower()}"
                 raise RedisError(f"NOPERM {why}")
 
-    def _act(self, connection: Connection, action: Action) -> None:
+    def _start_action(self, connection: Connection, action: Action) -> None:
         actions = [in_database(action, connection.database)]
         # More commands have come. `busy` tells `begin` that a bug from here on may have lost some of them.
         if connection.reader.waiting:
             connection.busy = True
-            self._add_similar(connection, actions)
-        self.ask(connection, actions)
+            self._batch_similar(connection, actions)
+        self.start_actions(connection, actions)
 
-    def ask(self, connection: Connection, actions: Sequence[Action]) -> None:
+    def start_actions(self, connection: Connection, actions: Sequence[Action]) -> None:
         """Begin some actions of the same kind, which the client's role allows."""
         connection.busy = True
         if not self._ask_node(connection, actions):
             self._start(connection, self._ask_client, connection, actions)
 
-    def _add_similar(self, connection: Connection, actions: list[Action]) -> None:
+    def _batch_similar(self, connection: Connection, actions: list[Action]) -> None:
         """Take the next commands too, while they are of the same kind. Writes must be in one shard: two have no order."""
         read, router = actions[0].read, connection.client._router
         shard = None if read else _shard_of(router, actions[0])
         if not read and shard is None:
             return
         size = 0
-        with suppress(RedisError):  # the next one is no command; `go_on` finds that out, too
+        with suppress(RedisError):  # the next one is no command; `process_commands` finds that out, too
             while len(actions) < TOGETHER and size < TOGETHER_BYTES and (words := connection.next()) is not None:
-                action = self._similar(connection, words, read)
+                action = self._similar_action(connection, words, read)
                 if action is None or (not read and _shard_of(router, action) != shard):
-                    connection.give_back(words)
+                    connection.push_back(words)
                     return
                 actions.append(action)
                 size += size_of(words)
 
-    def _similar(self, connection: Connection, words: list[bytes], read: Method | None) -> Action | None:
+    def _similar_action(self, connection: Connection, words: list[bytes], read: Method | None) -> Action | None:
         """Return the action of a command if it is of this kind. A wrong command gets its error when its turn comes."""
         name = words[0].upper() if words else b""
         entry = self._actions.get(name)
         if entry is None:
             return None
         try:
-            self._allow(connection, entry.role)
+            self._check_role(connection, entry.role)
             entry.check(name, words[1:])
             action: Action = entry.do(*words[1:])
         except RedisError:
@@ -500,8 +508,8 @@ class RedisServer:
         def answered(body: Any) -> None:
             try:
                 replies = _replies_in(decode_reply(body, OK_FIELDS.get(method, 1)), decode, actions)
-            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-                replies = [self._failure(problem, may_write=not actions[0].read)] * len(actions)
+            except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
+                replies = [self._report_bug(problem, may_write=not actions[0].read)] * len(actions)
             if replies is not None:
                 self._answer(connection, actions, replies)
             elif not connection.closed.is_set():  # nothing was done: another peer leads, or a command is wrong
@@ -509,7 +517,9 @@ class RedisServer:
             else:
                 connection.finish([])
 
-        self._asked.append(_Request(method, args, connection.token, partial(self._or_close, connection, answered)))
+        self._asked.append(
+            _LocalRequest(method, args, connection.token, partial(self._run_or_close, connection, answered))
+        )
         return True
 
     def _request(
@@ -530,25 +540,25 @@ class RedisServer:
             # A single step, the usual case, is spared the hashing of its key.
             if len(steps) > 1 and len({router.shard_of(step.key) for step in steps}) > 1:
                 return None  # a transaction stays in one shard
-            command = joined(steps)
+            command = join_steps(steps)
             # The zeros mean "no session": within one process, no reply is lost.
-            return Method.WRITE, [0, 0, 0, 0, encode_command(command)], partial(_written, steps, command)
+            return Method.WRITE, [0, 0, 0, 0, encode_command(command)], partial(_decode_write_results, steps, command)
         if len(steps) == 1:
             return read, [first_key], _ONE_READ[read]
         if read is not Method.GET:  # TTL has no request for many keys
             return None
-        return Method.GET_MANY, [[step.key for step in steps]], partial(_all_reads, len(steps))
+        return Method.GET_MANY, [[step.key for step in steps]], partial(_decode_all_reads, len(steps))
 
     def _answer(self, connection: Connection, actions: Sequence[Action], replies: list[Any]) -> None:
         """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
         # A write cannot be done again. Replies of up to `RECEIVE_BYTES` do not count as unread.
-        if actions[0].read and self.unread.full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
+        if actions[0].read and self.unread.is_full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
             self._start(connection, partial(self._ask_client, connection, actions, large=True))
         else:
             _finish_actions(connection, actions, replies)
 
     async def _ask_client(self, connection: Connection, actions: Sequence[Action], *, large: bool = False) -> None:
-        """Do actions through the user's client, and finish them. `large` ones first wait for the token's `_Share`."""
+        """Do actions through the user's client, and finish them. `large` ones first wait for the token's `_TokenQuota`."""
 
         async def job() -> list[Any]:
             return await Job(connection.client, actions, connection.closed.is_set).replies()
@@ -566,8 +576,8 @@ class RedisServer:
             if isinstance(error, ReplyTooLarge) and len(actions) > 1:  # we have joined them, and each may fit alone
                 connection.one_by_one = list(actions)
                 replies = []
-        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-            replies = [self._failure(problem, may_write=not actions[0].read)] * len(actions)
+        except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
+            replies = [self._report_bug(problem, may_write=not actions[0].read)] * len(actions)
         if large:  # it has waited for room for its replies already
             _finish_actions(connection, actions, replies)
         else:
@@ -589,35 +599,37 @@ class RedisServer:
             reply = error_of(error)
         except RedisError as error:
             reply = RedisError(*error.args)  # see `begin`
-        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-            reply = self._failure(problem, may_write=True)
+        except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
+            reply = self._report_bug(problem, may_write=True)
         connection.finish([reply])
 
     # --- commands about the connection ---------------------------------------------------------------------------------
 
-    def _other_commands(self, wall_ms: Callable[[], int]) -> dict[bytes, Entry]:
+    def _other_commands(self, wall_ms: Callable[[], int]) -> dict[bytes, CommandSpec]:
         anybody, read, write = Role.NOBODY, Role.READ, Role.WRITE
         return {
-            b"AUTH": Entry(self._auth, 1, 2, anybody),
-            b"HELLO": Entry(self._hello, 0, 7, anybody),
-            b"QUIT": Entry(end_connection, 0, ANY, anybody),
-            b"PING": Entry(ping, 0, ANY, read),
-            b"ECHO": Entry(lambda _, word: word, 1, 1, read),
-            b"SELECT": Entry(multi.select, 1, 1, read),
-            b"TIME": Entry(lambda _: [b"%d" % part for part in divmod(1000 * wall_ms(), 1_000_000)], 0, 0, read),
-            b"CLIENT": Entry(client_command, 1, ANY, read),
-            b"COMMAND": Entry(self._command, 0, ANY, read),
-            b"CONFIG": Entry(config_command, 1, ANY, read),
-            b"INFO": Entry(self._info, 0, ANY, read),
-            b"SCRIPT": Entry(script_command, 1, ANY, read),
-            b"EVAL": Entry(lambda caller, text, *words: self._run(caller, script_of(text), *words), 2, ANY, write),
-            b"EVALSHA": Entry(self._run, 2, ANY, write),
-            b"MULTI": Entry(multi.begin, 0, 0, read),
-            b"EXEC": Entry(self._exec, 0, ANY, read),
-            b"DISCARD": Entry(multi.discard, 0, 0, read),
-            b"WATCH": Entry(self._watch, 1, ANY, read),
-            b"UNWATCH": Entry(multi.unwatch, 0, 0, read),
-            TOO_LONG: Entry(too_long, 0, 0, read),
+            b"AUTH": CommandSpec(self._auth, 1, 2, anybody),
+            b"HELLO": CommandSpec(self._hello, 0, 7, anybody),
+            b"QUIT": CommandSpec(end_connection, 0, ANY, anybody),
+            b"PING": CommandSpec(ping, 0, ANY, read),
+            b"ECHO": CommandSpec(lambda _, word: word, 1, 1, read),
+            b"SELECT": CommandSpec(multi.select, 1, 1, read),
+            b"TIME": CommandSpec(lambda _: [b"%d" % part for part in divmod(1000 * wall_ms(), 1_000_000)], 0, 0, read),
+            b"CLIENT": CommandSpec(client_command, 1, ANY, read),
+            b"COMMAND": CommandSpec(self._command, 0, ANY, read),
+            b"CONFIG": CommandSpec(config_command, 1, ANY, read),
+            b"INFO": CommandSpec(self._info, 0, ANY, read),
+            b"SCRIPT": CommandSpec(script_command, 1, ANY, read),
+            b"EVAL": CommandSpec(
+                lambda caller, text, *words: self._evalsha(caller, known_script_sha(text), *words), 2, ANY, write
+            ),
+            b"EVALSHA": CommandSpec(self._evalsha, 2, ANY, write),
+            b"MULTI": CommandSpec(multi.begin, 0, 0, read),
+            b"EXEC": CommandSpec(self._exec, 0, ANY, read),
+            b"DISCARD": CommandSpec(multi.discard, 0, 0, read),
+            b"WATCH": CommandSpec(self._watch, 1, ANY, read),
+            b"UNWATCH": CommandSpec(multi.unwatch, 0, 0, read),
+            TOO_LONG: CommandSpec(reject_too_long, 0, 0, read),
         }
 
     def _auth(self, connection: Connection, *words: bytes) -> str:
@@ -636,14 +648,14 @@ class RedisServer:
         if proved != connection.token and sum(other.token == proved for other in self._open.values()) >= most:
             self.troubles(f"a Redis client was refused: {most} others have the same token", "token")
             raise RedisError("ERR max number of clients reached")
-        self._welcome(connection, token)
+        self._log_in(connection, token)
         return "OK"
 
-    def _welcome(self, connection: Connection, user: Token | None) -> None:
+    def _log_in(self, connection: Connection, user: Token | None) -> None:
         token = connection.token = b"" if user is None else token_id(user.verifier)
         if token not in self._shares:
-            self._shares[token] = _Share(
-                partial(self.unread.room, token), max(1, self._limits.held_bytes_max // COMMAND_BYTES)
+            self._shares[token] = _TokenQuota(
+                partial(self.unread.wait_for_room, token), max(1, self._limits.held_bytes_max // COMMAND_BYTES)
             )
             clients = self._clients_of(user)
             clients[0]._router.learn_from(self._router)
@@ -658,7 +670,7 @@ class RedisServer:
     def _hello(self, connection: Connection, *words: bytes) -> dict[bytes, Any]:
         """Do HELLO [protocol] [AUTH name token] [SETNAME name]."""
         protocol = connection.protocol
-        if words and (protocol := integer(words[0])) not in (2, 3):
+        if words and (protocol := parse_integer(words[0])) not in (2, 3):
             raise RedisError("NOPROTO unsupported protocol version")
         rest = list(words[1:])
         while rest:
@@ -670,7 +682,7 @@ class RedisServer:
                 del rest[:2]
             else:
                 raise RedisError(SYNTAX)
-        self._allow(connection, Role.READ)
+        self._check_role(connection, Role.READ)
         connection.protocol = protocol
         about: dict[bytes, Any] = {
             b"server": b"redis",
@@ -694,20 +706,20 @@ class RedisServer:
 
     # --- scripts and transactions --------------------------------------------------------------------------------------
 
-    def _run(self, connection: Connection, digest: bytes, count: bytes, *words: bytes) -> Any:
+    def _evalsha(self, connection: Connection, digest: bytes, count: bytes, *words: bytes) -> Any:
         """Do EVALSHA sha1 number-of-keys key ... argument ..."""
         script = SCRIPTS.get(digest.lower())
         if script is None:
             raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
-        if integer(count) != 1:
+        if parse_integer(count) != 1:
             raise RedisError("ERR this script has one key")
         script.check(b"EVALSHA", words)
         if connection.queued is not None:
-            return multi.queue(connection, Queued(script.do, words, on_keys=True))
+            return multi.queue(connection, QueuedCommand(script.do, words, on_keys=True))
         if script is EXTEND:
             key = prefix_of(connection.database) + words[0]
             return self._call(connection, self._calls.extend, connection.client, key, *words[1:])
-        return self._act(connection, script.do(*words))
+        return self._start_action(connection, script.do(*words))
 
     def _watch(self, connection: Connection, *keys: bytes) -> None:
         if connection.queued is not None:
@@ -721,11 +733,11 @@ class RedisServer:
         checks = tuple(Check(key, version) for key, version in watched.items())
         command = Transact(checks, tuple(step for action in actions for step in action.steps))
         if not (checks or command.steps):  # no key is involved, so no group need be asked
-            return answers(actions, [])
+            return build_replies(actions, [])
         if len(checks) + len(command.steps) > MAX_STEPS:  # no group would take it
             raise RedisError(TOO_MANY_STEPS)
         with suppress(RedisError):  # the token may only read
-            self._allow(connection, Role.WRITE)
+            self._check_role(connection, Role.WRITE)
             return self._call(connection, multi.execute, connection.client, actions, command)
         # A transaction is an entry of the log, also if it only reads. A reader must not cause one, so it gets a GET_MANY,
         # which can neither write (`read` is None) nor tell when keys expire. An action without steps, such as PING, needs
@@ -754,5 +766,5 @@ def _shard_of(router: Router, action: Action) -> int | None:
 def _finish_actions(connection: Connection, actions: Sequence[Action], replies: Sequence[Any]) -> None:
     connection.finish(
         # There are no replies if the actions are done again `one_by_one`.
-        [loudly(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]
+        [as_connection_error(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]
     )

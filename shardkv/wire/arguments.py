@@ -28,14 +28,14 @@ def key_bytes(key: Any) -> bytes:
             key = key.encode()
         except UnicodeEncodeError as error:
             raise Refused(f"this key cannot be encoded as UTF-8: {error.reason}") from error
-    return _checked(checked_key, _plain("key", key))
+    return _check_or_refuse(checked_key, _as_bytes("key", key))
 
 
 def value_bytes(value: Any) -> bytes:
     """Return a value as bytes. Any bytes-like object is accepted. A str is not: only the caller knows its encoding."""
     if type(value) is bytes and len(value) <= MAX_VALUE_BYTES:
         return value
-    return _checked(checked_value, _plain("value", value))
+    return _check_or_refuse(checked_value, _as_bytes("value", value))
 
 
 def version_number(version: Any) -> int | None:
@@ -107,7 +107,7 @@ def row_limit(limit: Any) -> int | None:
     return None if limit is None else int(limit)
 
 
-def _plain(what: str, given: Any) -> bytes:
+def _as_bytes(what: str, given: Any) -> bytes:
     if isinstance(given, bytes):
         return bytes(given)
     if isinstance(given, bytearray | memoryview):
@@ -116,7 +116,7 @@ def _plain(what: str, given: Any) -> bytes:
     raise TypeError(f"a {what} must be {'str or ' if what == 'key' else ''}bytes, not {given!r:.60}{hint}")
 
 
-def _checked(check: Any, raw: bytes) -> bytes:
+def _check_or_refuse(check: Any, raw: bytes) -> bytes:
     try:
         checked: bytes = check(raw)
     except CodecError as error:

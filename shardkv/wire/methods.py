@@ -43,7 +43,7 @@ WORDS_MAX_BYTES = 16 << 10
 """The longest command of a PEER_VIEW, in bytes."""
 
 
-class Way(Enum):
+class Dispatch(Enum):
     """How a call is served."""
 
     WRITE = auto()
@@ -66,17 +66,17 @@ class Way(Enum):
     """By the controller that leads, one after another."""
 
 
-_READING = (Way.READ, Way.READ_ANYWHERE, Way.WATCH, Way.BACKUP)
+_READING = (Dispatch.READ, Dispatch.READ_ANYWHERE, Dispatch.WATCH, Dispatch.BACKUP)
 
 Arguments = Callable[[list[Any]], list[Any]]
 """A `Field` for all arguments of a call. It may also raise `Refused`, for that reply."""
 
 
-class Row(NamedTuple):
+class MethodSpec(NamedTuple):
     """One method. `role` is the least that its caller needs."""
 
     role: Role
-    way: Way
+    way: Dispatch
     arguments: Arguments
 
     @property
@@ -85,13 +85,13 @@ class Row(NamedTuple):
         return self.role is Role.READ or self.way in _READING
 
 
-Methods = Mapping[int, Row]
+Methods = Mapping[int, MethodSpec]
 
 
 # --- checks ----------------------------------------------------------------------------------------------------------
 
 
-def each(*checks: Field) -> Arguments:
+def positional_args(*checks: Field) -> Arguments:
     """Make a check that takes one argument for each check, and no more."""
     if len(checks) == 1:  # most reads, in half the time
         (only,) = checks
@@ -99,7 +99,7 @@ def each(*checks: Field) -> Arguments:
     return lambda args: [check(value) for check, value in zip(checks, array(args, len(checks)), strict=True)]
 
 
-def ignored(args: list[Any]) -> list[Any]:
+def ignore_args(args: list[Any]) -> list[Any]:
     """Drop all arguments. Every release has answered this call whatever came with it."""
     return []
 
@@ -109,7 +109,7 @@ def list_of(check: Field) -> Field:
     return lambda value: [check(item) for item in array(value)]
 
 
-def typed(kind: type, what: str) -> Field:
+def of_type(kind: type, what: str) -> Field:
     """Make the check for any value of this type. `what` names it in the error."""
 
     def check(value: Any) -> Any:
@@ -131,71 +131,71 @@ def checked_address(value: Any) -> str:
     return value
 
 
-def _addition(args: list[Any]) -> list[Any]:
+def _add_peer_args(args: list[Any]) -> list[Any]:
     request = (checked_address, number(0, GIVEN_UP - 1, "a disk id")) if args[2:] else ()
-    return each(_PEER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
+    return positional_args(_PEER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
 
 
-def _short(value: Any) -> Any:
+def _checked_size(value: Any) -> Any:
     if type(value) is bytes and len(value) > ARGUMENT_BYTES:
         raise CodecError(f"an argument of {len(value)} bytes; a key has at most {MAX_KEY_BYTES}")
     return value
 
 
-def _key(value: Any) -> bytes:
-    return value if type(value) is bytes and len(value) <= MAX_KEY_BYTES else checked_key(_short(value))
+def _key_arg(value: Any) -> bytes:
+    return value if type(value) is bytes and len(value) <= MAX_KEY_BYTES else checked_key(_checked_size(value))
 
 
-def _keys(value: Any) -> list[bytes]:
+def _keys_arg(value: Any) -> list[bytes]:
     if len(array(value)) > MAX_PAGE_ROWS:
         raise CodecError(f"{len(value)} keys; at most {MAX_PAGE_ROWS}")
-    return [_key(key) for key in value]
+    return [_key_arg(key) for key in value]
 
 
-def _bound(value: Any) -> bytes:
+def _scan_bound_arg(value: Any) -> bytes:
     """Check a scan's bound, which may be one byte longer than a key: it then comes directly after the longest key."""
     if type(value) is not bytes or len(value) > MAX_KEY_BYTES + 1:
         raise CodecError(f"not a valid bound of a scan: {shown(value)}")
     return value
 
 
-def _page_bytes(value: Any) -> int:
+def _page_bytes_arg(value: Any) -> int:
     return min(checked_int(value, 0, MAX_INT - 1, "the size of a page"), MAX_PAGE_BYTES)
 
 
-def _ticket(value: Any) -> bytes:
+def _ticket_arg(value: Any) -> bytes:
     if type(value) is not bytes or len(value) != TICKET_BYTES:
         raise CodecError(f"a ticket is {TICKET_BYTES} bytes, not {shown(value)}")
     return value
 
 
-def _operation(args: list[Any]) -> list[Any]:
+def _operation_args(args: list[Any]) -> list[Any]:
     operation = operation_of(args)
     if len(operation.command) > COMMAND_BYTES_MAX:
         raise CodecError(f"a command of {len(operation.command)} bytes; at most {COMMAND_BYTES_MAX}")
     return [operation]
 
 
-def _held(args: list[Any]) -> list[Any]:
-    return each(typed(bool, "`held`"))(args) if args else [False]
+def _held_flag_args(args: list[Any]) -> list[Any]:
+    return positional_args(of_type(bool, "`held`"))(args) if args else [False]
 
 
-def _held_or_ignored(args: list[Any]) -> list[Any]:
+def _lenient_held_flag_args(args: list[Any]) -> list[Any]:
     """Read the flag `held`, and refuse nothing. Every release has answered this call whatever came with it."""
     return [len(args) == 1 and args[0] is True]
 
 
-def _heir(args: list[Any]) -> list[Any]:
+def _next_leader_args(args: list[Any]) -> list[Any]:
     """Read the peer that is to lead; None if the arguments name no peer.
 
     The reply to that is the one for a peer that is no member."""
     return [args[0] if len(args) == 1 and isinstance(args[0], int) else None]
 
 
-def _view(args: list[Any]) -> list[Any]:
+def _view_args(args: list[Any]) -> list[Any]:
     what, argument = array(args, 2)
     if what in ("more", "close"):
-        return [what, typed(int, "the number of a view")(argument)]
+        return [what, of_type(int, "the number of a view")(argument)]
     if what != "open":
         raise CodecError(f"a view takes open, more or close, not {shown(what)}")
     words = array(argument)
@@ -207,56 +207,72 @@ def _view(args: list[Any]) -> list[Any]:
 
 
 _PEER = number(0, MAX_PEER, "a peer")
-_WATCH = each(
-    checked_shard, _key, typed(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
+_WATCH = positional_args(
+    checked_shard, _key_arg, of_type(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
 )
-_LOCK_TURN = each(_key, _ticket, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,"))
-_RANGE = (checked_shard, _bound, optional(_bound), number(1, MAX_INT - 1, "the limit of a scan"), _page_bytes)
-_SCAN, _SCAN_EXPIRY = each(*_RANGE), each(*_RANGE, typed(bool, "`expiry`"))
-_READ_SHARD = each(checked_shard, checked_num, lambda after: checked_position(_short(after)), _page_bytes)
-_READ_LIVE = each(
+_LOCK_TURN = positional_args(
+    _key_arg, _ticket_arg, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,")
+)
+_RANGE = (
+    checked_shard,
+    _scan_bound_arg,
+    optional(_scan_bound_arg),
+    number(1, MAX_INT - 1, "the limit of a scan"),
+    _page_bytes_arg,
+)
+_SCAN, _SCAN_EXPIRY = positional_args(*_RANGE), positional_args(*_RANGE, of_type(bool, "`expiry`"))
+_READ_SHARD = positional_args(
+    checked_shard, checked_num, lambda after: checked_position(_checked_size(after)), _page_bytes_arg
+)
+_READ_LIVE = positional_args(
     checked_shard,
     checked_num,
-    lambda after: checked_copy_position(_short(after)),
-    _page_bytes,
-    typed(bool, "`rows_first`"),
+    lambda after: checked_copy_position(_checked_size(after)),
+    _page_bytes_arg,
+    of_type(bool, "`rows_first`"),
 )
-_BACKUP_PAGE = each(_ticket, number(0, MAX_INT - 1, "the index of a view"), optional(checked_position), _page_bytes)
+_BACKUP_PAGE = positional_args(
+    _ticket_arg, number(0, MAX_INT - 1, "the index of a view"), optional(checked_position), _page_bytes_arg
+)
 
 
 # --- the table -------------------------------------------------------------------------------------------------------
 
 METHODS: Methods = {
-    Method.GET: Row(Role.READ, Way.READ, each(_key)),
-    Method.GET_MANY: Row(Role.READ, Way.READ, each(_keys)),
-    Method.SCAN: Row(Role.READ, Way.READ, lambda args: (_SCAN_EXPIRY if len(args) == 6 else _SCAN)(args)),
-    Method.TTL: Row(Role.READ, Way.READ, each(_key)),
-    Method.EXPIRY: Row(Role.READ, Way.READ, each(_key)),
-    Method.TICK: Row(Role.READ, Way.READ, each(checked_shard)),
-    Method.CHANGES: Row(Role.READ, Way.READ, _WATCH),
-    Method.WATCH: Row(Role.READ, Way.WATCH, _WATCH),
-    Method.LOCK_TURN: Row(Role.WRITE, Way.WATCH, _LOCK_TURN),
-    Method.STATUS: Row(Role.READ, Way.READ_ANYWHERE, _held),
-    Method.IDENTITY: Row(Role.PEER, Way.READ_ANYWHERE, each()),
-    Method.READ_SHARD: Row(Role.PEER, Way.READ_ANYWHERE, _READ_SHARD),
-    Method.READ_LIVE: Row(Role.PEER, Way.READ, _READ_LIVE),
-    Method.WRITE: Row(Role.WRITE, Way.WRITE, _operation),
-    Method.MOVE: Row(Role.PEER, Way.WRITE, _operation),
-    Method.BACKUP_OPEN: Row(Role.ADMIN, Way.BACKUP, each(checked_shard, _ticket)),
-    Method.BACKUP_PAGE: Row(Role.ADMIN, Way.BACKUP, _BACKUP_PAGE),
-    Method.PEER_INFO: Row(Role.READ, Way.PEER, ignored),
-    Method.PEER_STATUS: Row(Role.READ, Way.PEER, _held_or_ignored),
-    Method.PEER_MEMBERS: Row(Role.READ, Way.PEER, ignored),
-    Method.PEER_TRANSFER: Row(Role.ADMIN, Way.PEER, _heir),
-    Method.PEER_SHUTDOWN: Row(Role.ADMIN, Way.PEER, ignored),
-    Method.PEER_FAILPOINTS: Row(Role.ADMIN, Way.PEER, list_of(typed(str, "a failpoint"))),
-    Method.PEER_VIEW: Row(Role.ADMIN, Way.PEER, _view),
-    Method.PEER_COMPACT: Row(Role.ADMIN, Way.PEER, each(number(0, MAX_INT - 1, "an index"), typed(bool, "`prepare`"))),
-    Method.PEER_FLUSH: Row(Role.ADMIN, Way.PEER, each()),
-    Method.PEER_DISK_IDS: Row(Role.PEER, Way.PEER, ignored),
-    Method.PEER_REPLACE: Row(Role.ADMIN, Way.MEMBERS, each(typed(int, "a peer"), typed(int, "an incarnation"))),
-    Method.PEER_ADD: Row(Role.ADMIN, Way.MEMBERS, _addition),
-    Method.PEER_REMOVE: Row(Role.ADMIN, Way.MEMBERS, each(_PEER)),
-    Method.PEER_UPGRADE: Row(Role.PEER, Way.MEMBERS, each(checked_level)),
+    Method.GET: MethodSpec(Role.READ, Dispatch.READ, positional_args(_key_arg)),
+    Method.GET_MANY: MethodSpec(Role.READ, Dispatch.READ, positional_args(_keys_arg)),
+    Method.SCAN: MethodSpec(Role.READ, Dispatch.READ, lambda args: (_SCAN_EXPIRY if len(args) == 6 else _SCAN)(args)),
+    Method.TTL: MethodSpec(Role.READ, Dispatch.READ, positional_args(_key_arg)),
+    Method.EXPIRY: MethodSpec(Role.READ, Dispatch.READ, positional_args(_key_arg)),
+    Method.TICK: MethodSpec(Role.READ, Dispatch.READ, positional_args(checked_shard)),
+    Method.CHANGES: MethodSpec(Role.READ, Dispatch.READ, _WATCH),
+    Method.WATCH: MethodSpec(Role.READ, Dispatch.WATCH, _WATCH),
+    Method.LOCK_TURN: MethodSpec(Role.WRITE, Dispatch.WATCH, _LOCK_TURN),
+    Method.STATUS: MethodSpec(Role.READ, Dispatch.READ_ANYWHERE, _held_flag_args),
+    Method.IDENTITY: MethodSpec(Role.PEER, Dispatch.READ_ANYWHERE, positional_args()),
+    Method.READ_SHARD: MethodSpec(Role.PEER, Dispatch.READ_ANYWHERE, _READ_SHARD),
+    Method.READ_LIVE: MethodSpec(Role.PEER, Dispatch.READ, _READ_LIVE),
+    Method.WRITE: MethodSpec(Role.WRITE, Dispatch.WRITE, _operation_args),
+    Method.MOVE: MethodSpec(Role.PEER, Dispatch.WRITE, _operation_args),
+    Method.BACKUP_OPEN: MethodSpec(Role.ADMIN, Dispatch.BACKUP, positional_args(checked_shard, _ticket_arg)),
+    Method.BACKUP_PAGE: MethodSpec(Role.ADMIN, Dispatch.BACKUP, _BACKUP_PAGE),
+    Method.PEER_INFO: MethodSpec(Role.READ, Dispatch.PEER, ignore_args),
+    Method.PEER_STATUS: MethodSpec(Role.READ, Dispatch.PEER, _lenient_held_flag_args),
+    Method.PEER_MEMBERS: MethodSpec(Role.READ, Dispatch.PEER, ignore_args),
+    Method.PEER_TRANSFER: MethodSpec(Role.ADMIN, Dispatch.PEER, _next_leader_args),
+    Method.PEER_SHUTDOWN: MethodSpec(Role.ADMIN, Dispatch.PEER, ignore_args),
+    Method.PEER_FAILPOINTS: MethodSpec(Role.ADMIN, Dispatch.PEER, list_of(of_type(str, "a failpoint"))),
+    Method.PEER_VIEW: MethodSpec(Role.ADMIN, Dispatch.PEER, _view_args),
+    Method.PEER_COMPACT: MethodSpec(
+        Role.ADMIN, Dispatch.PEER, positional_args(number(0, MAX_INT - 1, "an index"), of_type(bool, "`prepare`"))
+    ),
+    Method.PEER_FLUSH: MethodSpec(Role.ADMIN, Dispatch.PEER, positional_args()),
+    Method.PEER_DISK_IDS: MethodSpec(Role.PEER, Dispatch.PEER, ignore_args),
+    Method.PEER_REPLACE: MethodSpec(
+        Role.ADMIN, Dispatch.MEMBERS, positional_args(of_type(int, "a peer"), of_type(int, "an incarnation"))
+    ),
+    Method.PEER_ADD: MethodSpec(Role.ADMIN, Dispatch.MEMBERS, _add_peer_args),
+    Method.PEER_REMOVE: MethodSpec(Role.ADMIN, Dispatch.MEMBERS, positional_args(_PEER)),
+    Method.PEER_UPGRADE: MethodSpec(Role.PEER, Dispatch.MEMBERS, positional_args(checked_level)),
 }
 """The calls that a peer of a shard group answers."""

@@ -412,15 +412,15 @@ def optional(field: Field) -> Field:
     return lambda value: None if value is None else field(value)
 
 
-def _each(field: Field) -> Field:
+def _tuple_field(field: Field) -> Field:
     return lambda values: tuple(map(field, values))
 
 
-def _ttl(least: int) -> Field:
+def _ttl_field(least: int) -> Field:
     return number(least, MAX_TTL_MS, "a time until a key expires, in ms,")
 
 
-def _chunk(value: Any) -> bytes:
+def _checked_chunk(value: Any) -> bytes:
     return checked_bytes(value, MAX_ENTRIES_BYTES, "a chunk")
 
 
@@ -429,47 +429,47 @@ def checked_identity(value: Any) -> int:
     return checked_int(value, 1, INT64_MAX, "an identity")
 
 
-def _shards(value: Any) -> bytes:
+def _checked_shard_list(value: Any) -> bytes:
     if len(checked_bytes(value, 2 * MAX_SHARDS, "a list of shards")) % 2:
         raise CodecError("a list of shards has two bytes for each")
     return bytes(value)
 
 
-def _check(value: Any) -> Check:
+def _decode_check(value: Any) -> Check:
     key, version, wanted = array(value, 3)
     return Check(checked_key(key), checked_version(version), None if wanted is None else checked_value(wanted))
 
 
-def _step(value: Any) -> Step:
+def _decode_step(value: Any) -> Step:
     code, *items = array(value) or [None]
     kind = _STEP_CODES.get(code) if type(code) is int else None
     if kind is None or len(kind.fields) != len(items):
         raise CodecError(f"not a step of a transaction: {shown(value)}")
-    step: Step = _made(kind, items)
+    step: Step = _build_from_fields(kind, items)
     return step
 
 
-def _simple_step(value: Any) -> Step:
+def _decode_unnested_step(value: Any) -> Step:
     if array(value)[:1] == [STEPS[Transact].code]:
         raise CodecError(NESTED_TOO_DEEP)
-    return _step(value)
+    return _decode_step(value)
 
 
-def _not_too_many(checks: Any, steps: Any, otherwise: Any) -> None:
+def _check_step_count(checks: Any, steps: Any, otherwise: Any) -> None:
     if not 0 < len(array(checks)) + len(array(steps)) + len(array(otherwise)) <= MAX_STEPS:
         raise TooLarge(f"a transaction must have 1..{MAX_STEPS} checks and steps")
 
 
-def _no_early_floor(shard: Any, num: Any, summary: Any, level: int) -> None:
+def _check_floor_level(shard: Any, num: Any, summary: Any, level: int) -> None:
     if level < features.FLOORS:
         array(summary, 11)
 
 
-def _a_step_grows(command: Transact) -> bool:
+def _any_step_grows(command: Transact) -> bool:
     return any(STEPS[type(step)].grows(step) for step in (*command.steps, *command.otherwise))
 
 
-def _table(*kinds: Kind) -> dict[type, Kind]:
+def _kinds_by_class(*kinds: Kind) -> dict[type, Kind]:
     assert len({kind.code for kind in kinds}) == len(kinds), "two rows have one code"
     assert all(len(kind.fields) == len(kind.cls._fields) for kind in kinds), "each field needs its check"
     assert all(kind.since <= LEVEL for kind in kinds), "a new level needs a higher LEVEL, or nothing would refuse it"
@@ -479,15 +479,15 @@ def _table(*kinds: Kind) -> dict[type, Kind]:
 _SHARD_AND_NUM = (checked_shard, checked_num)
 _CONTROLLERS = Sender.CONTROLLERS
 
-COMMANDS = _table(
+COMMANDS = _kinds_by_class(
     Kind(Put, Tag.PUT, (checked_key, checked_value, checked_version), light=True),
     Kind(Delete, Tag.DELETE, (checked_key, checked_version), grows=_never, light=True),
     Kind(
         Transact,
         Tag.TRANSACT,
-        (_each(_check), _each(_step), _each(_step)),
-        together=_not_too_many,
-        grows=_a_step_grows,
+        (_tuple_field(_decode_check), _tuple_field(_decode_step), _tuple_field(_decode_step)),
+        together=_check_step_count,
+        grows=_any_step_grows,
     ),
     Kind(Expire, Tag.EXPIRE, (), Sender.LEADER, grows=_never),
     Kind(
@@ -497,13 +497,13 @@ COMMANDS = _table(
         _CONTROLLERS,
         grows=_never,
     ),
-    Kind(InstallChunk, Tag.INSTALL_CHUNK, (*_SHARD_AND_NUM, checked_position, _chunk, int), _CONTROLLERS),
+    Kind(InstallChunk, Tag.INSTALL_CHUNK, (*_SHARD_AND_NUM, checked_position, _checked_chunk, int), _CONTROLLERS),
     Kind(
         Install,
         Tag.INSTALL,
         (*_SHARD_AND_NUM, unpack_summary, int),
         _CONTROLLERS,
-        together=_no_early_floor,
+        together=_check_floor_level,
         grows=_never,
         ok_fields=0,
     ),
@@ -511,7 +511,7 @@ COMMANDS = _table(
     Kind(
         LiveChunk,
         Tag.LIVE_CHUNK,
-        (*_SHARD_AND_NUM, checked_copy_position, checked_copy_position, _chunk, _chunk, int),
+        (*_SHARD_AND_NUM, checked_copy_position, checked_copy_position, _checked_chunk, _checked_chunk, int),
         _CONTROLLERS,
         since=features.LIVE_MOVES,
         ok_fields=2,
@@ -529,23 +529,31 @@ COMMANDS = _table(
         ok_fields=0,
     ),
     Kind(ListShards, Tag.LIST_SHARDS, (), _CONTROLLERS, since=features.REPAIRS, grows=_never, ok_fields=3),
-    Kind(Identify, Tag.IDENTIFY, (checked_identity, _shards), _CONTROLLERS, since=features.IDENTITIES, grows=_never),
+    Kind(
+        Identify,
+        Tag.IDENTIFY,
+        (checked_identity, _checked_shard_list),
+        _CONTROLLERS,
+        since=features.IDENTITIES,
+        grows=_never,
+    ),
 )
-"""All commands, by their class. IN_EPOCH and FOR_GROUP are none: they contain one (`in_epoch`, `for_group`)."""
+"""All commands, by their class. IN_EPOCH and FOR_GROUP are none: they contain one (`wrap_with_epoch`,
+`wrap_with_identity`)."""
 
-STEPS = _table(
+STEPS = _kinds_by_class(
     Kind(GetStep, 1, (checked_key,), result=list, writes=_never),
-    Kind(SetStep, 2, (checked_key, checked_value, optional(_ttl(KEEP_TTL)))),
+    Kind(SetStep, 2, (checked_key, checked_value, optional(_ttl_field(KEEP_TTL)))),
     Kind(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
     Kind(AddStep, 4, (checked_key, number(-1 - INT64_MAX, INT64_MAX, "an amount"))),
     Kind(AppendStep, 5, (checked_key, checked_value)),
-    Kind(ExpireStep, 6, (checked_key, optional(_ttl(0))), grows=_never, result=bool, writes=bool),
+    Kind(ExpireStep, 6, (checked_key, optional(_ttl_field(0))), grows=_never, result=bool, writes=bool),
     Kind(
         Transact,
         7,
-        (_each(_check), _each(_simple_step), _each(_simple_step)),
-        together=_not_too_many,
-        grows=_a_step_grows,
+        (_tuple_field(_decode_check), _tuple_field(_decode_unnested_step), _tuple_field(_decode_unnested_step)),
+        together=_check_step_count,
+        grows=_any_step_grows,
         result=list,
         writes=_never,  # its steps do
     ),
@@ -554,7 +562,7 @@ STEPS = _table(
         25,
         (
             checked_key,
-            _ttl(0),
+            _ttl_field(0),
             optional(number(0, INT64_MAX, "a time of day, in ms,")),
             number(0, 15, "the conditions of an expiry"),
             optional(checked_value),
@@ -583,7 +591,7 @@ def _level_of_steps(command: Transact) -> int:
     return level
 
 
-def prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
+def encoded_prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
     """Return how some commands begin when they are encoded without an epoch.
 
     So they can be told from others without decoding."""
@@ -595,9 +603,9 @@ def prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
     return tuple(found)
 
 
-_OF_CLIENTS = prefixes(lambda kind: kind.sender is Sender.CLIENTS)
-_NEVER_GROW = prefixes(lambda kind: kind.grows is _never)
-_MAY_GROW = prefixes(lambda kind: kind.grows not in (_never, _always))
+_OF_CLIENTS = encoded_prefixes(lambda kind: kind.sender is Sender.CLIENTS)
+_NEVER_GROW = encoded_prefixes(lambda kind: kind.grows is _never)
+_MAY_GROW = encoded_prefixes(lambda kind: kind.grows not in (_never, _always))
 
 
 def moves_shards(data: bytes) -> bool:
@@ -623,10 +631,10 @@ _IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
 _FOR_GROUP = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
 _HEAD_BYTES = 32
 """Enough for an epoch, an identity and the tag of a command. To look at more would copy the entries of a chunk."""
-_PUT = prefixes(lambda kind: kind.cls is Put)[0]
+_PUT = encoded_prefixes(lambda kind: kind.cls is Put)[0]
 
 
-def in_epoch(epoch: int, command: bytes) -> bytes:
+def wrap_with_epoch(epoch: int, command: bytes) -> bytes:
     """Wrap a command of controllers that come from a rebuild: `[29, epoch as 8 bytes, command]`.
 
     A group refuses the commands of a lower epoch than the highest that it has seen. Other controllers have epoch 0, and send
@@ -634,12 +642,12 @@ def in_epoch(epoch: int, command: bytes) -> bytes:
     return _IN_EPOCH + epoch.to_bytes(8, "big") + command if epoch else command
 
 
-def for_group(identity: int, command: bytes) -> bytes:
+def wrap_with_identity(identity: int, command: bytes) -> bytes:
     """Wrap a command for only the group with this identity: `[32, identity as 8 bytes, command]`. An epoch goes around it."""
     return _FOR_GROUP + identity.to_bytes(8, "big") + command
 
 
-def _opened(head: bytes, data: bytes) -> tuple[int | None, bytes]:
+def _unwrap(head: bytes, data: bytes) -> tuple[int | None, bytes]:
     if not data.startswith(head):
         return None, data
     return int.from_bytes(data[len(head) : len(head) + 8], "big"), data[len(head) + 8 :]
@@ -647,39 +655,42 @@ def _opened(head: bytes, data: bytes) -> tuple[int | None, bytes]:
 
 def split_epoch(data: bytes) -> tuple[int, bytes]:
     """Return the epoch of a command, and the command without it and without an identity."""
-    epoch, rest = _opened(_IN_EPOCH, data)
-    return epoch or 0, _opened(_FOR_GROUP, rest)[1]
+    epoch, rest = _unwrap(_IN_EPOCH, data)
+    return epoch or 0, _unwrap(_FOR_GROUP, rest)[1]
 
 
-def meant_for(data: bytes) -> int | None:
+def target_identity(data: bytes) -> int | None:
     """Return the identity that a command names, if it does."""
-    return _opened(_FOR_GROUP, _opened(_IN_EPOCH, data[:_HEAD_BYTES])[1])[0]
+    return _unwrap(_FOR_GROUP, _unwrap(_IN_EPOCH, data[:_HEAD_BYTES])[1])[0]
 
 
 def encode_command(command: Command) -> bytes:
     """Encode a command. Limits are checked when it is decoded."""
     tag = int(COMMANDS[type(command)].code)
     if isinstance(command, Transact):
-        return dumps_plain([tag, *_parts(command)])
+        return dumps_plain([tag, *_pack_transaction(command)])
     if isinstance(command, (Put, Delete)):
         return dumps_plain([tag, *command])
     fields: tuple[Any, ...] = command
     if isinstance(command, Handover) and command.level < features.MOVES_NAME_LEVEL:
         fields = fields[:-1]
-    return dumps_plain([tag, *map(_packed, fields)])
+    return dumps_plain([tag, *map(_pack_field, fields)])
 
 
-def _packed(field: Any) -> Any:
+def _pack_field(field: Any) -> Any:
     if not isinstance(field, tuple):
         return field
     return pack_summary(field) if isinstance(field, Summary) else list(field)
 
 
-def _parts(command: Transact) -> list[list[Any]]:
+def _pack_transaction(command: Transact) -> list[list[Any]]:
     return [
         [list(check) for check in command.checks],
         *(
-            [[STEPS[type(step)].code, *(_parts(step) if isinstance(step, Transact) else step)] for step in steps]
+            [
+                [STEPS[type(step)].code, *(_pack_transaction(step) if isinstance(step, Transact) else step)]
+                for step in steps
+            ]
             for steps in (command.steps, command.otherwise)
         ),
     ]
@@ -688,13 +699,13 @@ def _parts(command: Transact) -> list[list[Any]]:
 def decode_command(data: bytes) -> Command:
     """Decode a command. Raises `CodecError`, and `TooLarge` if something is over its limit. An epoch and an identity are
     left out."""
-    return _plain_put(data) or _decoded(data)
+    return _decode_plain_put(data) or _decode_wrapped(data)
 
 
-def _decoded(data: bytes) -> Command:
-    epoch, data = _opened(_IN_EPOCH, data)
-    identity, data = _opened(_FOR_GROUP, data)
-    command = _build(array(loads(data, COMMAND_ITEMS)))
+def _decode_wrapped(data: bytes) -> Command:
+    epoch, data = _unwrap(_IN_EPOCH, data)
+    identity, data = _unwrap(_FOR_GROUP, data)
+    command = _build_command(array(loads(data, COMMAND_ITEMS)))
     if epoch is not None and (COMMANDS[type(command)].sender is not _CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
         raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
     if identity is not None and not (identity and isinstance(command, Handover | DeleteShard)):
@@ -702,7 +713,7 @@ def _decoded(data: bytes) -> Command:
     return command
 
 
-def _plain_put(data: bytes) -> Put | None:
+def _decode_plain_put(data: bytes) -> Put | None:
     """Decode the command if it is a put for any version, as nearly all are.
 
     This takes a quarter of the usual time. Everything else gives None."""
@@ -710,15 +721,15 @@ def _plain_put(data: bytes) -> Put | None:
     if data[:2] != _PUT or last < 4 or data[last] != 0xF6:  # the version is null
         return None
     head = data[2]
-    begin, end = (3, head - 0x3D) if 0x40 <= head < 0x58 else _bytes_at(data, 2)
+    begin, end = (3, head - 0x3D) if 0x40 <= head < 0x58 else _bytes_span_at(data, 2)
     if end >= last or end - begin > MAX_KEY_BYTES:
         return None
-    value_begin, value_end = _bytes_at(data, end)
+    value_begin, value_end = _bytes_span_at(data, end)
     # `tuple.__new__` takes half the time of the constructor.
     return tuple.__new__(Put, (data[begin:end], data[value_begin:last], None)) if value_end == last else None
 
 
-def _bytes_at(data: bytes, at: int) -> tuple[int, int]:
+def _bytes_span_at(data: bytes, at: int) -> tuple[int, int]:
     """Find where the bytes begin and end that are encoded at `at`.
 
     For another type, and for more than 64 KiB, the end is that of `data`."""
@@ -732,7 +743,7 @@ def _bytes_at(data: bytes, at: int) -> tuple[int, int]:
     return at, len(data)
 
 
-def _build(items: list[Any]) -> Command:
+def _build_command(items: list[Any]) -> Command:
     tag, *fields = items or [None]
     kind = _TAGS.get(tag) if type(tag) is int else None
     if kind is None:
@@ -744,11 +755,11 @@ def _build(items: list[Any]) -> Command:
             checked_level(items[-1])
     if len(fields) != len(kind.fields):
         raise CodecError(f"command {tag} with {len(fields)} fields, not {len(kind.fields)}")
-    command: Command = _made(kind, fields)
+    command: Command = _build_from_fields(kind, fields)
     return command
 
 
-def _made(kind: Kind, items: list[Any]) -> Any:
+def _build_from_fields(kind: Kind, items: list[Any]) -> Any:
     if kind.together is not None:
         kind.together(*items)
     return tuple.__new__(kind.cls, map(call, kind.fields, items))

@@ -1,14 +1,14 @@
 """A batch of puts, as `put_many` sends it: a transaction without checks that only stores values.
 
-**The rule**: the bytes and the commands are those of `shardkv.wire.protocol`, in a quarter of the time. Anything else is left to
-that module, and so is every error.
+**The rule**: the bytes and the commands are those of `shardkv.wire.protocol`, in a quarter of the time. Anything else
+is left to that module, and so is every error.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from shardkv.raftlog.codec import dumps, head, read_head
+from shardkv.raftlog.codec import dumps, encode_head, read_head
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS
 from shardkv.wire.protocol import STEPS, SetStep, Tag, Transact
 
@@ -21,12 +21,12 @@ _END = _NO_TTL + _NO_OTHERWISE
 
 def encode_puts(keys: Sequence[bytes], values: Mapping[bytes, bytes], ttl_ms: int | None) -> bytes:
     """Encode a `SetStep` for each of the keys, to the same bytes as `encode_command`."""
-    parts, ttl = [_BEGIN, head(4, len(keys))], dumps(ttl_ms)
+    parts, ttl = [_BEGIN, encode_head(4, len(keys))], dumps(ttl_ms)
     heads: dict[int, bytes] = {}
     for key in keys:
         value = values[key]
-        key_head = heads.get(len(key)) or heads.setdefault(len(key), head(2, len(key)))
-        value_head = heads.get(len(value)) or heads.setdefault(len(value), head(2, len(value)))
+        key_head = heads.get(len(key)) or heads.setdefault(len(key), encode_head(2, len(key)))
+        value_head = heads.get(len(value)) or heads.setdefault(len(value), encode_head(2, len(value)))
         parts += _STEP, key_head, key, value_head, value, ttl
     parts.append(_NO_OTHERWISE)
     return b"".join(parts)

@@ -1,8 +1,9 @@
 """The replies of `shardkv.wire.protocol` as typed values.
 
 `decode_reply` checks the code and the number of fields. The caller looks at the code, and then lets one of the `..._of`
-functions make a value of the fields. The `..._in` functions look into a reply that is still a plain array. The calls of the
-controllers have their decoders beside their formats, in `shardkv.client.router` and `shardkv.ctrler.api`.
+functions make a value of the fields. The `..._deadline_after` functions look into a reply that is still a plain array.
+The calls of the controllers have their decoders beside their formats, in `shardkv.client.router` and
+`shardkv.ctrler.api`.
 
 **The rule**: only a decoder reads a reply by position. It returns what its type says, or raises `CodecError`.
 
@@ -126,13 +127,13 @@ def hint_of(reply: Reply) -> Hint:
     )
 
 
-def _integer(value: Any, what: str) -> int:
+def _decode_int(value: Any, what: str) -> int:
     if type(value) is not int:
         raise CodecError(f"{what} must be an integer, not {shown(value)}")
     return value
 
 
-def _flag(value: Any, what: str) -> bool:
+def _decode_bool(value: Any, what: str) -> bool:
     if type(value) is not bool:
         raise CodecError(f"{what} must be true or false, not {shown(value)}")
     return value
@@ -176,9 +177,9 @@ def controllers_in(reply: list[Any]) -> tuple[str, ...]:
     return checked_addresses(reply[1].get("controllers"))
 
 
-def quiet_position_in(reply: list[Any]) -> int | None:
+def idle_watch_position_in(reply: list[Any]) -> int | None:
     """Return the position in a reply to WATCH that is OK and has no changes. None for any other reply."""
-    return _integer(reply[1], "a position") if code_in(reply) is Code.OK and reply[2:] == [[]] else None
+    return _decode_int(reply[1], "a position") if code_in(reply) is Code.OK and reply[2:] == [[]] else None
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -239,14 +240,14 @@ def ttl_ms_of(reply: Reply) -> int | None:
     """Decode the OK reply to TTL: the ms until the key expires, None if it does not.
 
     Also the time in the OK reply to EXPIRY."""
-    return _ttl_ms(reply.fields[0])
+    return _decode_ttl_ms(reply.fields[0])
 
 
-def _ttl_ms(value: Any) -> int | None:
-    return None if value is None else _integer(value, "the time until a key expires")
+def _decode_ttl_ms(value: Any) -> int | None:
+    return None if value is None else _decode_int(value, "the time until a key expires")
 
 
-def _row(row: Any) -> tuple[bytes, bytes | None, int]:
+def _decode_row(row: Any) -> tuple[bytes, bytes | None, int]:
     key, value, version = array(row, 3)
     if value is None:
         return checked_key(key), None, checked_int(version, 0, _NUMBER_MAX, "a version")
@@ -259,8 +260,8 @@ def page_of(reply: Reply) -> Page:
     rows: list[Row] = []
     key: bytes | None = None
     for row in array(listed):
-        # The checks of `_row` are written out, so that a valid row costs no call of it.
-        key, value, version = row if type(row) is list and len(row) == 3 else _row(row)
+        # The checks of `_decode_row` are written out, so that a valid row costs no call of it.
+        key, value, version = row if type(row) is list and len(row) == 3 else _decode_row(row)
         if (
             type(key) is type(value) is bytes
             and type(version) is int
@@ -270,8 +271,8 @@ def page_of(reply: Reply) -> Page:
         ):
             rows.append(tuple.__new__(Row, row))  # in half the time of the constructor
         else:
-            _row(row)  # raises, unless the value is None: so a peer lists a key that has expired
-    if not _flag(more, "whether more rows follow"):
+            _decode_row(row)  # raises, unless the value is None: so a peer lists a key that has expired
+    if not _decode_bool(more, "whether more rows follow"):
         return Page(rows, None)
     if key is None:  # the scan would not know where to continue
         raise CodecError("a page without rows says that more follow")
@@ -282,9 +283,9 @@ def changes_of(reply: Reply) -> Changes:
     """Decode the OK reply to WATCH or CHANGES."""
     changes: list[Change] = []
     for row in array(reply.fields[1]):
-        key, value, version = _row(row)
+        key, value, version = _decode_row(row)
         changes.append(Change(key, value, version))
-    complete = len(reply.fields) > 2 and _flag(reply.fields[2], "whether the changes are complete")
+    complete = len(reply.fields) > 2 and _decode_bool(reply.fields[2], "whether the changes are complete")
     return Changes(number_of(reply), changes, complete)
 
 
@@ -312,7 +313,7 @@ StepResult = KeyRead | TxnOutcome | bool | int | None
 
 def outcome_of(command: Transact, reply: Reply) -> TxnOutcome:
     """Decode the OK reply to a transaction."""
-    return _outcome(command, reply.fields[0])
+    return _decode_outcome(command, reply.fields[0])
 
 
 def versions_of(count: int, reply: Reply) -> list[int]:
@@ -323,25 +324,25 @@ def versions_of(count: int, reply: Reply) -> list[int]:
     return versions
 
 
-def _outcome(command: Transact, value: Any) -> TxnOutcome:
+def _decode_outcome(command: Transact, value: Any) -> TxnOutcome:
     items = array(value)
-    held = _flag(items[0] if items else None, "whether the checks held")
+    held = _decode_bool(items[0] if items else None, "whether the checks held")
     if not held and not command.checks:
         raise CodecError("a check has failed in a transaction that has none")
     steps = command.steps if held else command.otherwise
     if len(items) != len(steps) + 1:
         raise CodecError(f"{len(items) - 1} results for {len(steps)} steps")
-    return TxnOutcome(held, [_result(step, items[at]) for at, step in enumerate(steps, 1)])
+    return TxnOutcome(held, [_decode_step_result(step, items[at]) for at, step in enumerate(steps, 1)])
 
 
-def _result(step: Step, value: Any) -> StepResult:
+def _decode_step_result(step: Step, value: Any) -> StepResult:
     if isinstance(step, GetStep):
         if value is None:
             return None
         data, version, ttl_ms = array(value, 3)
-        return KeyRead(checked_value(data), _integer(version, "a version"), _ttl_ms(ttl_ms))
+        return KeyRead(checked_value(data), _decode_int(version, "a version"), _decode_ttl_ms(ttl_ms))
     if isinstance(step, Transact):
-        return _outcome(step, value)
+        return _decode_outcome(step, value)
     if type(value) is not (wanted := STEPS[type(step)].result):
         raise CodecError(f"the result of this step must be {wanted.__name__}, not {shown(value)}")
     result: StepResult = value
@@ -374,7 +375,7 @@ def reads_of(reply: Reply) -> list[KeyRead | None]:
         code = code_in(array(one))
         if code is Code.OK:
             _, value, version = array(one, 3)
-            reads.append(KeyRead(checked_value(value), _integer(version, "a version")))
+            reads.append(KeyRead(checked_value(value), _decode_int(version, "a version")))
         elif code is Code.NO_KEY:
             reads.append(None)
         else:
@@ -469,11 +470,11 @@ def holdings_of(reply: Reply) -> Holdings:
     if type(rows) is not bytes:
         raise CodecError(f"not a list of shards: {shown(rows)}")
     pairs = (array(pair, 2) for pair in array(groups))
-    addresses = {_integer(gid, "a group"): checked_addresses(at) for gid, at in pairs}
+    addresses = {_decode_int(gid, "a group"): checked_addresses(at) for gid, at in pairs}
     shards = {}
     for shard, *fields, gid, changes in (array(row, 6) for row in array(loads(rows))):
-        state, num, brought_by, changes = (_integer(field, "a number of a shard") for field in (*fields, changes))
-        if gid is not None and _integer(gid, "a group") and gid not in addresses:
+        state, num, brought_by, changes = (_decode_int(field, "a number of a shard") for field in (*fields, changes))
+        if gid is not None and _decode_int(gid, "a group") and gid not in addresses:
             raise CodecError(f"no addresses of group {gid}")
         shards[checked_shard(shard)] = Holding(state, num, brought_by, gid, changes)
     return Holdings(checked_int(epoch, 0, _NUMBER_MAX, "an epoch"), shards, addresses)
@@ -481,10 +482,10 @@ def holdings_of(reply: Reply) -> Holdings:
 
 def statuses_of(reply: Reply) -> list[ShardStatus]:
     """Decode the OK reply to STATUS."""
-    return [_status(row) for row in array(reply.fields[0])]
+    return [_decode_shard_status(row) for row in array(reply.fields[0])]
 
 
-def _status(row: Any) -> ShardStatus:
+def _decode_shard_status(row: Any) -> ShardStatus:
     shard, state, num, gid, rows, size, sessions, tick = array(array(row)[:8], 8)  # a later release may add more
     numbers = (num, 0 if gid is None else gid, rows, size, sessions, tick)
     if type(state) is not str or any(type(number) is not int for number in numbers):
@@ -515,9 +516,9 @@ def live_page_of(reply: Reply) -> ShardPage:
     patches, entries, reached, more = reply.fields
     if type(patches) is not bytes or type(entries) is not bytes:
         raise CodecError("not a page of a live copy")
-    return ShardPage(entries, checked_copy_position(reached), _flag(more, "`more`"), bool(reply.tick), patches)
+    return ShardPage(entries, checked_copy_position(reached), _decode_bool(more, "`more`"), bool(reply.tick), patches)
 
 
 def size_of(reply: Reply) -> tuple[int, int]:
     """Decode the numbers of keys and bytes of a shard or its copy, from the OK reply to NOTE or LIVE_CHUNK."""
-    return _integer(reply.fields[0], "a number of keys"), _integer(reply.fields[1], "a size")
+    return _decode_int(reply.fields[0], "a number of keys"), _decode_int(reply.fields[1], "a size")

@@ -47,7 +47,7 @@ def first_count(num: int) -> int:
     return 0 if num == 1 else num << _TICK_BITS
 
 
-def continues(before: int, after: int) -> bool:
+def is_continuous(before: int, after: int) -> bool:
     """Return whether a shard has come from one change number to the other by ordinary changes, without `first_count`."""
     return before <= after and before >> _TICK_BITS == after >> _TICK_BITS
 

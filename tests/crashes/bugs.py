@@ -35,7 +35,7 @@ BUGS = {
                 Edit(
                     CONTROLLER,
                     RECORD,
-                    "        await self._put_in_force(state, change.config.keeping(old, stay))\n" + RECORD,
+                    "        await self._make_current(state, change.config.keeping(old, stay))\n" + RECORD,
                 ),
             ),
         ),

@@ -17,16 +17,16 @@ from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import RequestState
 from shardkv.ctrler.config_store import CLEANED, unpack_cleanup
 from shardkv.ctrler.directory import server_names
-from shardkv.ctrler.service import _record, read_routing
+from shardkv.ctrler.service import _read_record, read_routing
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
+from shardkv.tools.simulate.ledger import Ledger, RecordingMachine
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching
+from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_points
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import SimNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import run_virtual
@@ -62,7 +62,7 @@ def need(holds: object, text: str) -> None:
 
 class Play:
     def __init__(self, world: SimWorld, change: str, shards: int, choose: Choice) -> None:
-        world._watch = Watch()
+        world._watch = InvariantMonitor()
         self.world, self.change, self.shards, self.choose = world, change, shards, choose
         self.ledger = Ledger(exactly_once=False, strict=True)
         self.cluster = SimCluster(
@@ -72,7 +72,7 @@ class Play:
             service=True,
             limits=LIMITS,
             page_bytes=PAGE_BYTES,
-            machine_of=partial(WatchedMachine, ledger=self.ledger),
+            machine_of=partial(RecordingMachine, ledger=self.ledger),
         )
         self.controllers = self.cluster.group(0)
         self.control, self.kv = self.cluster.controller_client(), self.cluster.client()
@@ -110,7 +110,7 @@ class Play:
                 self.reach(f"a {kind} from {source} to {target}")
 
         net.on_event = arrives
-        with watching(self.controllers, self.at_point):
+        with watching_points(self.controllers, self.at_point):
             async with trio.open_nursery() as nursery:
                 for task in (self.keep_writing, self.cancel, self.restart):
                     nursery.start_soon(task)
@@ -207,7 +207,7 @@ class Play:
         assert leader.server is not None
         routing, cleaned = (
             read_routing(leader.server.machine, view, self.shards),
-            _record(leader.server.machine, view, CLEANED),
+            _read_record(leader.server.machine, view, CLEANED),
         )
         return (
             routing.next is None

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from shardkv.testing import Simulation
-from shardkv.tools.testkit.harness.crash_points import points
+from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
 from tests.crashes.play import Play, Restart
@@ -45,7 +45,7 @@ def test_a_compaction_a_start_and_an_installation_survive_a_crash_at_every_momen
 def test_those_moments_have_each_point_that_a_healthy_disk_can_reach(shardkv_sim: Simulation) -> None:
     played = shardkv_sim(lambda world: Restart(world, "snapshot", 4, lambda moments: None).run())
     reached = {moment.rpartition(" at ")[2] for moment in played.moments}
-    wanted = {point for point in points() if point.startswith(("compact.", "snapshot.", "start."))}
+    wanted = {point for point in crash_point_descriptions() if point.startswith(("compact.", "snapshot.", "start."))}
     assert {point.rpartition(".")[0] for point in wanted - reached} == {"snapshot.drop", "start.repair"}
 
 
@@ -88,7 +88,7 @@ def test_steps_in_the_wrong_order_are_found_only_by_a_crash(bug: str, at: str, w
 
 @pytest.mark.medium
 def test_the_shards_of_the_sweep_move_live_under_writes(shardkv_sim: Simulation) -> None:
-    marks = shardkv_sim(lambda world: Play(world, "leave", 4, lambda moments: None).run()).ledger.move_marks()
+    marks = shardkv_sim(lambda world: Play(world, "leave", 4, lambda moments: None).run()).ledger.shard_move_labels()
     assert marks["move: live, with patches"] and not marks["move: frozen"]
 
 

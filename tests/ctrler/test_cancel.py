@@ -14,7 +14,13 @@ from shardkv.ctrler.move_calls import SILENCE_S, MoveCalls
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.wire.protocol import Keep, decode_command
-from tests.support.reconfiguration import outcome_of, serves_all, serving, stops_at, with_two_groups
+from tests.support.reconfiguration import (
+    check_serves_all_keys,
+    hook_move_step,
+    record_outcome,
+    served_shards,
+    with_two_groups,
+)
 
 pytestmark = pytest.mark.virtual
 
@@ -24,17 +30,17 @@ REQUEST = b"join-2"
 @pytest.mark.slow
 def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=True)
+        hook_move_step(monkeypatch, "freeze", cluster.group(2).crash, after=True)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}, REQUEST), told)
+            nursery.start_soon(record_outcome, controller.join({2: cluster._servers(2)}, REQUEST), told)
             await trio.sleep(5.0)
-            assert not told and await serving(cluster, 1) != {}
+            assert not told and await served_shards(cluster, 1) != {}
             assert await cluster._controller().controller.cancel() == 2  # the one that runs it finds out
         assert told == ["change 2 was cancelled"]
         current, _ = await controller.current()
-        assert (current.num, list(current.groups), len(await serving(cluster, 1))) == (2, [1], 4)
-        await serves_all(cluster)
+        assert (current.num, list(current.groups), len(await served_shards(cluster, 1))) == (2, [1], 4)
+        await check_serves_all_keys(cluster)
         with pytest.raises(Refused, match="change 2 was cancelled"):
             await controller.join({2: cluster._servers(2)}, REQUEST)
         assert await controller.join({3: cluster._servers(3)}) == 3
@@ -43,7 +49,7 @@ def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: p
         await cluster.group(2).wait_leader()
         assert await controller.cleaner.clean() and (await controller.status()).left == {}
         assert await controller.join({2: cluster._servers(2)}) == 4
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 
@@ -55,20 +61,20 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
     """Also if the controller that froze them has died. A change that has taken no shard out of service waits on."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=True)
+        hook_move_step(monkeypatch, "freeze", cluster.group(2).crash, after=True)
         with trio.move_on_after(5.0):
             await controller.join({2: cluster._servers(2)})
         later = cluster._controller().controller
         with trio.fail_after(SILENCE_S + 15.0):
             await later.init_controller()
         assert list((await later.current())[0].groups) == [1]
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
         with trio.move_on_after(3 * SILENCE_S) as waits:
             await later.join({2: cluster._servers(2)}, REQUEST)
         assert waits.cancelled_caught
         cluster.group(2).start()
         assert await later.join({2: cluster._servers(2)}, REQUEST) == 3
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 
@@ -87,13 +93,13 @@ def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypa
             return await command(self, data, deadline_s=deadline_s, attempt_s=attempt_s)
 
         monkeypatch.setattr(GroupCaller, "command", without_keep)
-        stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=True)
+        hook_move_step(monkeypatch, "freeze", cluster.group(2).crash, after=True)
         with pytest.raises(Refused):
             await controller.join({2: cluster._servers(2)})
         cluster.group(2).start()
         assert await controller.join({2: cluster._servers(2)}) == 3
         assert trio.current_time() >= deaf_until
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 
@@ -101,7 +107,7 @@ def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypa
 @pytest.mark.slow
 def test_a_change_that_needs_an_operator_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        stops_at(monkeypatch, "install", cluster.group(2).crash)
+        hook_move_step(monkeypatch, "install", cluster.group(2).crash)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.join, {2: cluster._servers(2)})
             await trio.sleep(5.0)
@@ -122,10 +128,10 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
             for peer in cluster.group(2).peers.values():
                 peer.node.no_space = True
 
-        stops_at(monkeypatch, "freeze", fill, after=True)
+        hook_move_step(monkeypatch, "freeze", fill, after=True)
         with pytest.raises(Refused, match="2 was cancelled: group 2 had no space"), trio.fail_after(SILENCE_S + 15.0):
             await controller.join({2: cluster._servers(2)})
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
         assert await controller.cleaner.clean()
 
     with_two_groups(body)
@@ -138,9 +144,9 @@ def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
 ) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         await controller.join({2: cluster._servers(2)})
-        stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=frozen)
+        hook_move_step(monkeypatch, "freeze", cluster.group(2).crash, after=frozen)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.leave([2]), [])
+            nursery.start_soon(record_outcome, controller.leave([2]), [])
             await trio.sleep(5.0)
             await controller.cancel()
         kept = (await controller.current())[0].shards_of(2)
@@ -148,9 +154,9 @@ def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
         cluster.group(2).start()
         await cluster.group(2).wait_leader()
         assert await controller.cleaner.clean()
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
         await controller.leave([2])
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 
@@ -172,7 +178,7 @@ def test_a_change_finds_a_group_that_has_moved() -> None:
             nursery.start_soon(controller.join, {2: ("typo-0", "typo-1", "typo-2")})
             await trio.sleep(5.0)
             await cluster._controller().controller.directory.report(2, {name: name for name in cluster._servers(2)})
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 
@@ -182,26 +188,26 @@ def test_what_the_target_may_serve_goes_back_only_if_the_loss_is_accepted(monkey
     """The group dies after its first install. Nobody but an operator can tell that it does not come back."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        stops_at(monkeypatch, "install", cluster.group(2).crash, after=True)
+        hook_move_step(monkeypatch, "install", cluster.group(2).crash, after=True)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}), told)
+            nursery.start_soon(record_outcome, controller.join({2: cluster._servers(2)}), told)
             await trio.sleep(5.0)
             await controller.cancel()
             await trio.sleep(60.0)
             steps = (await controller.status()).steps
             assert not told and steps and {step.step for step in steps} == {"withdraw"}
-            assert len(await serving(cluster, 1)) == 4 - len(steps)
+            assert len(await served_shards(cluster, 1)) == 4 - len(steps)
             await controller.cancel(Cancel.ACCEPT_LOSS)
         assert told == ["change 2 was cancelled"]
-        assert len(await serving(cluster, 1)) == 4
-        await serves_all(cluster)
+        assert len(await served_shards(cluster, 1)) == 4
+        await check_serves_all_keys(cluster)
         cluster.group(2).start()
         await cluster.group(2).wait_leader()
-        while not await serving(cluster, 2):  # it knows nothing yet
+        while not await served_shards(cluster, 2):  # it knows nothing yet
             await trio.sleep(0.1)
         await controller.join({2: cluster._servers(2)})  # meets it, and has it forget the shard first
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 
@@ -216,7 +222,7 @@ def test_a_cancel_at_any_moment_leaves_each_shard_with_one_group(seed: int) -> N
         other = cluster._controller().controller
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}), told)
+            nursery.start_soon(record_outcome, controller.join({2: cluster._servers(2)}), told)
             await trio.sleep(0.02 + 0.03 * seed)
             try:
                 await other.cancel()
@@ -225,9 +231,9 @@ def test_a_cancel_at_any_moment_leaves_each_shard_with_one_group(seed: int) -> N
                 assert str(refused) == "no change runs"
         current, _ = await controller.current()
         for gid in (1, 2):
-            assert list(await serving(cluster, gid)) == list(current.shards_of(gid))
+            assert list(await served_shards(cluster, gid)) == list(current.shards_of(gid))
         assert told == ["2" if 2 in current.groups and len(current.shards_of(2)) == 2 else "change 2 was cancelled"]
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body, seed=seed)
 
@@ -280,13 +286,13 @@ def test_a_shard_that_is_refused_again_and_again_is_copied_after_longer_and_long
         monkeypatch.setattr(MoveCalls, "freeze", lying)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}), told)
+            nursery.start_soon(record_outcome, controller.join({2: cluster._servers(2)}), told)
             await trio.sleep(100.0)
             assert copies <= 2 * 10
             assert "not installed: shard" in (await controller.status()).trouble
             await controller.cancel()
         assert told == ["change 2 was cancelled"]
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 

@@ -14,7 +14,7 @@ from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, encode_command
 from shardkv.wire.shard_copy import summary_without_source
-from tests.support.reconfiguration import outcome_of, stops_at
+from tests.support.reconfiguration import hook_move_step, record_outcome
 
 pytestmark = pytest.mark.virtual
 
@@ -33,10 +33,10 @@ async def started(world, *gids, shards=SHARDS):
 def test_a_lost_group_is_waited_for_once_and_a_living_one_keeps_its_shards(monkeypatch):
     async def body(world):
         cluster, controller = await started(world, 1, 2)
-        stops_at(monkeypatch, "install", cluster.group(1).crash, after=True)
+        hook_move_step(monkeypatch, "install", cluster.group(1).crash, after=True)
         told = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({gid: cluster._servers(gid) for gid in (1, 2)}), told)
+            nursery.start_soon(record_outcome, controller.join({gid: cluster._servers(gid) for gid in (1, 2)}), told)
             await trio.sleep(5)
             assert len((await controller.read_state()).running.installs) == SHARDS
             await controller.cancel(Cancel.ACCEPT_LOSS)

@@ -2,12 +2,12 @@
 
 import pytest
 
-from shardkv.ctrler.change_queue import QUEUE_MAX, REPEATS_MAX, WANTED_S, Added, ChangeQueue, QueueFull
+from shardkv.ctrler.change_queue import QUEUE_MAX, REPEATS_MAX, WANTED_S, AddResult, ChangeQueue, QueueFull
 from shardkv.ctrler.request_types import Init, Join, MoveShard, Recover, RecoveryOrder
 
 pytestmark = pytest.mark.virtual
 
-NEW, REPEAT = Added(is_new=True, displaced=None), Added(is_new=False, displaced=None)
+NEW, REPEAT = AddResult(is_new=True, displaced=None), AddResult(is_new=False, displaced=None)
 
 
 def move(request_id, shard=0):

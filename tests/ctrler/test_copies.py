@@ -139,8 +139,8 @@ async def test_a_group_has_room_up_to_the_limit_and_for_any_one_shard(autojump_c
     assert limit.has_room([1, 2], 2 * FROZEN_BYTES)
     with limit.reserve([1, 2], 1):
         assert limit.has_room([2, 3], FROZEN_BYTES - 1) and not limit.has_room([2, 3], FROZEN_BYTES)
-        assert await limit.give_way([3, 4]) and trio.current_time() == 0
-        assert not await limit.give_way([2, 3]) and trio.current_time() == GIVE_WAY_S
+        assert await limit.yield_to_frozen_shards([3, 4]) and trio.current_time() == 0
+        assert not await limit.yield_to_frozen_shards([2, 3]) and trio.current_time() == GIVE_WAY_S
     assert limit.has_room([1, 2], 2 * FROZEN_BYTES)
 
 

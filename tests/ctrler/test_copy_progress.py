@@ -56,9 +56,11 @@ def sent(copy, page, at=None):
     `at`, the target is there instead."""
     one = event("page_sent", page, page.last if at is None else at, None, PAGE)
     ends = {
-        now for now, count in product(TIMES, (1, URGENT_PAGES)) if at is not None or not copy.reads_on(page, count, now)
+        now
+        for now, count in product(TIMES, (1, URGENT_PAGES))
+        if at is not None or not copy.should_read_more(page, count, now)
     }
-    goes_on = at is None and copy.reads_on(page, 1, 0.0)
+    goes_on = at is None and copy.should_read_more(page, 1, 0.0)
     return [one + event("pages_ended", now) for now in ends] + [one] * goes_on
 
 
@@ -73,7 +75,7 @@ def answers(copy):
             kinds = product(("serving", "frozen"), (SMALL, LARGE))
             return [event("measured", ShardStatus(0, state, 1, None, 0, size, 0, 0), 0.0) for state, size in kinds]
         case Action.NOTE:
-            return [event("noted", 0, size, 0.0) for size in (SMALL, LARGE)]
+            return [event("tracking_started", 0, size, 0.0) for size in (SMALL, LARGE)]
         case Action.COPY_LIVE | Action.CATCH_UP:
             return [events for page in (ROWS, DELETES, CAUGHT_UP, START_AGAIN) for events in sent(copy, page)]
         case Action.RESERVE:
@@ -162,7 +164,7 @@ def live_copy():
     copy = CopyProgress(PAGE, LIVE_MOVES, len, has_clients=True)
     copy.probed(b"")
     copy.measured(None, 0.0)
-    copy.noted(0, LARGE, 0.0)
+    copy.tracking_started(0, LARGE, 0.0)
     return copy
 
 
@@ -186,7 +188,7 @@ def test_after_a_page_without_rows_the_rows_come_first():
 def test_only_the_events_of_the_table_end_an_action():
     """Another one could lead to an install before the freeze."""
     table = set(re.findall(r"^ +([A-Z_]+) +([a-z_]+)", copy_progress.__doc__, re.MULTILINE))
-    events = {"probed": [b""], "measured": [None, 0], "noted": [0, 0, 0], "pages_ended": [0], "no_room": [0]}
+    events = {"probed": [b""], "measured": [None, 0], "tracking_started": [0, 0, 0], "pages_ended": [0], "no_room": [0]}
     events |= {"reserved": [], "frozen": [EMPTY_SUMMARY], "refused": [""]}
     for action, (name, args) in product(Action, events.items()):
         if (action.name, name) not in table:
@@ -231,11 +233,11 @@ def test_a_page_that_the_target_has_not_taken_counts_for_nothing():
 
 def test_only_the_last_catching_up_is_limited_to_a_few_pages():
     copy = live_copy()
-    assert copy.reads_on(ROWS, URGENT_PAGES, 0.0)
+    assert copy.should_read_more(ROWS, URGENT_PAGES, 0.0)
     copy.page_sent(CAUGHT_UP, LIVE, None, PAGE)
     copy.pages_ended(0.0)
     copy.reserved(waited=False)
-    assert [copy.reads_on(ROWS, count, 0.0) for count in (URGENT_PAGES - 1, URGENT_PAGES)] == [True, False]
+    assert [copy.should_read_more(ROWS, count, 0.0) for count in (URGENT_PAGES - 1, URGENT_PAGES)] == [True, False]
 
 
 def test_only_a_copy_that_has_caught_up_twice_is_frozen():
@@ -254,7 +256,7 @@ def test_a_copy_that_has_begun_stays_live_and_keeps_its_phase_if_the_shard_shrin
     copy = live_copy()
     copy.page_sent(DELETES, LIVE, None, PAGE)
     copy.pages_ended(NOTE_EVERY_S)
-    copy.noted(0, SMALL, NOTE_EVERY_S)
+    copy.tracking_started(0, SMALL, NOTE_EVERY_S)
     assert (copy.action, copy.phase) == (Action.COPY_LIVE, "catching up")
 
 

@@ -8,7 +8,7 @@ import trio
 from shardkv.config import MAX_NUM
 from shardkv.ctrler.config_store import NEXT, Cancel, CleanupTask
 from shardkv.ctrler.first_change import RESTORING, pack_restoring
-from shardkv.ctrler.rebuild import HEAR_S, OwnerUnknown, Rebuild, decide
+from shardkv.ctrler.rebuild import HEAR_S, OwnerUnknown, Rebuild, decide_owners
 from shardkv.ctrler.recovery import pass_on, recorded_recoveries, recover, require_all_left_out, retire
 from shardkv.ctrler.repairs import GAP, REPAIRS
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
@@ -568,6 +568,6 @@ def test_a_frozen_or_deleted_shard_gets_an_owner_only_if_no_later_copy_can_exist
     found = {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in enumerate(records, 1)}
     if owner is None:
         with pytest.raises(OwnerUnknown):
-            decide(1, found, lost)
+            decide_owners(1, found, lost)
     else:
-        assert decide(1, found, lost).owners == [owner]
+        assert decide_owners(1, found, lost).owners == [owner]

@@ -15,16 +15,16 @@ from shardkv.client.group_caller import Attempt, GroupCaller
 from shardkv.client.router import FRESH_S
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
-from shardkv.peer.standing import OwnPast, Retired, Standing
+from shardkv.peer.standing import Retired, Standing, StoredHistory
 from shardkv.places import Contacts
 from shardkv.raftlog.net.base import TurnedAway
-from shardkv.tools.simulate.duplicate_group import start_twin
-from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
+from shardkv.tools.simulate.duplicate_group import start_duplicate_group
+from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
-from tests.support.recovery import IN, disk_of, recover, with_keys
+from tests.support.recovery import IN, recover, run_with_filled_cluster, source_from_disk
 
 pytestmark = pytest.mark.virtual
 
@@ -36,14 +36,14 @@ def after_the_return(body):
         old.store.crash()
         old.group(2).crash()
         new = with_new_controllers(old)
-        await api.rebuild(new.controller_client(), addresses_of(old), [2])
-        await recover(new, [2], [disk_of(old, stack, 2)])
+        await api.rebuild(new.controller_client(), group_addresses(old), [2])
+        await recover(new, [2], [source_from_disk(old, stack, 2)])
         old.store.start()
         old.group(2).start()
         await old.client().put(IN[1], b"lost")  # this client knows no new controller
         await body(old, new)
 
-    with_keys(whole)
+    run_with_filled_cluster(whole)
 
 
 def rpc_of(cluster):
@@ -56,7 +56,7 @@ def client_of(cluster, addresses, deadline_s=5.0):
 
 async def ask_as_group_2(cluster, addresses):
     caller = ControllerCaller(rpc_of(cluster), addresses, rng=cluster._world.rng("peer"))
-    await Standing(caller, 2, {}, lambda: OwnPast(0, True), None).ask(print, 0.0)
+    await Standing(caller, 2, {}, lambda: StoredHistory(0, True), None).ask(print, 0.0)
 
 
 @pytest.mark.medium
@@ -129,7 +129,7 @@ def test_a_client_leaves_old_controllers_that_answer_when_its_group_restarts_wit
         await kv.put("k", b"v")
         old.store.crash()
         new = with_new_controllers(old)
-        await api.rebuild(new.controller_client(), addresses_of(old), [])
+        await api.rebuild(new.controller_client(), group_addresses(old), [])
         old.store.start()
         await old.store.wait_leader()
         group._controllers = new.controllers
@@ -155,7 +155,7 @@ def test_a_client_leaves_old_controllers_also_if_its_group_was_down_for_many_rou
         await kv.put("k", b"v", deadline_s=5)
         old.store.crash()
         new = with_new_controllers(old)
-        await api.rebuild(new.controller_client(), addresses_of(old), [])
+        await api.rebuild(new.controller_client(), group_addresses(old), [])
         old.store.start()
         await old.store.wait_leader()
         group._controllers = new.controllers
@@ -310,7 +310,7 @@ def test_a_client_leaves_a_second_group_that_the_controllers_have_listed_for_a_m
         cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
         kv = cluster.client(deadline_s=5)
         await kv.put("key", b"value")
-        twin = start_twin(cluster, 1, "twin")
+        twin = start_duplicate_group(cluster, 1, "twin")
         await twin.wait_leader()
         caller = kv._router._groups[1]
         caller.addresses, caller.likely_leader = (*twin._addresses, *caller.addresses), twin._addresses[0]
@@ -324,7 +324,7 @@ def test_a_client_leaves_a_second_group_also_if_the_peer_before_it_is_dead():
         cluster = await start_cluster(world, groups=1, replicas=3, shards=1)
         kv = cluster.client(deadline_s=30)
         await kv.put("key", b"value")
-        twin = start_twin(cluster, 1, "twin")
+        twin = start_duplicate_group(cluster, 1, "twin")
         await twin.wait_leader()
         cluster.group(1).crash(0)
         await cluster.group(1).wait_leader()
@@ -342,7 +342,7 @@ def test_a_client_leaves_a_second_group_also_if_that_names_another_owner(monkeyp
         await kv.put("first", b"")
         key = next(key for n in range(50) if kv._router.owner(key := b"k%d" % n) == 1)
         await kv.put(key, b"value")
-        twin, right = start_twin(cluster, 1, "twin"), GroupCaller.answer
+        twin, right = start_duplicate_group(cluster, 1, "twin"), GroupCaller.answer
         await twin.wait_leader()
         refusal = [int(Code.WRONG_GROUP), kv._router._routing.current.num, 2, list(cluster.group(2)._addresses)]
 
@@ -396,7 +396,7 @@ def test_new_controllers_that_were_down_at_the_first_call_are_found_when_the_old
         oldest.group(2).crash()
         old.store.crash()
         new = with_new_controllers(old, "newer")
-        num = await api.rebuild(new.controller_client(), {1: addresses_of(old)[1]}, [])
+        num = await api.rebuild(new.controller_client(), {1: group_addresses(old)[1]}, [])
         new.store.crash()
         old.store.start()
         await old.store.wait_leader()

@@ -17,16 +17,16 @@ from shardkv.machine.shards import State
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.backup.restore import announce
-from shardkv.tools.inspect.disk.entry_text import Narrator
-from shardkv.tools.simulate.duplicate_group import start_twin, twin_is_refused
-from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
+from shardkv.tools.backup.restore import announce_restore
+from shardkv.tools.inspect.disk.entry_text import EntryFormatter
+from shardkv.tools.simulate.duplicate_group import check_duplicate_refused, start_duplicate_group
+from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
-from shardkv.wire.protocol import Identify, InstallChunk, Put, encode_command, for_group, in_epoch
+from shardkv.wire.protocol import Identify, InstallChunk, Put, encode_command, wrap_with_epoch, wrap_with_identity
 from tests.shardkv.boxes import Box, install_empty
-from tests.support.recovery import IN, KEYS, lose_controllers_while, state_of, with_keys
+from tests.support.recovery import IN, KEYS, lose_controllers_while, run_with_filled_cluster, shard_state
 
 pytestmark = pytest.mark.virtual
 
@@ -53,22 +53,26 @@ def test_a_group_keeps_its_first_identity_and_gets_it_only_with_its_shards():
 
     box.level = features.IDENTITIES - 1
     assert box.do(Identify(7)) == [Code.BAD_REQUEST, "unknown command 31"]
-    assert sent(for_group(7, probe)) == [Code.BAD_REQUEST, "unknown command 32"]
+    assert sent(wrap_with_identity(7, probe)) == [Code.BAD_REQUEST, "unknown command 32"]
     box.level = LEVEL
-    assert sent(for_group(7, probe))[0] == Code.REFUSED
+    assert sent(wrap_with_identity(7, probe))[0] == Code.REFUSED
     assert box.do(Identify(7, b"\0\0\0\1"))[0] == box.do(Identify(7, b"\0\2"))[0] == Code.REFUSED
     assert box.hash == before
     assert box.do(Identify(7, b"\0\0")) == box.do(Identify(8)) == [Code.OK, 7]
     assert box.hash != before
-    assert sent(in_epoch(3, for_group(8, probe)))[0] == Code.REFUSED
-    assert sent(for_group(7, probe))[0] == sent(in_epoch(3, for_group(7, probe)))[0] == Code.OK
-    assert sent(for_group(0, probe))[0] == sent(for_group(7, encode_command(Put(b"k", b""))))[0] == Code.BAD_REQUEST
+    assert sent(wrap_with_epoch(3, wrap_with_identity(8, probe)))[0] == Code.REFUSED
+    assert sent(wrap_with_identity(7, probe))[0] == sent(wrap_with_epoch(3, wrap_with_identity(7, probe)))[0] == Code.OK
+    assert (
+        sent(wrap_with_identity(0, probe))[0]
+        == sent(wrap_with_identity(7, encode_command(Put(b"k", b""))))[0]
+        == Code.BAD_REQUEST
+    )
 
 
 def test_a_twin_gets_no_address_but_the_real_group_may_move():
     async def body(cluster, control):
-        twin = start_twin(cluster, 2)
-        await twin_is_refused(cluster, twin)
+        twin = start_duplicate_group(cluster, 2)
+        await check_duplicate_refused(cluster, twin)
         with pytest.raises(Refused, match="group 2 is at server-2-0, and no peer at server-2-0-twin has shown"):
             await control.report(2, {"server-2-0": twin._addresses[0]})
         await trio.sleep(2)  # until the state is on disk
@@ -96,10 +100,10 @@ def test_the_number_of_a_group_that_has_left_is_free():
     async def body(cluster, control):
         await control.leave([2])
         await trio.sleep(1)
-        new = start_twin(cluster, 2)
+        new = start_duplicate_group(cluster, 2)
         await control.join({2: new._addresses})
         assert identity_of(new) not in (0, identity_of(cluster.group(2)))
-        await twin_is_refused(cluster, cluster.group(2))
+        await check_duplicate_refused(cluster, cluster.group(2))
 
     in_a_cluster(body)
 
@@ -107,7 +111,7 @@ def test_the_number_of_a_group_that_has_left_is_free():
 def test_a_join_does_not_mix_a_group_that_has_left_with_a_twin_that_reported_since():
     async def body(cluster, control):
         await control.leave([2])
-        twin = start_twin(cluster, 2)
+        twin = start_duplicate_group(cluster, 2)
         await twin.wait_leader()
         await control.report(2, {"server-2-5": twin._addresses[0], "server-2-6": "unreachable"})
         named = cluster.group(2)._addresses
@@ -122,7 +126,7 @@ def test_a_join_does_not_mix_a_group_that_has_left_with_a_twin_that_reported_sin
 @pytest.mark.parametrize("after_ms", range(0, 16, 2))
 def test_a_twin_that_reports_during_a_join_does_not_take_the_number(after_ms):
     async def body(cluster, control):
-        real, twin = cluster.start_group(3), start_twin(cluster, 3)
+        real, twin = cluster.start_group(3), start_duplicate_group(cluster, 3)
         await real.wait_leader()
         await twin.wait_leader()
         async with trio.open_nursery() as nursery:
@@ -138,7 +142,7 @@ def test_a_twin_that_reports_during_a_join_does_not_take_the_number(after_ms):
 
 def test_a_join_forgets_the_further_peers_of_a_twin_that_reported_before():
     async def body(cluster, control):
-        real, twin = cluster.start_group(3), start_twin(cluster, 3, peers=3)
+        real, twin = cluster.start_group(3), start_duplicate_group(cluster, 3, peers=3)
         await twin.wait_leader()
         await control.report(3, {f"server-3-{peer}": address for peer, address in enumerate(twin._addresses)})
         await control.join({3: real._addresses})
@@ -154,7 +158,7 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
         control, real = cluster.controller_client(), cluster.start_group(1)
         cluster.store.start()
         await control.init({1: real._addresses})
-        twin = start_twin(cluster, 1)
+        twin = start_duplicate_group(cluster, 1)
         await control.report(1, {"server-1-0": twin._addresses[0]})
         assert not identity_of(real) and not (await api.overview(control)).groups_without_identity
         with pytest.raises(Refused, match="group 1 at server-1-0-twin: it does not hold shard 0"):
@@ -163,7 +167,7 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
         await control.report(1, {"server-1-0": real._addresses[0]})
         await api.upgrade(control, LEVEL)
         assert identity_of(real) and not (await api.overview(control)).groups_without_identity
-        await twin_is_refused(cluster, twin)
+        await check_duplicate_refused(cluster, twin)
 
     simulate(main, limit_s=200.0)
 
@@ -173,21 +177,21 @@ def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_k
     async def body(old, _):
         old.store.crash()
         new = with_new_controllers(old, renewed=True, level=features.IDENTITIES - 1)  # by files from before
-        control, spare = new.controller_client(), start_twin(new, 3)
+        control, spare = new.controller_client(), start_duplicate_group(new, 3)
         for change in (control.init, control.join):
             with pytest.raises(Refused, match=r"were renewed.*`shardkv ctrl rebuild`"):
                 await change({3: spare._addresses})
         assert (await api.overview(control)).pending_work == "rebuild" and "ctrl rebuild" in (await control.status())[
             "trouble"
         ]
-        await control._group.call(api.Control.STANDING, [2, addresses_of(old)[2]], deadline_s=5)  # as its peers do
-        assert (await api.overview(control)).peers == {2: addresses_of(old)[2]}
+        await control._group.call(api.Control.STANDING, [2, group_addresses(old)[2]], deadline_s=5)  # as its peers do
+        assert (await api.overview(control)).peers == {2: group_addresses(old)[2]}
         with pytest.raises(Refused, match="group 2 answers, and has shards: leave out --lost 2"):
-            await api.rebuild(control, addresses_of(old), [2])
-        await api.rebuild(control, addresses_of(old), [])
+            await api.rebuild(control, group_addresses(old), [2])
+        await api.rebuild(control, group_addresses(old), [])
         await control.join({3: spare._addresses})
         assert (await api.overview(control))[::3] == ("", ())
-        await twin_is_refused(new, start_twin(new, 1))
+        await check_duplicate_refused(new, start_duplicate_group(new, 1))
 
     in_a_cluster(body)
 
@@ -197,7 +201,7 @@ def test_half_restored_controllers_refuse_a_join_and_a_rebuild():
         cluster = SimCluster(world, controllers=1, replicas=1, shards=4, service=True)
         control, group = cluster.controller_client(), cluster.start_group(1)
         cluster.store.start()
-        begin = partial(announce, cluster._controller().controller, "restore:ab:7")
+        begin = partial(announce_restore, cluster._controller().controller, "restore:ab:7")
         assert await begin({1: ["a"], 2: ["b"]}) == await begin({1: ["a"], 2: ["b"], 3: ["c"]}) == {1: ["a"], 2: ["b"]}
         with pytest.raises(Refused, match="has begun with group 2"):
             await begin({1: ["a"]})
@@ -205,10 +209,12 @@ def test_half_restored_controllers_refuse_a_join_and_a_rebuild():
         with pytest.raises(Refused, match="run `shardkv restore` again"):
             await control.init({1: group._addresses})
         with pytest.raises(Refused, match="run `shardkv restore` again"):
-            await api.rebuild(control, addresses_of(cluster), [])
+            await api.rebuild(control, group_addresses(cluster), [])
 
     simulate(main, limit_s=200.0)
-    told = Narrator(controller=True).encoded(encode_command(Put(b"restoring", pack_restoring("restore:ab:7", [1]))))
+    told = EntryFormatter(controller=True).format_encoded(
+        encode_command(Put(b"restoring", pack_restoring("restore:ab:7", [1])))
+    )
     assert told == "a restore begins: restore:ab:7"
 
 
@@ -224,15 +230,15 @@ def test_an_empty_group_in_place_of_the_target_gives_a_shard_back_only_if_the_lo
     async def body(cluster, stack):
         kv = cluster.client(deadline_s=10)
         await kv.get(IN[0])
-        await lose_controllers_while(cluster, lambda: state_of(cluster, 2, 0) is State.SERVING, 0, 2)
+        await lose_controllers_while(cluster, lambda: shard_state(cluster, 2, 0) is State.SERVING, 0, 2)
         await kv.put(IN[0], b"acknowledged by group 2")
         cluster.group(2)._membership = replace(cluster.group(2)._membership, level=level)
         cluster.group(2)._start_new(0)
         cluster.store.start()
         await trio.sleep(20)
-        assert state_of(cluster, 1, 0) is State.FROZEN
+        assert shard_state(cluster, 1, 0) is State.FROZEN
         assert (await cluster.controller_client().routing()).next is not None
         await cluster.controller_client().cancel(accept_loss=True)
         assert (await cluster.client(deadline_s=20).get(IN[0])).value == KEYS[IN[0]]
 
-    with_keys(body)
+    run_with_filled_cluster(body)

@@ -11,7 +11,14 @@ from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Refused
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from tests.support.reconfiguration import KEYS, outcome_of, serves_all, serving, stops_at, with_two_groups
+from tests.support.reconfiguration import (
+    KEYS,
+    check_serves_all_keys,
+    hook_move_step,
+    record_outcome,
+    served_shards,
+    with_two_groups,
+)
 
 pytestmark = pytest.mark.virtual
 
@@ -20,7 +27,7 @@ async def cancelled(controller: Controller, change: Awaitable[int], how: Cancel 
     """Begin the change, and cancel it after 5 s."""
     told: list[str] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outcome_of, change, told)
+        nursery.start_soon(record_outcome, change, told)
         await trio.sleep(5.0)
         num = await controller.cancel(how)
     assert told == [f"change {num} was cancelled"]
@@ -31,17 +38,17 @@ def test_a_group_that_was_given_up_forgets_its_shard_though_another_try_was_canc
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        stops_at(monkeypatch, "install", cluster.group(2).crash, after=True)
+        hook_move_step(monkeypatch, "install", cluster.group(2).crash, after=True)
         groups = {2: cluster._servers(2)}
         await cancelled(controller, controller.join(groups), Cancel.ACCEPT_LOSS)
         await cancelled(controller, controller.join(groups))
         cluster.group(2).start()
-        while not await serving(cluster, 2):  # it knows nothing yet
+        while not await served_shards(cluster, 2):  # it knows nothing yet
             await trio.sleep(0.1)
         assert await controller.cleaner.clean()
-        assert await serving(cluster, 2) == {}
+        assert await served_shards(cluster, 2) == {}
         await controller.join(groups)
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 
@@ -58,7 +65,7 @@ def test_a_shard_that_is_to_be_kept_is_kept_though_older_deletes_are_left_there(
         shard = (await controller.current())[0].shards_of(1)[0]
         for gid in (2, 1):
             await controller.move(shard, gid)
-        stops_at(monkeypatch, "freeze", cluster.group(1).crash, after=True)
+        hook_move_step(monkeypatch, "freeze", cluster.group(1).crash, after=True)
         await cancelled(controller, controller.move(shard, 2))
         assert not await controller.cleaner.clean()
         with pytest.raises(Refused, match="group 1 is a member"):
@@ -66,7 +73,7 @@ def test_a_shard_that_is_to_be_kept_is_kept_though_older_deletes_are_left_there(
         cluster.group(1).start()
         await cluster.group(1).wait_leader()
         assert await controller.cleaner.clean()
-        await serves_all(cluster)
+        await check_serves_all_keys(cluster)
 
     with_two_groups(body)
 

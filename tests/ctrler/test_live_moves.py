@@ -19,7 +19,7 @@ from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli import ctrl
 from shardkv.tools.cli.change_progress import progress_bar, shard_lines
-from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, WatchedMachine
+from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, RecordingMachine
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import LiveChunk
@@ -34,7 +34,7 @@ class Scene:
         self.world, self.steps, self.known, self.rng = world, [], {}, Random(1)
         self.ledger = Ledger(exactly_once=False, strict=True)
         options = {"controllers": 1, "replicas": 1, "shards": 1, "service": True, "page_bytes": 1000} | options
-        self.cluster = SimCluster(world, machine_of=lambda *args: WatchedMachine(*args, self.ledger), **options)
+        self.cluster = SimCluster(world, machine_of=lambda *args: RecordingMachine(*args, self.ledger), **options)
         self.control, self.kv = self.cluster.controller_client(), self.cluster.client()
         self.restarts = 0
 

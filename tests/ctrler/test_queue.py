@@ -19,7 +19,7 @@ from shardkv.raftlog.machine import Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
 from shardkv.wire.codes import Code, error
-from shardkv.wire.methods import Row, Way
+from shardkv.wire.methods import Dispatch, MethodSpec
 from shardkv.wire.protocol import DeleteShard, Freeze, Identify, Install, Method, Put
 from tests.ctrler.fakes import on_fakes, peers
 from tests.ctrler.served import Request, blocked, started
@@ -47,13 +47,13 @@ async def test_each_kind_of_change_is_carried_out_cleaned_up_and_logged(rig):
     assert await peer.ask(Control.QUERY, 5) == [Code.NO_KEY]
 
 
-@pytest.mark.parametrize("way", [Way.CHANGE, Way.CONTROL])
+@pytest.mark.parametrize("way", [Dispatch.CHANGE, Dispatch.CONTROL])
 @pytest.mark.parametrize("args", [[], [b"id"], [b"id", 0, 2]])
 @on_fakes
 async def test_a_method_that_has_a_row_but_no_request_type_is_refused_and_changes_nothing(rig, way, args):
     peer = await started(rig, 1, 2)
     request = Request(63, args, Role.ADMIN)
-    Checker(peer.service.on_request, {**METHODS, 63: Row(Role.ADMIN, way, list)}).on_requests([request])
+    Checker(peer.service.on_request, {**METHODS, 63: MethodSpec(Role.ADMIN, way, list)}).on_requests([request])
     await trio.sleep(1)
     assert (request.body, (await rig.config()).num) == (error(Code.BAD_REQUEST, "unknown method 63"), 1)
 

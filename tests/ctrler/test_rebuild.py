@@ -9,25 +9,25 @@ from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.rebuild import OwnerUnknown, decide
+from shardkv.ctrler.rebuild import OwnerUnknown, decide_owners
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.peer.standing import OwnPast, Standing
+from shardkv.peer.standing import Standing, StoredHistory
 from shardkv.peer.tokens import TokenWatch
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
-from shardkv.wire.protocol import DeleteShard, ListShards, Put, decode_command, encode_command, in_epoch
+from shardkv.wire.protocol import DeleteShard, ListShards, Put, decode_command, encode_command, wrap_with_epoch
 from shardkv.wire.replies import Holding, Holdings
-from tests.support.recovery import KEYS, SHARDS, has_all_keys, lose_controllers_while, standing_of, state_of
+from tests.support.recovery import KEYS, SHARDS, check_has_all_keys, lose_controllers_while, shard_state, standing_of
 
 pytestmark = pytest.mark.virtual
 
@@ -50,7 +50,9 @@ def deleted(num, to=None):
 
 def decided(records, lost=()):
     addresses = {gid: (f"at-{gid}",) for gid in range(1, 10)}
-    return decide(1, {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in records.items()}, lost)
+    return decide_owners(
+        1, {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in records.items()}, lost
+    )
 
 
 @pytest.mark.parametrize(
@@ -105,9 +107,9 @@ def test_a_group_that_a_shard_went_to_must_be_asked(records, lost):
 
 def test_the_history_skips_the_numbers_before_a_repair():
     repairs = Repairs(made=(api.Repair("rebuild", 0, 103, (), ""), api.Repair("recovery", 104, 300, (), "")))
-    assert list(repairs.numbers(1, 301, 301)) == [103, 104, 300, 301]
-    assert list(repairs.numbers(104, 200, 301)) == [104]
-    assert list(repairs.numbers(1, 50, 301)) == []
+    assert list(repairs.config_numbers(1, 301, 301)) == [103, 104, 300, 301]
+    assert list(repairs.config_numbers(104, 200, 301)) == [104]
+    assert list(repairs.config_numbers(1, 50, 301)) == []
 
 
 def test_a_group_takes_epochs_only_from_level_4_on_and_never_a_lower_one():
@@ -115,7 +117,7 @@ def test_a_group_takes_epochs_only_from_level_4_on_and_never_a_lower_one():
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
 
         def code(epoch, command, level=4):
-            data = in_epoch(epoch, encode_command(command))
+            data = wrap_with_epoch(epoch, encode_command(command))
             return loads(machine.apply(txn, data, AppliedAt(LogId(1, 1), 0, level), None))[0]
 
         before = machine.state_hash(txn)
@@ -126,9 +128,9 @@ def test_a_group_takes_epochs_only_from_level_4_on_and_never_a_lower_one():
         assert machine.state_hash(txn) != before
         assert code(0, DeleteShard(0, 900)) == code(6, DeleteShard(0, 900)) == code(6, ListShards()) == Code.REFUSED
         assert code(7, DeleteShard(0, 1)) == code(8, DeleteShard(0, 2)) == Code.OK
-    assert not machine.grows(in_epoch(7, encode_command(DeleteShard(0, 1))))
+    assert not machine.grows(wrap_with_epoch(7, encode_command(DeleteShard(0, 1))))
     with pytest.raises(CodecError):
-        decode_command(in_epoch(7, encode_command(Put(b"k", b"v"))))
+        decode_command(wrap_with_epoch(7, encode_command(Put(b"k", b"v"))))
 
 
 # --- whole clusters --------------------------------------------------------------------------------------------------
@@ -149,20 +151,20 @@ def with_keys(body, groups=2):
 )
 def test_a_rebuild_in_the_middle_of_a_move_loses_no_key(gid, state, owner):
     async def body(old):
-        new = await lose_controllers_while(old, lambda: state_of(old, gid, 0) is state, 0, 2)
+        new = await lose_controllers_while(old, lambda: shard_state(old, gid, 0) is state, 0, 2)
         control = new.controller_client()
-        num = await api.rebuild(control, addresses_of(old), [])
+        num = await api.rebuild(control, group_addresses(old), [])
         assert (await control.query()).shards == (owner, 2, 1, 2)
-        await has_all_keys(new)
+        await check_has_all_keys(new)
         old.store.start()  # it tries to finish its change
         await trio.sleep(3)
-        assert state_of(old, 3 - owner, 0) is State.DELETED
+        assert shard_state(old, 3 - owner, 0) is State.DELETED
         assert await control.leave([2]) == num + 1
         assert [past.config.num for past in await control.history()] == [num, num + 1]
         assert [(one.kind, one.num) for one in (await api.repairs(control))[0]] == [("rebuild", num)]
-        await has_all_keys(new)
+        await check_has_all_keys(new)
         with pytest.raises(Refused, match="a rebuild is for empty ones"):
-            await api.rebuild(control, addresses_of(old), [])
+            await api.rebuild(control, group_addresses(old), [])
 
     with_keys(body)
 
@@ -175,19 +177,19 @@ def test_a_silent_group_stops_the_rebuild_and_a_lost_one_keeps_its_shards():
         new = with_new_controllers(old)
         control = new.controller_client()
         with pytest.raises(Refused, match=r"no answer from group 2 .* --lost 2"):
-            await api.rebuild(control, addresses_of(old), [])
+            await api.rebuild(control, group_addresses(old), [])
         with pytest.raises(Refused, match="shards 1, 3"):
-            await api.rebuild(control, {1: addresses_of(old)[1]}, [])
-        await api.rebuild(control, addresses_of(old), [2])
+            await api.rebuild(control, {1: group_addresses(old)[1]}, [])
+        await api.rebuild(control, group_addresses(old), [2])
         assert (await control.query()).shards == (1, 2, 1, 2)
         with pytest.raises(Unavailable):
             await new.client(deadline_s=1).get(next(key for key in KEYS if shard_of(key, SHARDS) == 1))
         with pytest.raises(Refused, match="shardkv recover 2"):
             await control.leave([2])
         old.group(2).start()  # it was not lost after all
-        await api.rebuild(control, addresses_of(old), [])
+        await api.rebuild(control, group_addresses(old), [])
         await control.leave([2])
-        await has_all_keys(new)
+        await check_has_all_keys(new)
 
     with_keys(body)
 
@@ -196,17 +198,17 @@ def test_a_silent_group_stops_the_rebuild_and_a_lost_one_keeps_its_shards():
 def test_old_controllers_with_higher_numbers_move_nothing():
     async def body(old):
         new = with_new_controllers(old)
-        num = await api.rebuild(new.controller_client(), addresses_of(old), [])
+        num = await api.rebuild(new.controller_client(), group_addresses(old), [])
         router = new.client()._router
         await router.refresh()
         controller = old._controller().controller
         while await controller.move(0, 1) <= num:
             pass
-        router._take(await controller.query())
+        router._adopt_routing(await controller.query())
         assert (await router.config()).num == num
         with pytest.raises(UnexpectedReply, match="the controllers were rebuilt"):
             await controller.move(0, 2)
-        assert state_of(old, 1, 0) is State.SERVING
+        assert shard_state(old, 1, 0) is State.SERVING
 
     with_keys(body)
 
@@ -221,33 +223,33 @@ def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
             await new.client(deadline_s=1).get(b"k0")
         with pytest.raises(Refused, match="group 1 has had shards"):
             await control.init({1: old._servers(1)})
-        await standing_of(new, 3, OwnPast()).ask(taken.append, 5)
+        await standing_of(new, 3, StoredHistory()).ask(taken.append, 5)
         with pytest.raises(Refused, match="no configuration"):
-            await standing_of(new, 2, OwnPast(0, True)).ask(taken.append, 5)
+            await standing_of(new, 2, StoredHistory(0, True)).ask(taken.append, 5)
         assert not taken
         old.start_group(3)
         with pytest.raises(Refused, match="group 2 has had shards"):
             await control.join({3: old._servers(3)})
-        await api.rebuild(control, {1: addresses_of(old)[1]}, [])  # group 2 has called
-        await standing_of(new, 3, OwnPast(), tmp_path).ask(taken.append, 5)
+        await api.rebuild(control, {1: group_addresses(old)[1]}, [])  # group 2 has called
+        await standing_of(new, 3, StoredHistory(), tmp_path).ask(taken.append, 5)
         with pytest.raises(Refused, match="older than the last"):
-            await standing_of(old, 3, OwnPast(), tmp_path).ask(taken.append, 5)
+            await standing_of(old, 3, StoredHistory(), tmp_path).ask(taken.append, 5)
         assert taken == [[]]
-        await has_all_keys(new)
+        await check_has_all_keys(new)
 
     with_keys(body)
 
 
 def test_a_peer_whose_group_has_seen_a_rebuild_drops_the_old_tokens(tmp_path):
     async def body(old):
-        token, access, past = Token(bytes(32)), Access({}), [OwnPast(0, True)]
+        token, access, past = Token(bytes(32)), Access({}), [StoredHistory(0, True)]
         await old.controller_client().grant("app", token, Role.READ)
         standing = Standing(old.controller_client()._group, 1, {}, lambda: past[0], tmp_path)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(TokenWatch(access, standing, tmp_path, lambda: None).run, print)
             await trio.sleep(1)
             assert access.find(token_id(token.verifier))
-            past[0] = OwnPast(7, True)  # it reaches only the old controllers
+            past[0] = StoredHistory(7, True)  # it reaches only the old controllers
             await trio.sleep(5)
             assert not access.find(token_id(token.verifier))
             nursery.cancel_scope.cancel()
@@ -265,7 +267,7 @@ def test_a_group_that_joins_empty_controllers_while_it_is_down_gets_no_empty_sha
         old.group(1).start()
         await trio.sleep(6)
         assert "group 1 has had shards" in (await control.status())["trouble"]
-        assert state_of(old, 1, 1) is State.ABSENT
+        assert shard_state(old, 1, 1) is State.ABSENT
 
     with_keys(body)
 

@@ -11,16 +11,16 @@ from shardkv.ctrler import api
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
-from shardkv.peer.standing import OwnPast, Retired, refuse_if_retired
+from shardkv.peer.standing import Retired, StoredHistory, refuse_if_retired
 from shardkv.raftlog.storage import read_hard
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import Header, open_backup
 from shardkv.tools.backup.floor import SINCE_MS, floor_for
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.cli.backup import described
-from shardkv.tools.recovery.copies import Cluster, open_sources
+from shardkv.tools.cli.backup import format_totals
+from shardkv.tools.recovery.copies import TargetCluster, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import DeleteShard, Freeze, InstallChunk, encode_command
@@ -29,13 +29,13 @@ from tests.support.recovery import (
     IN,
     KEYS,
     SHARDS,
-    disk_of,
-    has_all_keys,
+    check_has_all_keys,
     lose_controllers_while,
     recover,
+    run_with_filled_cluster,
+    shard_state,
+    source_from_disk,
     standing_of,
-    state_of,
-    with_keys,
 )
 
 pytestmark = pytest.mark.virtual
@@ -51,7 +51,7 @@ def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():
         await kv.put(IN[3], b"brief", ttl=3)
         version = await kv.put(IN[1], b"last")
         group.crash()
-        source = disk_of(cluster, stack, 2, follower)
+        source = source_from_disk(cluster, stack, 2, follower)
         with MemoryEngine(cluster._world._disks[group.names[follower], "log"]).read() as log:
             assert read_hard(log).commit < source.last.index
         await trio.sleep(4)
@@ -60,7 +60,7 @@ def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():
         assert await kv.get(IN[3], default=None) is None
         assert await recover(cluster, [2], [source]) is None
 
-    with_keys(body, replicas=3)
+    run_with_filled_cluster(body, replicas=3)
 
 
 def test_a_survivor_whose_log_was_cut_says_what_it_lacks():
@@ -70,33 +70,33 @@ def test_a_survivor_whose_log_was_cut_says_what_it_lacks():
         await trio.sleep(0.05)
         group.crash()
         log = cluster._world._disks[group.names[0], "log"]
-        intact = disk_of(cluster, stack, 2)
+        intact = source_from_disk(cluster, stack, 2)
         log.corrupt("entries", log.tables["entries"].keys[-1])
         group.start(0)
         group.crash(0)
         assert "recovering" not in intact.loss
-        assert "ALSO the writes up to entry {}:{}".format(*intact.last) in disk_of(cluster, stack, 2).loss
+        assert "ALSO the writes up to entry {}:{}".format(*intact.last) in source_from_disk(cluster, stack, 2).loss
 
-    with_keys(body, replicas=2)
+    run_with_filled_cluster(body, replicas=2)
 
 
 @pytest.mark.medium
 def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
     async def body(cluster, stack):
         kv, control = cluster.client(), cluster.controller_client()
-        source = disk_of(cluster, stack, 2)
+        source = source_from_disk(cluster, stack, 2)
         lost = await kv.put(IN[1], b"lost")
         cluster.group(2).crash()
         config = await recover(cluster, [2], [source])
-        await has_all_keys(cluster)
+        await check_has_all_keys(cluster)
         assert (await kv.get(IN[1])).version < lost < await kv.put(IN[1], b"new")
         cluster.group(2).start()
-        assert not kv._router.moved(1, Hint(1, 2, cluster.group(2)._addresses))
+        assert not kv._router.record_hint(1, Hint(1, 2, cluster.group(2)._addresses))
         cluster.group(1).crash()
         with pytest.raises(Unavailable):
             await kv.get(IN[1], deadline_s=10)
         with pytest.raises(Retired):
-            await standing_of(cluster, 2, OwnPast(0, True), tmp_path).ask(print, 5)
+            await standing_of(cluster, 2, StoredHistory(0, True), tmp_path).ask(print, 5)
         with pytest.raises(Retired):
             refuse_if_retired(2, tmp_path)
         with pytest.raises(Refused, match="group 2 was given up"):
@@ -105,7 +105,7 @@ def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
         assert (repair.kind, repair.num, retired) == ("recovery", config.num, {2})
         assert "shards 1, 3 from server-2-0" in repair.text
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -127,7 +127,7 @@ def test_without_a_copy_shards_begin_empty_only_if_the_operator_says_so():
         await trio.sleep(1)
         assert (await control.status())["left"] == {}
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 def test_a_group_that_runs_on_empty_disks_blocks_no_change():
@@ -139,7 +139,7 @@ def test_a_group_that_runs_on_empty_disks_blocks_no_change():
         assert await control.move(0, 1) == 3
         assert (await control.status())["trouble"] == ""
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -153,18 +153,18 @@ def test_each_shard_comes_from_its_last_copy(newer, tmp_path):
                 await ClusterBackup(kv._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
 
         if newer == "backup":
-            sources = [disk_of(cluster, stack, 2)]
+            sources = [source_from_disk(cluster, stack, 2)]
             await kv.put(IN[1], b"later")
             await backup()
         else:
             await backup()
             await kv.put(IN[1], b"later")
-            sources = [disk_of(cluster, stack, 2)]
+            sources = [source_from_disk(cluster, stack, 2)]
         cluster.group(2).crash()
-        await recover(cluster, [2], sources + open_sources(stack, [file], Cluster(b"id", SHARDS, [2]), lambda: 1))
+        await recover(cluster, [2], sources + open_sources(stack, [file], TargetCluster(b"id", SHARDS, [2]), lambda: 1))
         assert [(await kv.get(IN[shard])).value for shard in (1, 3)] == [b"later", KEYS[IN[3]]]
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -177,21 +177,21 @@ def test_a_group_is_lost_in_the_middle_of_a_move(lost, gid, state, rebuilt):
     async def body(old, stack):
         kv, expected = old.client(), dict(KEYS)
         await kv.get(IN[0])
-        cluster = await lose_controllers_while(old, lambda: state_of(old, gid, 0) is state, 0, 2)
+        cluster = await lose_controllers_while(old, lambda: shard_state(old, gid, 0) is state, 0, 2)
         if state is State.SERVING:
             await kv.put(IN[0], expected.pop(IN[0]) + b" at group 2")
         old.group(lost).crash()
         if rebuilt:
-            await api.rebuild(cluster.controller_client(), addresses_of(old), [lost])
+            await api.rebuild(cluster.controller_client(), group_addresses(old), [lost])
         else:
             cluster = old
             old.store.start()
-        assert set((await recover(cluster, [lost], [disk_of(old, stack, lost)])).shards) == {3 - lost}
+        assert set((await recover(cluster, [lost], [source_from_disk(old, stack, lost)])).shards) == {3 - lost}
         kv = cluster.client(deadline_s=20)
         assert {key: (await kv.get(key)).value for key in expected} == expected
         assert (await kv.get(IN[0])).value.endswith(b" at group 2") == (state is State.SERVING)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.slow
@@ -201,17 +201,17 @@ def test_all_groups_and_the_controllers_are_lost():
         for _ in range(120):
             await control.move(0, 1)
         await control.move(1, 1)
-        sources = [disk_of(old, stack, gid) for gid in (1, 2)]
+        sources = [source_from_disk(old, stack, gid) for gid in (1, 2)]
         for group in old._raft_groups():
             group.crash()
         new = with_new_controllers(old)
-        await api.rebuild(new.controller_client(), addresses_of(old), [1, 2])
+        await api.rebuild(new.controller_client(), group_addresses(old), [1, 2])
         new.start_group(3)
         assert (await recover(new, [1, 2], sources, new=[3])).num > 122 + 1
-        await has_all_keys(new)
+        await check_has_all_keys(new)
         assert len(await new.controller_client().history()) == 2
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -220,7 +220,7 @@ def test_a_recovery_is_killed_cancelled_and_run_again_on_a_bad_network(seed):
     async def body(cluster, stack):
         world, rng = cluster._world, cluster._world.rng("kills")
         cluster.group(2).crash()
-        sources = [disk_of(cluster, stack, 2)]
+        sources = [source_from_disk(cluster, stack, 2)]
         world.net.conditions = NetConditions(request_loss=0.05, reply_loss=0.05, duplicate=0.1, reorder=0.1)
         for _ in range(6):
             with trio.move_on_after(rng.uniform(0, 0.8)), suppress(Refused):
@@ -235,9 +235,9 @@ def test_a_recovery_is_killed_cancelled_and_run_again_on_a_bad_network(seed):
         while 2 in (await cluster.controller_client().query()).groups:
             with suppress(Refused):  # it may go on with a change that was just cancelled
                 await recover(cluster, [2], sources)
-        await has_all_keys(cluster)
+        await check_has_all_keys(cluster)
 
-    with_keys(body, seed=seed)
+    run_with_filled_cluster(body, seed=seed)
 
 
 def test_the_controllers_pass_on_only_what_a_recovery_needs():
@@ -246,16 +246,16 @@ def test_the_controllers_pass_on_only_what_a_recovery_needs():
             reply = await api.pass_on(cluster.controller_client(), 1, encode_command(command), 5, 1)
             assert reply[0] == Code.REFUSED
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 async def lose_target_of_a_move(old, rebuilt, meanwhile):
     """Group 2 serves shard 0 in a change that has not ended, and is lost. Returns the cluster whose controllers run."""
-    new = await lose_controllers_while(old, lambda: state_of(old, 2, 0) is State.SERVING, 0, 2)
+    new = await lose_controllers_while(old, lambda: shard_state(old, 2, 0) is State.SERVING, 0, 2)
     await meanwhile()
     old.group(2).crash()
     if rebuilt:
-        await api.rebuild(new.controller_client(), addresses_of(old), [2])
+        await api.rebuild(new.controller_client(), group_addresses(old), [2])
         return new
     old.store.start()
     return old
@@ -280,7 +280,7 @@ def test_a_shard_that_goes_back_to_its_source_is_named_and_repeats_no_version(re
         assert await kv.put(IN[0], b"new") > versions[0]
         assert await kv.put(IN[2], b"another shard of group 1") == 2
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -294,16 +294,16 @@ def test_a_backup_comes_before_the_frozen_copy_of_a_move_that_has_not_ended(rebu
             await kv.put(IN[0], b"at group 2")
             with file.open("w+b") as stream:
                 await ClusterBackup(kv._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
-            sources.extend(open_sources(stack, [file], Cluster(b"id", SHARDS, [2]), lambda: 1))
+            sources.extend(open_sources(stack, [file], TargetCluster(b"id", SHARDS, [2]), lambda: 1))
 
         cluster = await lose_target_of_a_move(old, rebuilt, write_and_back_up)
         cluster.start_group(3)
         await recover(cluster, [2], sources, new=[3])
         assert (await cluster.client().get(IN[0])).value == b"at group 2"
         await trio.sleep(3)
-        assert state_of(old, 1, 0) is State.DELETED
+        assert shard_state(old, 1, 0) is State.DELETED
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -313,19 +313,19 @@ def test_groups_that_a_rebuild_has_left_out_are_recovered_together():
             group.crash()
         new = with_new_controllers(old)
         control = new.controller_client()
-        await api.rebuild(control, addresses_of(old), [1, 2])
+        await api.rebuild(control, group_addresses(old), [1, 2])
         new.start_group(3)
         for gid in (1, 2):  # nobody knows which of them has which shard
             with pytest.raises(Refused, match="shardkv recover 1 2"):
-                await recover(new, [gid], [disk_of(old, stack, gid)], new=[3], empty=True)
+                await recover(new, [gid], [source_from_disk(old, stack, gid)], new=[3], empty=True)
             with pytest.raises(Refused, match="shardkv recover 1 2"):
                 await api.retire(control, [gid], [])
         old.group(2).start()
-        await api.rebuild(control, addresses_of(old), [1])
-        await recover(new, [1], [disk_of(old, stack, 1)])
-        await has_all_keys(new)
+        await api.rebuild(control, group_addresses(old), [1])
+        await recover(new, [1], [source_from_disk(old, stack, 1)])
+        await check_has_all_keys(new)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 def test_a_backup_without_a_group_has_the_other_shards_and_offers_only_those(tmp_path):
@@ -336,18 +336,18 @@ def test_a_backup_without_a_group_has_the_other_shards_and_offers_only_those(tmp
         with (file := tmp_path / "b").open("w+b") as stream:
             await ClusterBackup(cluster.client()._router, lambda: 1).write(stream, header)
         with open_backup(file) as reader:
-            assert reader.header == header and "WITHOUT shards 1 and 3," in described(reader.verify())
+            assert reader.header == header and "WITHOUT shards 1 and 3," in format_totals(reader.verify())
             assert reader.totals.keys == sum(config.shard_of(key) in config.shards_of(1) for key in KEYS)
         with pytest.raises(Refused, match="no copy of shards 1, 3"):
-            await recover(cluster, [2], open_sources(stack, [file], Cluster(b"id", SHARDS, [2]), lambda: 1))
+            await recover(cluster, [2], open_sources(stack, [file], TargetCluster(b"id", SHARDS, [2]), lambda: 1))
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 async def backup_of(cluster, stack, file):
     with file.open("w+b") as stream:
         await ClusterBackup(cluster.client()._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
-    return open_sources(stack, [file], Cluster(b"id", SHARDS, []), lambda: 1)
+    return open_sources(stack, [file], TargetCluster(b"id", SHARDS, []), lambda: 1)
 
 
 @pytest.mark.medium
@@ -358,14 +358,14 @@ def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
             cluster.store.crash()
             cluster.group(lost).crash()
             cluster = with_new_controllers(cluster, f"after-{lost}")
-            await api.rebuild(cluster.controller_client(), {1: addresses_of(cluster)[1]}, [lost])
+            await api.rebuild(cluster.controller_client(), {1: group_addresses(cluster)[1]}, [lost])
             cluster.start_group(lost + 1)
             await recover(cluster, [lost], sources, new=[lost + 1])
             versions += [await cluster.client().put(IN[1], b"again") for _ in range(2)]
         assert versions == sorted(set(versions))
         assert versions[-1] < floor_for(1, 0, SINCE_MS + int(trio.current_time() * 1000))  # a restore of that backup
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -374,15 +374,15 @@ def test_a_silent_target_refuses_the_recovery_which_can_be_run_again():
         cluster.group(2).crash()
         cluster.start_group(3)
         cluster.group(3).crash()
-        sources = [disk_of(cluster, stack, 2)]
+        sources = [source_from_disk(cluster, stack, 2)]
         with pytest.raises(Refused, match="group 3 is to take shards"):
             await recover(cluster, [2], sources, new=[3])
         with pytest.raises(Unavailable, match="shardkv recover 2"):
             await cluster.client(deadline_s=1).get(IN[1])
         await recover(cluster, [2], sources)
-        await has_all_keys(cluster)
+        await check_has_all_keys(cluster)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -393,14 +393,14 @@ def test_a_group_that_a_rebuild_has_left_out_cannot_leave_before_its_recovery():
         new = with_new_controllers(old)
         control = new.controller_client()
         new.start_group(3).crash()
-        await api.rebuild(control, addresses_of(old), [2, 3])
+        await api.rebuild(control, group_addresses(old), [2, 3])
         assert (await control.query()).shards_of(3) == ()  # a guess
         with pytest.raises(Refused, match="needs group 3, which is lost"):
             await control.leave([3])
-        await recover(new, [2, 3], [disk_of(old, stack, 2)])
-        await has_all_keys(new)
+        await recover(new, [2, 3], [source_from_disk(old, stack, 2)])
+        await check_has_all_keys(new)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -412,26 +412,26 @@ def test_a_copy_that_was_given_up_loses_to_its_source_if_both_are_recovered():
         old.store.crash()
         old.group(1).crash()
         new = with_new_controllers(old, "later")
-        await api.rebuild(new.controller_client(), addresses_of(old), [1, 2])
+        await api.rebuild(new.controller_client(), group_addresses(old), [1, 2])
         new.start_group(3)
-        await recover(new, [1, 2], [disk_of(old, stack, gid) for gid in (1, 2)], new=[3])
+        await recover(new, [1, 2], [source_from_disk(old, stack, gid) for gid in (1, 2)], new=[3])
         assert (await new.client().get(IN[0])).value == b"after the cancel"
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 def test_a_recovery_goes_on_with_the_change_that_a_killed_one_has_asked_for_after_its_plan():
     async def body(cluster, stack):
         cluster.group(2).crash()
-        sources, control = [disk_of(cluster, stack, 2)], cluster.controller_client()
+        sources, control = [source_from_disk(cluster, stack, 2)], cluster.controller_client()
         killed, second = Recovery(control, [2], sources), Recovery(control, [2], sources, deadline_s=5)
         plan = await second.plan()
         await api.retire(control, [2], [])
-        await killed._post(plan, {})
+        await killed._post_change(plan, {})
         assert set((await second.carry_out(plan, {})).groups) == {1}
-        await has_all_keys(cluster)
+        await check_has_all_keys(cluster)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -466,10 +466,10 @@ def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(c
             nursery.start_soon(retire)
             with pytest.raises(Refused, match="change 2 was cancelled"):
                 await calls[change]()
-        assert 2 not in (await recover(cluster, [2], [disk_of(cluster, stack, 2)])).groups
-        await has_all_keys(cluster)
+        assert 2 not in (await recover(cluster, [2], [source_from_disk(cluster, stack, 2)])).groups
+        await check_has_all_keys(cluster)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -505,7 +505,7 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(r
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leave)
             await checked.wait()
-            sources = [disk_of(cluster, stack, 2)]
+            sources = [source_from_disk(cluster, stack, 2)]
             if run != "first":
                 async with trio.open_nursery() as interrupted:
                     interrupted.start_soon(recover, cluster, [2], sources)
@@ -516,9 +516,9 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(r
                 monkeypatch.setattr(api, "repairs", slow_repairs)
             config = await recover(cluster, [2], sources)
         assert (config.num, set(config.groups)) == (3, {1})
-        await has_all_keys(cluster)
+        await check_has_all_keys(cluster)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -528,12 +528,12 @@ def test_a_recovery_whose_number_has_jumped_can_be_cancelled(copied):
         old.store.crash()
         old.group(2).crash()
         cluster = with_new_controllers(old)
-        control, source = cluster.controller_client(), disk_of(old, stack, 2)
-        await api.rebuild(control, addresses_of(old), [2])
+        control, source = cluster.controller_client(), source_from_disk(old, stack, 2)
+        await api.rebuild(control, group_addresses(old), [2])
         killed = Recovery(control, [2], [source])
         plan = await killed.plan()
         await api.retire(control, [2], [])
-        config = await killed._post(plan, {})
+        config = await killed._post_change(plan, {})
         killed._num = config.num
         assert config.num > (await control.query()).num + 1
         for shard in copied:
@@ -542,6 +542,6 @@ def test_a_recovery_whose_number_has_jumped_can_be_cancelled(copied):
         after = (await killed._wait(lambda now: now.next is None, "it still runs")).current
         assert set(after.shards_of(2)) == {1, 3} - set(copied)
         assert set((await recover(cluster, [2], [source])).groups) == {1}
-        await has_all_keys(cluster)
+        await check_has_all_keys(cluster)
 
-    with_keys(body)
+    run_with_filled_cluster(body)

@@ -20,8 +20,8 @@ from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.recovery.copies import ShardCopy
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
-from tests.support.recovery import IN, KEYS, disk_of, recover, with_keys
+from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from tests.support.recovery import IN, KEYS, recover, run_with_filled_cluster, source_from_disk
 
 pytestmark = pytest.mark.virtual
 
@@ -30,10 +30,10 @@ OLD, NEW = [KEYS[IN[1]], KEYS[IN[3]]], [b"new", b"new"]
 
 
 async def two_copies(cluster, stack):
-    old = disk_of(cluster, stack, 2)
+    old = source_from_disk(cluster, stack, 2)
     await cluster.client().put_many({IN[1]: b"new", IN[3]: b"new"})
     cluster.group(2).crash()
-    return old, disk_of(cluster, stack, 2)
+    return old, source_from_disk(cluster, stack, 2)
 
 
 async def values(cluster):
@@ -50,9 +50,9 @@ async def stop_at(stage, cluster, source):
         await recover(cluster, [2], [source])
         return
     recovery, plan = await planned(cluster, source)
-    await recovery._retire(plan, trio.lowlevel.checkpoint)
+    await recovery._retire_lost_groups(plan, trio.lowlevel.checkpoint)
     if stage != "retired":
-        config = await recovery._post(await recovery.plan(), {})
+        config = await recovery._post_change(await recovery.plan(), {})
     if stage == "half copied":
         await recovery._copy(1, source.keys([1]), config)
 
@@ -83,10 +83,10 @@ def test_another_request_is_told_of_the_first_and_the_same_one_goes_on(stage, st
             cluster.start_group(3)
             with pytest.raises(Refused, match="came first"):
                 await recover(cluster, [2], [new], new=[3])
-        await recover(cluster, [2], [disk_of(cluster, stack, 2)])
+        await recover(cluster, [2], [source_from_disk(cluster, stack, 2)])
         assert await values(cluster) == NEW
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 def test_the_controllers_refuse_a_request_that_has_passed_all_its_own_checks():
@@ -94,11 +94,11 @@ def test_the_controllers_refuse_a_request_that_has_passed_all_its_own_checks():
         old, new = await two_copies(cluster, stack)
         late, plan = await planned(cluster, old)
         with pytest.raises(Refused, match="came first"):
-            await late._retire(plan, lambda: stop_at("retired", cluster, new))
+            await late._retire_lost_groups(plan, lambda: stop_at("retired", cluster, new))
         with pytest.raises(Refused, match="came first"):  # as the command of 0.7.0 asks
             await api.recover(cluster.controller_client(), RecoveryOrder([2], {}, 0, {}, ""), b"other")
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -118,7 +118,7 @@ def test_a_cancel_frees_the_groups_and_the_cancelled_command_does_not_succeed(st
         with pytest.raises(OtherRecovery, match="is done"):
             await recover(cluster, [2], [old])
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -139,7 +139,7 @@ def test_a_recovery_is_not_posted_while_its_cancel_is_being_stored(monkeypatch):
                 await recover(cluster, [2], [old])
         assert (await cluster.controller_client().status())["next"] == 1
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 def test_a_group_that_comes_back_during_the_question_is_not_given_up():
@@ -150,7 +150,7 @@ def test_a_group_that_comes_back_during_the_question_is_not_given_up():
             await recovery.carry_out(plan, {})
         assert await values(cluster) == NEW
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 def test_silent_controllers_do_not_count_as_a_silent_group():
@@ -167,7 +167,7 @@ def test_silent_controllers_do_not_count_as_a_silent_group():
             with pytest.raises(Refused, match="group 2 answers"):
                 await recovery.carry_out(plan, {})
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -187,7 +187,7 @@ def test_a_request_does_not_count_if_a_command_without_a_record_was_faster(stage
         await recover(cluster, [2], [old])
         assert await values(cluster) == OLD
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -202,7 +202,7 @@ def test_the_order_of_the_copies_counts_only_if_it_decides_which_one_is_taken(fo
         with pytest.raises(OtherRecovery) if foreign else nullcontext():
             assert await recover(cluster, [2], [new, old]) is None
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -214,12 +214,12 @@ def test_without_records_each_group_is_judged_by_its_own_last_recovery(monkeypat
         cluster.start_group(3)
         await recover(cluster, [2], [old], new=[3])
         cluster.group(1).crash()
-        await recover(cluster, [1], [first := disk_of(cluster, stack, 1)])
+        await recover(cluster, [1], [first := source_from_disk(cluster, stack, 1)])
         assert await recover(cluster, [1, 2], [first, old]) is None
         with pytest.raises(Refused, match="came first"):
             await recover(cluster, [1, 2], [first, new])
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -228,7 +228,7 @@ def test_without_records_a_survivor_is_not_taken_for_the_frozen_copy_of_a_member
 
     async def body(cluster, stack):
         monkeypatch.setattr(Cleaner, "clean", lambda *args, **options: trio.sleep(0))
-        control, stale = cluster.controller_client(), disk_of(cluster, stack, 2)
+        control, stale = cluster.controller_client(), source_from_disk(cluster, stack, 2)
         for shard, gid in (3, 1), (1, 1), (1, 2):
             await control.move(shard, gid)
             await cluster.client().put_many({IN[1]: b"at %d" % gid})
@@ -237,9 +237,9 @@ def test_without_records_a_survivor_is_not_taken_for_the_frozen_copy_of_a_member
         assert (await values(cluster))[0] == b"at 1"
         assert await recover(cluster, [2], [], empty=True) is None
         with pytest.raises(Refused, match=r"came first.*shard 1 from group 1"):
-            await recover(cluster, [2], [disk_of(cluster, stack, 2)])
+            await recover(cluster, [2], [source_from_disk(cluster, stack, 2)])
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 @pytest.mark.medium
@@ -256,11 +256,11 @@ def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
             nursery.start_soon(come_back)
             control = with_new_controllers(old).controller_client()
             with pytest.raises(Refused, match="group 2 answers"):
-                await api.rebuild(control, addresses_of(old), [2])
-        await api.rebuild(control, addresses_of(old), [])
+                await api.rebuild(control, group_addresses(old), [2])
+        await api.rebuild(control, group_addresses(old), [])
         assert (await control.query()).shards == (1, 2, 1, 2)
 
-    with_keys(body)
+    run_with_filled_cluster(body)
 
 
 def test_status_advises_the_same_request_or_a_cancel_if_more_groups_are_lost():

@@ -80,5 +80,5 @@ async def test_an_old_frozen_copy_is_not_served_if_the_shard_has_been_elsewhere_
     for num, owner in ((3, 2), (4, 1)):
         controller.cleaner.configs[num] = current = type(current)(num, (owner, 2, 1, 2), current.groups)
     rig[1].box = real
-    await controller.cleaner.add_missing_keeps(current, [1])
+    await controller.cleaner.add_unfreeze_tasks(current, [1])
     assert (await controller.status()).left == {}

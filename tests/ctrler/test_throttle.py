@@ -112,9 +112,9 @@ def test_only_clients_that_are_served_make_a_transfer_rest(monkeypatch, operatio
 
 def test_the_rest_after_a_shard_is_no_part_of_the_next_shards_deadline():
     class SlowAndBusy(ClusterBackup):
-        async def _page(self, *args):
+        async def _fetch_page(self, *args):
             await trio.sleep(1.2)
-            return (await super()._page(*args))._replace(busy=True)
+            return (await super()._fetch_page(*args))._replace(busy=True)
 
     async def body(world):
         kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=2)).client()

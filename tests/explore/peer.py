@@ -144,7 +144,7 @@ class Node:
 
     def remove(self, peer):
         state = self._state
-        if member_rules.against_removing(state.membership, peer) or member_rules.majority_lacking(
+        if member_rules.removal_refusal(state.membership, peer) or member_rules.quorum_loss_refusal(
             state, state.role, peer, -1
         ):
             return False
@@ -223,10 +223,12 @@ class Node:
 
     def run(self, name, *args):
         """Take one input, and carry out its effects. Returns the envelopes, and the disk that an operator may make now."""
-        before = invariants.core_now(self.core)
+        before = invariants.capture_core(self.core)
         if getattr(self, name)(*args) is False:
             return None
-        sent = self._settle(invariants.core_now(self.core) if name in ("restart", "switch_program", "rest") else before)
+        sent = self._settle(
+            invariants.capture_core(self.core) if name in ("restart", "switch_program", "rest") else before
+        )
         state, made = self._state, None
         if self.awaited and (not isinstance(state.role, Leader) or state.term != self.awaited[0].term):
             self.awaited = None
@@ -281,7 +283,7 @@ class Node:
             self.core.acknowledge_snapshot(sender, SnapshotReply(self._state.term, chunk.snapshot, 1, installed=True))
         elif self._state.durability.in_flight is None and self.core.begin_install(at):
             self.disk = self.disk.after("log", storage.write_intent, at, chunk.membership)
-            self.disk = self.disk.after("state", storage.write_flip, 0, at, chunk.membership, b"")
+            self.disk = self.disk.after("state", storage.write_slot_switch, 0, at, chunk.membership, b"")
             self.installing = sender, chunk
 
     def _finish_installing(self):

@@ -20,19 +20,19 @@ from shardkv.client.router import Routing, decode_routing, encode_routing
 from shardkv.config import ShardConfig, shard_of
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, encode_row, is_row, row_hash
-from shardkv.peer.metrics import request_line
+from shardkv.peer.metrics import parse_request_line
 from shardkv.peer.tokens import checked_grants
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, operation_of
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
 from shardkv.raftlog.net import frames
 from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.tls import _expires_s, named_token
+from shardkv.raftlog.net.tls import _expires_s, token_id_from_sni
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
 from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId
-from shardkv.redis.actions import RedisError, answers, joined, split
+from shardkv.redis.actions import RedisError, build_replies, join_steps, split_results
 from shardkv.redis.commands import key_commands
 from shardkv.redis.patterns import glob
 from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
@@ -50,7 +50,7 @@ from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manif
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.copies import export
 from shardkv.tools.testkit.history.history import BadHistory, Op, to_line
-from shardkv.tools.testkit.history.history_file import read_any
+from shardkv.tools.testkit.history.history_file import parse_history
 from shardkv.tools.testkit.history.linearizability import VersionedModel
 from shardkv.tools.testkit.history.models import RegisterModel
 from shardkv.wire.codes import Code
@@ -147,15 +147,15 @@ def _frames(data: bytes) -> None:
         frames.decode_messages,
         lambda body: [
             frames.encode_reply(call, reply)
-            for part in frames.in_parts(body, 32)
+            for part in frames.split_request_frame(body, 32)
             for call, _, _ in frames.decode_requests(part)
             for reply in (b"", [0, b"", 1], None)
         ],
         frames.decode_replies,
         frames.Deframer().feed,
-        request_line,
+        parse_request_line,
         lambda body: unpack_chunk(body, ("rows",)),
-        named_token,
+        token_id_from_sni,
     ]
     readers[data[0] % len(readers) if data else 0](data[1:])
 
@@ -241,12 +241,12 @@ def _redis_reply(machine: GroupMachine, txn: WriteTxn, name: bytes, words: list[
         return list(filter(glob(name)[1], words))
     entry.check(name, words)
     action = entry.do(*words)
-    command = joined(action.steps)
+    command = join_steps(action.steps)
     reply = decode_reply(machine.apply(txn, encode_command(command), AT, None), 1)
     if reply.code is not Code.OK:
         return None
     result = number_of(reply) if isinstance(command, Put) else outcome_of(command, reply)
-    return answers([action], split(action.steps, result))
+    return build_replies([action], split_results(action.steps, result))
 
 
 def _settings(data: bytes) -> None:
@@ -264,9 +264,9 @@ def _history(data: bytes) -> None:
     """One of ours, or one of Jepsen."""
     text = data.decode("utf-8", "replace")
     if text.startswith("{:"):
-        read_any(text, RegisterModel(), by_key=True)
+        parse_history(text, RegisterModel(), by_key=True)
     else:
-        read_any(text, VersionedModel())
+        parse_history(text, VersionedModel())
 
 
 def _export(data: bytes) -> None:

@@ -179,10 +179,10 @@ def compare_bulk(place: Path, sizes: list[Size], rounds: int, calm_s: float) -> 
 
 
 def describe_machine(place: Path) -> None:
-    facts = report.facts(place)
+    facts = report.machine_facts(place)
     print(", ".join(f"{name} {fact}" for name, fact in facts.items()))
     print(f"a synced commit takes {report.probe_disk(place).commit_p50_ms:.2f} ms")
-    for warning in report.warnings(facts):
+    for warning in report.machine_warnings(facts):
         print(f"warning: {warning}")
 
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from shardkv.compiled import version_text
 from shardkv.tools.bench import report
 from shardkv.tools.bench.generator import BenchError
-from shardkv.tools.bench.report import figure
+from shardkv.tools.bench.report import format_median
 
 ROOT = Path(__file__).resolve().parents[2]
 PERFORMANCE = "docs/reference/performance.md"
@@ -58,7 +58,9 @@ def servers(printed: str) -> str:
     for (operation, clients, system), ours in found.items():
         if system == "shardkv":
             cells = (
-                figure(one["figures"], *form) for one in (ours, found[operation, clients, "etcd"]) for form in forms
+                format_median(one["figures"], *form)
+                for one in (ours, found[operation, clients, "etcd"])
+                for form in forms
             )
             rows.append((operation, clients, *cells, f"{ours['ratio']:.2f}"))
     times = ("p50 ms", "p99 ms")
@@ -71,7 +73,7 @@ def recovery(printed: str) -> str:
     ways = {"kill": "is killed", "stop": "is stopped, and hands over"}
     rows = []
     for one in results(printed):
-        usual, most = (figure(one["figures"], name, ".0f") for name in ("p50_ms", "max_ms"))
+        usual, most = (format_median(one["figures"], name, ".0f") for name in ("p50_ms", "max_ms"))
         rows.append((ways[one["way"]], f"median {usual} ms, at most {most} ms"))
     return markdown(("the leader", "the longest pause of a client that puts all the time"), rows, words=2)
 
@@ -89,7 +91,7 @@ def controllers(printed: str) -> str:
 def size(printed: str) -> str:
     names = ("memory_mb", "files_mb", "put_cpu_us", "get_cpu_us")
     grown = (one for one in results(printed) if one["by"] == "keys")
-    rows = ((f"{one['count']:,}", *(figure(one["figures"], name, ".0f") for name in names)) for one in grown)
+    rows = ((f"{one['count']:,}", *(format_median(one["figures"], name, ".0f") for name in names)) for one in grown)
     heads = (
         "keys",
         "memory of a peer, MB",
@@ -206,7 +208,7 @@ def renew(name: str, table: Table, root: Path, place: Path) -> None:
     printed = output_of(table.command, place)
     if table.page is None:
         return
-    method = f"Version {version()}, on {machine(report.facts(place))}. A synced commit took {commit_ms:.2f} ms."
+    method = f"Version {version()}, on {machine(report.machine_facts(place))}. A synced commit took {commit_ms:.2f} ms."
     text = f"`{table.command}`\n\n{method}\n\n{table.text(printed)}"
     print(text, flush=True)
     write_block(name, root / table.page, text)
@@ -219,7 +221,7 @@ def renew_all(tables: Mapping[str, Table], root: Path) -> list[str]:
     failed = []
     (root / "build").mkdir(exist_ok=True)
     with TemporaryDirectory(dir=root / "build") as folder:
-        for warning in report.warnings(report.facts(Path(folder))):
+        for warning in report.machine_warnings(report.machine_facts(Path(folder))):
             print(f"warning: {warning}", file=sys.stderr)
         for name, table in tables.items():
             print(f"\n--- {name}", flush=True)

@@ -27,7 +27,7 @@ def main(arguments: list[str]) -> None:
         with chromium(Path(folder, "browser")) as tab:
             tab.resize(*SIZE)
             tab.open(Path(folder, "verdict.html"))
-            Path(arguments[0] if arguments else PICTURE).write_bytes(tab.picture())
+            Path(arguments[0] if arguments else PICTURE).write_bytes(tab.screenshot())
 
 
 if __name__ == "__main__":

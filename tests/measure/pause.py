@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from shardkv.tools.bench.recovery import pausing
+from shardkv.tools.bench.recovery import measure_move_pauses
 
 SIZES_MB = (10.0, 500.0)
 ROUNDS = 2
@@ -18,7 +18,9 @@ ROUNDS = 2
 def main(sizes_mb: list[float]) -> None:
     sizes = sorted(int(size * 1e6) for size in sizes_mb or SIZES_MB)
     with TemporaryDirectory() as folder:
-        results = trio.run(pausing, Path(folder, "cluster"), sizes, ROUNDS, lambda line: print(line, file=sys.stderr))
+        results = trio.run(
+            measure_move_pauses, Path(folder, "cluster"), sizes, ROUNDS, lambda line: print(line, file=sys.stderr)
+        )
     print("| the shard, MB | the longest pause, s | its range |\n|--:|--:|--:|")
     for result in results:
         pause = result["figures"]["pause_s"]

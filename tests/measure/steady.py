@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 import trio
 
 from shardkv.tools.bench.recovery import restart_group
-from shardkv.tools.bench.scale import FIXED_KEYS, sizes
+from shardkv.tools.bench.scale import FIXED_KEYS, peer_sizes
 from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import BASE, Workload
 from shardkv.tools.cluster.local import Layout
@@ -40,7 +40,7 @@ async def steady(folder: Path, minutes: int, puts_per_s: float, minute_s: float,
         for minute in range(1, minutes + 1):
             sample = await system.measure(load, 0.1, minute_s, minute)
             puts += sample.operations
-            row = [minute, puts, *(await sizes(system)).values()]
+            row = [minute, puts, *(await peer_sizes(system)).values()]
             tell("  ".join(f"{value:9.1f}" if isinstance(value, float) else f"{value:9}" for value in row))
         tell(f"restart after: {(await restart_group(system, 2))['first_get_s']:.2f} s")
 

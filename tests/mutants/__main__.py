@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import json_option, put_out, put_table, tell
+from shardkv.tools.cli.common import json_option, print_json, print_progress, print_table
 from shardkv.tools.cli.main import main
 from shardkv.tools.common.failure import NEGATIVE, fail
 from tests.mutants import table
@@ -61,7 +61,7 @@ def mutants(
         return
     if renew:
         try:
-            missed = table.renew(chosen, jobs, tell)
+            missed = table.renew(chosen, jobs, print_progress)
         except table.NotCommitted as error:
             fail(f"a table is of committed code only: {error}", 2)
         if missed:
@@ -78,7 +78,7 @@ def mutants(
             )
         row = {**found, "source": MUTANTS[name].source, "why": MUTANTS[name].why}
         rows.append(row)
-        put_out(row) if as_json else tell(f"{name}: {_told(row)}")
+        print_json(row) if as_json else print_progress(f"{name}: {_told(row)}")
 
     with ThreadPoolExecutor(jobs) as pool:
         list(pool.map(one, chosen))
@@ -94,7 +94,7 @@ def _list(names: list[str], as_json: bool) -> None:
 
     for name in names:
         row = {"name": name, "source": MUTANTS[name].source, "why": MUTANTS[name].why}
-        put_out(row) if as_json else click.echo(MUTANTS[name].described())
+        print_json(row) if as_json else click.echo(MUTANTS[name].described())
 
 
 def _told(row: dict[str, Any]) -> str:
@@ -109,7 +109,7 @@ def _scenarios_table(rows: list[dict[str, Any]]) -> None:
     table = Table("planted bug", "scenarios without faults that fail")
     for row in rows:
         table.add_row(row["name"], "\n".join(row["failed"]) or "-")
-    put_table(table)
+    print_table(table)
 
 
 def _table(rows: list[dict[str, Any]]) -> None:
@@ -125,7 +125,7 @@ def _table(rows: list[dict[str, Any]]) -> None:
             str(row["seeds"]),
             str(row["cpu_s"]),
         )
-    put_table(table)
+    print_table(table)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ BACKUPS = (
     Mutant(
         "a-backup-without-a-flush",
         "a leader shows a backup what is in state/, without the acknowledged writes that are still in memory",
-        (Edit("shardkv.peer.shard_views", "        await self._node.maintenance.all_flushed()\n", ""),),
+        (Edit("shardkv.peer.shard_views", "        await self._node.maintenance.wait_until_flushed()\n", ""),),
     ),
     Mutant(
         "a-restore-without-a-floor",

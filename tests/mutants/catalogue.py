@@ -160,15 +160,15 @@ MACHINES = (
         (
             Edit(
                 "shardkv.client.scan",
-                "most = self._most_rows(merge)\n",
-                "most, merge.arrived[shard] = self._most_rows(merge), Page([], None)\n",
+                "most = self._max_page_rows(merge)\n",
+                "most, merge.arrived[shard] = self._max_page_rows(merge), Page([], None)\n",
             ),
         ),
     ),
     Mutant(
         "what-was-kept-back-survives-a-snapshot",
         "records of shards that were still in memory are written over a state that has just been installed",
-        (Edit("shardkv.raftlog.rsm", "        self._settled().close()\n", "        self.overlay.close()\n"),),
+        (Edit("shardkv.raftlog.rsm", "        self._settled_overlay().close()\n", "        self.overlay.close()\n"),),
     ),
     Mutant(
         "rights-are-not-judged",
@@ -181,8 +181,8 @@ MACHINES = (
         (
             Edit(
                 "shardkv.ctrler.api",
-                "(Way.PEER, Way.MEMBERS)",
-                "(Way.PEER, Way.MEMBERS, Way.WATCH) or method == Method.TTL",
+                "(Dispatch.PEER, Dispatch.MEMBERS)",
+                "(Dispatch.PEER, Dispatch.MEMBERS, Dispatch.WATCH) or method == Method.TTL",
             ),
         ),
     ),
@@ -261,7 +261,7 @@ MACHINES = (
     Mutant(
         "a-watch-reset-by-others",
         "a watch is reset whenever a peer does not remember its position",
-        (Edit("shardkv.client.watch", "elif shard.is_whole and continues(", "elif False and continues("),),
+        (Edit("shardkv.client.watch", "elif shard.is_whole and is_continuous(", "elif False and is_continuous("),),
     ),
     Mutant(
         "a-watch-compares-no-deletes",
@@ -440,7 +440,7 @@ CONTROLLERS = (
             Edit(
                 "shardkv.ctrler.controller",
                 "            version = await self.records.store.put(NEXT, pack_change(change), state.next_version)\n            POST",
-                "            version = await self.records.store.put(NEXT, pack_change(change), (await self.records._next())[1])\n            POST",
+                "            version = await self.records.store.put(NEXT, pack_change(change), (await self.records._read_next_change())[1])\n            POST",
             ),
         ),
     ),
@@ -477,7 +477,7 @@ CONTROLLERS = (
                 "if ",
             ),
             Edit("shardkv.machine.group_machine", "        if staged != wanted:\n", "        if False:\n"),
-            Edit("shardkv.ctrler.copier", "if not copy.reads_on(page, number, began):", "if True:"),
+            Edit("shardkv.ctrler.copier", "if not copy.should_read_more(page, number, began):", "if True:"),
             Edit(
                 "shardkv.ctrler.copy_progress",
                 "self.position < self.summary.last",
@@ -544,7 +544,7 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.cleanup",
-                "            for num in self._repairs().numbers(cleanup.num + 1, current, current):\n",
+                "            for num in self._repairs().config_numbers(cleanup.num + 1, current, current):\n",
                 "            for num in range(cleanup.num + 1, min(cleanup.num + 1, current) + 1):\n",
             ),
             Edit(

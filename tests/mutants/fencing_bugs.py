@@ -8,7 +8,7 @@ FENCING = (
     Mutant(
         "a-peer-believes-the-first-controller",
         "a peer asks only the first leader in its list: a group that was given up serves again beside old controllers",
-        (Edit("shardkv.peer.standing", "await self._controllers.poll(STANDING, args, _age_of)", "None"),),
+        (Edit("shardkv.peer.standing", "await self._controllers.poll(STANDING, args, _epoch_and_config_num)", "None"),),
     ),
     Mutant(
         "a-client-believes-the-first-controller",

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import cache
 from typing import Any
 
-from shardkv.tools.common.workers import end_with
+from shardkv.tools.common.workers import exit_with_parent
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.planting import plant
 
@@ -87,13 +87,13 @@ def main(name: str, invariants: bool, sample: int, seeds: Sequence[int]) -> Hunt
     """In the process that has the bug."""
     if name:
         plant(MUTANTS[name])
-    from shardkv.tools.simulate.run import PASSED, play
+    from shardkv.tools.simulate.run import PASSED, run_seed
 
     found = Hunt(name)
     for seed in seeds:
         if found.found and found.seeds >= sample:
             break
-        outcome = play(seed, invariants=invariants)
+        outcome = run_seed(seed, invariants=invariants)
         found = replace(found, seeds=found.seeds + 1, cpu_s=round(found.cpu_s + outcome.cpu_s, 1))
         if outcome.verdict == PASSED:
             continue
@@ -106,7 +106,7 @@ def main(name: str, invariants: bool, sample: int, seeds: Sequence[int]) -> Hunt
 
 
 if __name__ == "__main__":
-    end_with(os.getppid())
+    exit_with_parent(os.getppid())
     if len(sys.argv) == 2:
         print(json.dumps(scenarios(sys.argv[1])))
     else:

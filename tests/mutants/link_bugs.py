@@ -8,7 +8,7 @@ LINKS = (
     Mutant(
         "slow-counts-as-dead",
         "peers do not notice the bytes of a long message, so it costs the leader its place",
-        (Edit("shardkv.raftlog.node", "        self.core.moving(peer, self.clock())", "        pass"),),
+        (Edit("shardkv.raftlog.node", "        self.core.on_partial_message(peer, self.clock())", "        pass"),),
     ),
     Mutant(
         "slow-counts-as-lost",
@@ -60,6 +60,12 @@ LINKS = (
     Mutant(
         "slow-state-leads-on",
         "a leader whose state/ is too slow for any write does not hand over",
-        (Edit("shardkv.raftlog.node", "                    self._pass_on(now)", "                    pass"),),
+        (
+            Edit(
+                "shardkv.raftlog.node",
+                "                    self._hand_over_to_next_voter(now)",
+                "                    pass",
+            ),
+        ),
     ),
 )

@@ -11,8 +11,8 @@ MEMBERS = (
         (
             Edit(
                 "shardkv.raftlog.election",
-                "            and state.may_vote\n            and not sticky",
-                "            and state.electable\n            and not sticky",
+                "            and state.may_vote\n            and not has_recent_leader",
+                "            and state.electable\n            and not has_recent_leader",
             ),
         ),
     ),
@@ -49,7 +49,7 @@ MEMBERS = (
             Edit("shardkv.raftlog.member_rules", "recorded.address != asked.address", "False"),
             Edit(
                 "shardkv.tools.cluster.procedures.member_change",
-                "raise WrongCall(added_elsewhere(peer, present))",
+                "raise WrongCall(format_already_added(peer, present))",
                 "pass",
             ),
         ),

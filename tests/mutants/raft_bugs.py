@@ -127,8 +127,8 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.follower",
-                "def _take(state: CoreState, entries: tuple[Entry, ...]) -> None:\n",
-                "def _take(state: CoreState, entries: tuple[Entry, ...]) -> None:\n"
+                "def _append_new_entries(state: CoreState, entries: tuple[Entry, ...]) -> None:\n",
+                "def _append_new_entries(state: CoreState, entries: tuple[Entry, ...]) -> None:\n"
                 "    if entries and state.commit < entries[0].id.index <= state.log.last.index:\n"
                 "        state.truncate(entries[0].id.index)\n",
             ),
@@ -237,7 +237,7 @@ RAFT = (
             Edit(
                 "shardkv.raftlog.node",
                 "        transport.on_broken = lambda peer: self._end_idle()",
-                "        transport.on_broken = lambda peer: (self._end_idle(), self._unreachable(peer))",
+                "        transport.on_broken = lambda peer: (self._end_idle(), self._on_unreachable(peer))",
             ),
         ),
     ),
@@ -480,7 +480,7 @@ RAFT = (
         "nobody notices that a peer lacks what it had acknowledged: it never catches up, and goes on voting",
         (
             Edit("shardkv.raftlog.rollback", "    if message.received < progress.acknowledged.index:", "    if False:"),
-            Edit("shardkv.raftlog.follower", "        rollback.go_back(state)", "        pass"),
+            Edit("shardkv.raftlog.follower", "        rollback.enter_rollback(state)", "        pass"),
         ),
     ),
     Mutant(

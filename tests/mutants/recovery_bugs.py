@@ -120,8 +120,8 @@ LIFE_BUGS = [
         (
             Edit(
                 "shardkv.ctrler.cleanup",
-                "if self._repairs().of(num) is None:",
-                "if self.configs and self._repairs().of(num) is None:",
+                "if self._repairs().repair_for_config(num) is None:",
+                "if self.configs and self._repairs().repair_for_config(num) is None:",
             ),
         ),
     ),

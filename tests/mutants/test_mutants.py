@@ -16,6 +16,7 @@ from tests.mutants.__main__ import mutants
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.hunt import Hunt, fault_free, hunt
 from tests.mutants.planting import Edit, Mutant, NotPlanted, changed, plant
+from tests.mutants.recovery_bugs import BUGS as RECOVERY_BUGS
 from tests.powercut.planted import STORE as POWERCUT_STORE
 
 pytestmark = pytest.mark.virtual
@@ -40,8 +41,8 @@ def test_a_mutant_fits_the_code_as_it_is(name: str) -> None:
         compile(after, str(path), "exec")
 
 
-@pytest.mark.parametrize("mutant", POWERCUT_STORE, ids=lambda mutant: mutant.name)
-def test_what_power_cuts_must_find_fits_the_code_as_it_is(mutant: Mutant) -> None:
+@pytest.mark.parametrize("mutant", [*POWERCUT_STORE, *RECOVERY_BUGS], ids=lambda mutant: mutant.name)
+def test_what_power_cuts_and_restarts_must_find_fits_the_code_as_it_is(mutant: Mutant) -> None:
     for module, edits in edits_by_module(mutant).items():
         path = CHECKOUT / f"{module.replace('.', '/')}.py"
         text = path.read_text(encoding="utf-8")

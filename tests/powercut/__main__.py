@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import json_option, put_out, tell
+from shardkv.tools.cli.common import json_option, print_json, print_progress
 from shardkv.tools.cli.main import main
-from shardkv.tools.cli.powercut import failure_lines, progress
+from shardkv.tools.cli.powercut import failure_lines, progress_printer
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.powercut.campaign import Report
+    from shardkv.tools.testkit.powercut.campaign import CampaignReport
 
 
 TARGETS = ("store", "folder", "shared", "peer")
@@ -81,7 +81,7 @@ def _list(as_json: bool) -> None:
 
     for name, mutant in PLANTED.items():
         row = {"name": name, "source": mutant.source, "why": mutant.why}
-        put_out(row) if as_json else click.echo(mutant.described())
+        print_json(row) if as_json else click.echo(mutant.described())
 
 
 def _targets(targets: tuple[str, ...], plant: str | None) -> tuple[str, ...]:
@@ -109,7 +109,7 @@ def _recorded(
             folder.mkdir(parents=True)
         else:
             folder = Path(tempfile.mkdtemp(prefix=f"powercut-{target}-"))
-        tell(f"recording {target}")
+        print_progress(f"recording {target}")
         make_recording(target, folder, seed, planted)
         failed = _campaign(folder, folder, states, jobs, keep, None, as_json)
     except (BadTrace, OSError) as error:
@@ -123,7 +123,7 @@ def _campaign(
     folder: Path, shown: Path, states: int | None, jobs: int | None, keep: Path | None, name: str | None, as_json: bool
 ) -> bool:
     """Judge the states of a recording and tell about it."""
-    from shardkv.tools.testkit.powercut.campaign import Survivors, campaign
+    from shardkv.tools.testkit.powercut.campaign import CrashState, run_campaign
     from shardkv.tools.testkit.powercut.recording import BadTrace
     from tests.powercut.one_state import one_state
     from tests.powercut.targets import STATES, read
@@ -132,16 +132,16 @@ def _campaign(
         recorded, planted = read(folder)
         kept = None if keep is None else keep / f"{recorded.target}-states"
         if name is not None:
-            report = one_state(recorded, seed=recorded.seed, state=Survivors.parse(name), keep=kept)
+            report = one_state(recorded, seed=recorded.seed, state=CrashState.parse(name), keep=kept)
         else:
             wanted = states or STATES[recorded.target]
-            report = campaign(
+            report = run_campaign(
                 recorded,
                 seed=recorded.seed,
                 states=wanted,
                 jobs=jobs or os.cpu_count() or 1,
                 keep=kept,
-                told=progress(wanted),
+                told=progress_printer(wanted),
             )
     except (ValueError, KeyError) as error:
         fail(f"{folder}: {error}", USAGE)
@@ -151,14 +151,14 @@ def _campaign(
     return bool(report.failures)
 
 
-def _tell(report: Report, planted: str, folder: Path, as_json: bool) -> None:
+def _tell(report: CampaignReport, planted: str, folder: Path, as_json: bool) -> None:
     row: dict[str, Any] = {**report.as_json(), "planted": planted, "recording": str(folder)}
     if not report.failures:
         row["recording"] = ""
     for failure in row["failures"]:
         failure["reproduce"] = f"python -m tests.powercut --recording {folder} --state {failure['state']}"
     if as_json:
-        put_out(row)
+        print_json(row)
         return
     kinds = ", ".join(f"{count} of {report.candidates[kind]} {kind}" for kind, count in report.looked.items())
     with_bug = f" with {planted}" if planted else ""

@@ -27,7 +27,7 @@ class Child:
         self._command = [sys.executable, "-m", "tests.powercut.child", target, json.dumps(setup)]
         self._process: subprocess.Popen[str] | None = None
 
-    def wrong(self, root: Path, owed: dict[str, Any]) -> list[str]:
+    def find_problems(self, root: Path, owed: dict[str, Any]) -> list[str]:
         """See `Check`."""
         if self._process is None:
             self._process = subprocess.Popen(
@@ -89,9 +89,9 @@ def checker(target: str, setup: dict[str, Any]) -> Callable[[Path, dict[str, Any
 
 def main(target: str, setup: str) -> None:
     """Until the end of the input."""
-    from shardkv.tools.common.workers import end_with
+    from shardkv.tools.common.workers import exit_with_parent
 
-    end_with(os.getppid())
+    exit_with_parent(os.getppid())
     check = checker(target, json.loads(setup))
     for line in sys.stdin:
         asked = json.loads(line)

@@ -3,18 +3,25 @@
 from pathlib import Path
 from time import monotonic
 
-from shardkv.tools.testkit.powercut.campaign import Recorded, Report, Survivors, _Batch, _by_kind, recoverers
+from shardkv.tools.testkit.powercut.campaign import (
+    CampaignReport,
+    CrashState,
+    RecordedProgram,
+    _Batch,
+    _count_by_kind,
+    open_checker_pool,
+)
 
 
-def one_state(recorded: Recorded, *, seed: int, state: Survivors, keep: Path | None = None) -> Report:
+def one_state(recorded: RecordedProgram, *, seed: int, state: CrashState, keep: Path | None = None) -> CampaignReport:
     """Recover one state. `ValueError` if there is no such state."""
     began = monotonic()
     recording = recorded.recording
-    report = Report(recorded.target, seed, len(recording.steps), _by_kind([state]))
+    report = CampaignReport(recorded.target, seed, len(recording.steps), _count_by_kind([state]))
     if not 0 < state.cut <= len(recording.steps):
         raise ValueError(f"{state}: the recording has {len(recording.steps)} steps")
     contents: set[str] = set()
-    with recoverers(recorded.make_check, recording.root, 1) as working:
+    with open_checker_pool(recorded.make_check, recording.root, 1) as working:
         work = _Batch(recording, recorded.make_witness(), seed, report, keep, working)
         work.run([state], set(), contents, lambda: None)
     report.distinct = len(contents)

@@ -76,9 +76,9 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network, peer_status, peer_statuses
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.stored_state import overlaid
+from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.tools.inspect.disk.verify import verify_peer
-from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, Step, Talk
+from shardkv.tools.testkit.powercut.disk import BEGIN, Mark, SocketData, Step
 from shardkv.tools.testkit.powercut.recording import BadTrace, strace_command
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, Method, Put, decode_command, encode_command
@@ -132,16 +132,16 @@ class PeerWitness:
 
     # --- the stream --------------------------------------------------------------------------------------------------
 
-    def take(self, step: Step) -> None:
+    def apply_step(self, step: Step) -> None:
         """See one step. What is sent counts from when the kernel was asked to send it."""
         if step.moment is not BEGIN:
             return
         match step.action:
             case Mark(text):
                 self._mark(*text.rstrip("\n").partition(" ")[::2])
-            case Talk(socket, _, b""):
+            case SocketData(socket, _, b""):
                 self._connections[socket] = _Connection()
-            case Talk(socket, out, data):
+            case SocketData(socket, out, data):
                 self._talk(self._connections[socket], out, data)
             case _:
                 pass
@@ -553,9 +553,9 @@ def _missing(directory: Path, owed: dict[str, Any], numbers: dict[str, int]) -> 
         if read_boot(view.log) <= owed["boot"]:
             wrong.append(f"start {owed['boot']} was reported, this is called start {read_boot(view.log)}")
         wrong += _promise(base, [entry.id for entry in entries], owed["promised"])
-        with overlaid(view) as player:
+        with open_overlay_replayer(view) as player:
             for entry in entries[applied.index - base.index :]:
-                player.play(entry)
+                player.apply_entry(entry)
             for key in sorted(numbers):
                 reply = decode_reply(view.machine.read(player.view, Method.GET, [key.encode()]), OK_FIELDS[Method.GET])
                 value = reply.fields[0] if reply.code is Code.OK else b"0 "

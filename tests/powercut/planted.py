@@ -64,7 +64,7 @@ STORE = (
                 "            job.step.commit.reach()\n",
                 "            job.step.commit.reach()\n"
                 "            self._done.append((job.on_done, result))\n"
-                "            self._call_soon(self._report)\n",
+                "            self._call_soon(self._report_done)\n",
             ),
             Edit(
                 "shardkv.store.writer",

@@ -26,7 +26,7 @@ class StoreWitness:
     def __init__(self) -> None:
         self._owed = {"created": False, "acknowledged": 0, "begun": 0}
 
-    def take(self, step: Step) -> None:
+    def apply_step(self, step: Step) -> None:
         """See one step of the recording."""
         if step.moment is BEGIN and isinstance(step.action, Mark):
             verb, *number = step.action.text.split()

@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from shardkv.tools.testkit.powercut.campaign import Recorded, Witness
+from shardkv.tools.testkit.powercut.campaign import PromiseTracker, RecordedProgram
 from shardkv.tools.testkit.powercut.recording import read_recording, record
 from tests.powercut.child import Child
 from tests.powercut.peer import RECORDED, PeerWitness, drive
@@ -40,13 +40,13 @@ def make_recording(target: str, folder: Path, seed: int, planted: str = "") -> N
     (folder / ABOUT).write_text(json.dumps(about, indent=1) + "\n", encoding="utf-8")
 
 
-def read(folder: Path) -> tuple[Recorded, str]:
+def read(folder: Path) -> tuple[RecordedProgram, str]:
     """A recording that was made, and the name of the bug that was planted in the program, or "". Raises `OSError`,
     `ValueError` if it is none, `BadTrace`."""
     about = json.loads((folder / ABOUT).read_text(encoding="utf-8"))
     recording = read_recording(folder / TRACE, Path(about["root"]), Path(about["root"]).parent / MARKS_FILE)
     target, setup = about["target"], {**about["setup"], "planted": about["planted"]}
-    recorded = Recorded(target, about["seed"], recording, _WITNESSES[target], partial(Child, target, setup))
+    recorded = RecordedProgram(target, about["seed"], recording, _WITNESSES[target], partial(Child, target, setup))
     return recorded, about["planted"]
 
 
@@ -75,7 +75,7 @@ _MAKERS: dict[str, Callable[[Path, int, str], dict[str, Any]]] = {
     "shared": partial(_program, "tests.powercut.shared"),
     "peer": _peer,
 }
-_WITNESSES: dict[str, Callable[[], Witness]] = {
+_WITNESSES: dict[str, Callable[[], PromiseTracker]] = {
     "store": StoreWitness,
     "folder": StoreWitness,
     "shared": StoreWitness,

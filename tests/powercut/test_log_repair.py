@@ -8,7 +8,14 @@ import pytest
 from shardkv.peer import cut_entries
 from shardkv.raftlog.types import Mode
 from shardkv.testing import check_crashes
-from tests.support.cut_log import BEHIND, PUTS, logged_behind, make_damaged, saves, start
+from tests.support.cut_log import (
+    BEHIND,
+    PUTS,
+    entries_after_damage,
+    make_damaged,
+    open_initial_state,
+    saved_cut_entries,
+)
 
 pytestmark = [
     pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed"),
@@ -26,14 +33,27 @@ def setup_with_an_earlier_save() -> None:
 
 
 def check() -> None:
-    assert saves(PEER) == AFTER or (saves(PEER), logged_behind(PEER)) == (BEFORE, BEHIND), "entries are destroyed"
-    hard = start(PEER).hard
-    assert (hard.mode, hard.recover_to, logged_behind(PEER), saves(PEER)) == (Mode.RECOVERING, PUTS[-1].id, [], AFTER)
+    assert saved_cut_entries(PEER) == AFTER or (saved_cut_entries(PEER), entries_after_damage(PEER)) == (
+        BEFORE,
+        BEHIND,
+    ), "entries are destroyed"
+    hard = open_initial_state(PEER).hard
+    assert (hard.mode, hard.recover_to, entries_after_damage(PEER), saved_cut_entries(PEER)) == (
+        Mode.RECOVERING,
+        PUTS[-1].id,
+        [],
+        AFTER,
+    )
 
 
 def sweep(folder: Path, kind: str, runs: int = 60) -> None:
     check_crashes(
-        lambda: start(PEER), check=check, setup=setup_with_an_earlier_save, folder=folder, kinds=[kind], runs=runs
+        lambda: open_initial_state(PEER),
+        check=check,
+        setup=setup_with_an_earlier_save,
+        folder=folder,
+        kinds=[kind],
+        runs=runs,
     )
 
 

@@ -38,7 +38,7 @@ from shardkv.wire.protocol import Method, Put, encode_command
 from tests.powercut.peer import PeerWitness, check, number_of
 from tests.powercut.peer_load import CLUSTER, GID, spec_of, value_of
 from tests.support.powercut import powercut
-from tests.tools.testkit.powercut.manual_recording import Tape
+from tests.tools.testkit.powercut.manual_recording import ManualRecording
 
 ME, OTHER, CLIENT = 0, 1, 9
 
@@ -47,30 +47,32 @@ class Talks:
     """What a peer says and hears, with a connection each way to one other peer and one to a client."""
 
     def __init__(self) -> None:
-        self.tape = Tape()
+        self.tape = ManualRecording()
         self.witness = PeerWitness(ME)
         for socket, caller, hello in (
             (1, True, Hello(Kind.PEER, CLUSTER, GID, ME, 1000, OTHER)),
             (2, False, Hello(Kind.PEER, CLUSTER, GID, OTHER, 1001, ME)),
             (CLIENT, False, Hello(Kind.CLIENT, CLUSTER)),
         ):
-            self.tape.say(socket, b"")
-            self.tape.say(socket, hello.encode(), out=caller)
-            self.tape.say(socket, Welcome().encode(), out=not caller)
+            self.tape.socket_data(socket, b"")
+            self.tape.socket_data(socket, hello.encode(), out=caller)
+            self.tape.socket_data(socket, Welcome().encode(), out=not caller)
         self._taken = 0
 
     def owed(self) -> dict[str, Any]:
         for step in self.tape.steps[self._taken :]:
-            self.witness.take(step)
+            self.witness.apply_step(step)
         self._taken = len(self.tape.steps)
         return self.witness.owed()
 
     def says(self, *messages: Message) -> dict[str, Any]:
-        self.tape.say(1, b"".join(encode_batch([encode_message_bytes(message) for message in messages])))
+        self.tape.socket_data(1, b"".join(encode_batch([encode_message_bytes(message) for message in messages])))
         return self.owed()
 
     def hears(self, *messages: Message) -> dict[str, Any]:
-        self.tape.say(2, b"".join(encode_batch([encode_message_bytes(message) for message in messages])), out=False)
+        self.tape.socket_data(
+            2, b"".join(encode_batch([encode_message_bytes(message) for message in messages])), out=False
+        )
         return self.owed()
 
 
@@ -104,8 +106,8 @@ def test_an_acknowledged_entry_is_owed_until_a_later_leader_has_another_one_ther
 def test_signs_of_life_owe_nothing() -> None:
     talks = Talks()
     before = talks.owed()
-    talks.tape.say(1, encode_batch([MOVING])[0], out=False)
-    talks.tape.say(2, encode_batch([ALIVE])[0])
+    talks.tape.socket_data(1, encode_batch([MOVING])[0], out=False)
+    talks.tape.socket_data(2, encode_batch([ALIVE])[0])
     assert talks.owed() == before
 
 
@@ -122,13 +124,13 @@ def test_a_write_is_owed_once_it_was_answered_with_ok_from_when_the_reply_leaves
     for call, key in enumerate(("a", "b"), 1):
         command = encode_command(Put(key.encode(), value_of(key, 7)))
         request = encode_request(call, int(Method.WRITE), [0, 0, 0, 0, command])
-        talks.tape.say(CLIENT, b"".join(encode_batch([request])), out=False)
+        talks.tape.socket_data(CLIENT, b"".join(encode_batch([request])), out=False)
     assert talks.owed()["acknowledged"] == {}
     replies = [encode_reply(1, [int(Code.OK), 1]), encode_reply(2, [int(Code.MAYBE), "?"])]
     data = b"".join(encode_batch(replies))
-    talks.tape.say(CLIENT, data[:5])
+    talks.tape.socket_data(CLIENT, data[:5])
     assert talks.owed()["acknowledged"] == {}  # half a frame tells nobody anything
-    talks.tape.say(CLIENT, data[5:])
+    talks.tape.socket_data(CLIENT, data[5:])
     assert talks.tape.steps.pop().moment is END  # it is known before the call returns
     assert talks.owed()["acknowledged"] == {"a": 7}
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.testkit.powercut.campaign import Recoverers, Task, recoverers
+from shardkv.tools.testkit.powercut.campaign import CheckerPool, CheckTask, open_checker_pool
 from shardkv.tools.testkit.powercut.disk import Contents, Tree
 from tests.powercut.__main__ import powercut as command
 from tests.powercut.child import Child
@@ -77,10 +77,10 @@ def test_cutting_a_range_is_what_the_store_does() -> None:
 def test_a_state_that_kills_its_reader_is_a_finding_and_the_next_is_read_all_the_same() -> None:
     told: list[list[str]] = []
     empty = Tree({"peer": None, "peer/environment": None, "peer/environment/data.mdb": Contents(b"", 0)})
-    with recoverers(partial(Child, "store", {"seed": 3}), "disk", 1) as working:
-        assert isinstance(working, Recoverers)
-        working.put(Task(Tree({}), {"created": False}, told.append))  # what is owed is not complete: it fails
-        working.put(Task(empty, owing(0, 0), told.append))
+    with open_checker_pool(partial(Child, "store", {"seed": 3}), "disk", 1) as working:
+        assert isinstance(working, CheckerPool)
+        working.put(CheckTask(Tree({}), {"created": False}, told.append))  # what is owed is not complete: it fails
+        working.put(CheckTask(empty, owing(0, 0), told.append))
     assert "exit code 1: KeyError" in told[0][0]
     assert "recovery failed: peer/environment/data.mdb is damaged" in told[1][0]
 

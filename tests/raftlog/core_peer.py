@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.invariants import Before, check, check_effects, check_step, core_now
+from shardkv.raftlog.invariants import CoreCapture, capture_core, check, check_effects, check_step
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply
 from shardkv.raftlog.state import Effects, EntriesWanted, Save
 from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, PeerId
@@ -115,7 +115,7 @@ class Peer:
         self.waiting.clear()
         self.paused = False
         self.log, self.states = Writer(self.world, self), Writer(self.world, self)
-        self.seen: Before = core_now(self.core)
+        self.seen: CoreCapture = capture_core(self.core)
         check(self.core)
         self.timer_due = float("inf")
         self.set_timer()

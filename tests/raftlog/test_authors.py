@@ -9,7 +9,7 @@ from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
 from shardkv.tools.testkit.sim_cluster.group import start_group
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import Put, encode_command
-from tests.support.raft_groups import stored
+from tests.support.raft_groups import logged_commands
 
 ID = bytes(range(8))
 
@@ -63,7 +63,7 @@ def test_the_level_of_the_entry_decides_and_not_that_at_which_it_was_submitted(l
         await settle(group)
         check_peers(group)
         for peer in group.peers.values():
-            assert stored(peer) == [(level, without(1)), (3, dumps([[*put(2), ID], [*put(3), ID]]))]
+            assert logged_commands(peer) == [(level, without(1)), (3, dumps([[*put(2), ID], [*put(3), ID]]))]
 
     simulate(main)
 
@@ -77,14 +77,14 @@ def test_tokens_go_with_a_level_that_was_not_committed():
         group.crash(*others)
         peer.node.propose_level(3)
         peer.node.submit(put(2), lambda outcome: None)
-        await world._until(lambda: stored(peer)[-1] == (3, with_id(2)), 1)
+        await world._until(lambda: logged_commands(peer)[-1] == (3, with_id(2)), 1)
         group.crash(first)
         group.start(*others)
         await commit(world, group.peers[await group.wait_leader()].node, put(3))
         group.start(first)
         await settle(group)
         for peer in group.peers.values():
-            assert stored(peer) == [(2, without(1)), (2, without(3))]
+            assert logged_commands(peer) == [(2, without(1)), (2, without(3))]
 
     simulate(main)
 

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.integrity import KEPT, Comparison
+from shardkv.raftlog.integrity import KEPT, HashComparison
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.rsm import EVERY
 from shardkv.raftlog.types import ZERO, LogId, Member, Membership
@@ -24,10 +24,10 @@ def members(count: int) -> Membership:
     return Membership(tuple(Member(i, 1) for i in range(count)))
 
 
-def compared(hashes: dict[int, bytes], count: int = 3, at: LogId = AT) -> Comparison:
-    comparison = Comparison(0)
+def compared(hashes: dict[int, bytes], count: int = 3, at: LogId = AT) -> HashComparison:
+    comparison = HashComparison(0)
     for peer, state_hash in hashes.items():
-        comparison.hear(peer, at, state_hash, members(count))
+        comparison.record_hash(peer, at, state_hash, members(count))
     return comparison
 
 
@@ -54,7 +54,7 @@ def test_half_is_no_majority() -> None:
 def test_a_peer_that_is_right_again_is_no_longer_odd() -> None:
     found = compared({0: b"a", 1: b"b", 2: b"a"})
     for peer in range(3):
-        found.hear(peer, LogId(2, 512), b"c", members(3))
+        found.record_hash(peer, LogId(2, 512), b"c", members(3))
     assert (found.diverged, found.agreed) == ({}, LogId(2, 512))
 
 
@@ -62,21 +62,21 @@ def test_a_peer_that_is_right_again_is_no_longer_odd() -> None:
 def test_a_peer_that_was_removed_differs_no_longer(hashes: dict[int, bytes]) -> None:
     found = compared(hashes, len(hashes))
     assert found.diverged or found.undecided
-    found.hear(0, LogId(2, 257), b"c", Membership(members(len(hashes) - 1).voters, next_id=len(hashes)))
+    found.record_hash(0, LogId(2, 257), b"c", Membership(members(len(hashes) - 1).voters, next_id=len(hashes)))
     assert (found.diverged, found.undecided) == ({}, None)
 
 
 def test_what_comes_late_changes_no_later_verdict() -> None:
     found = compared({0: b"a", 1: b"a"}, at=LogId(2, 512))
     for peer, state_hash in ((0, b"x"), (1, b"x"), (2, b"y")):
-        found.hear(peer, AT, state_hash, members(3))
+        found.record_hash(peer, AT, state_hash, members(3))
     assert (found.diverged, found.agreed) == ({}, LogId(2, 512))
 
 
 def test_positions_do_not_pile_up() -> None:
-    found = Comparison(0)
+    found = HashComparison(0)
     for index in range(10 * KEPT):
-        found.hear(1, LogId(2, index), b"a", members(3))
+        found.record_hash(1, LogId(2, index), b"a", members(3))
     assert len(found._hashes[1]) == KEPT
 
 
@@ -127,7 +127,7 @@ def test_the_odd_one_of_a_running_group_gives_its_state_up_and_gets_a_new_one() 
 
 def test_states_that_still_differ_stay_undecided_when_another_peer_is_removed() -> None:
     found = compared({0: b"a", 1: b"b", 3: b"c"}, 4)
-    found.hear(0, LogId(2, 512), b"a", Membership(members(3).voters, next_id=4))
+    found.record_hash(0, LogId(2, 512), b"a", Membership(members(3).voters, next_id=4))
     assert found.undecided == AT
 
 

@@ -22,7 +22,7 @@ from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import bootstrap_entry
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership, Mode, Proposal, RaftRole
 from tests.raftlog.script_runner import Script
-from tests.support.raft_scripts import elected, script
+from tests.support.raft_scripts import run_script, script_after_election
 
 THREE = Membership(tuple(Member(i, 1) for i in range(3)))
 
@@ -47,27 +47,27 @@ def send(played: Script, to: int, sender: int, message: object) -> list[object]:
 
 
 def test_5_1_a_greater_term_makes_a_follower_of_a_leader() -> None:
-    played = elected()
+    played = script_after_election()
     send(played, 0, 1, AppendReply(5, None))
     assert state(played, 0).term == 5 and state(played, 0).role_name is RaftRole.FOLLOWER
 
 
 def test_5_1_a_request_of_an_older_term_is_refused_and_told_the_newer_one() -> None:
-    played = elected()
+    played = script_after_election()
     (reply,) = send(played, 1, 2, Heartbeat(1, 0))
     assert isinstance(reply, HeartbeatReply) and reply.term == 2
 
 
 def test_what_an_old_leader_is_told_counts_no_recovering_peer_and_ends_no_alarm() -> None:
     """The old leader may lead the present term too: the answer to its old request would be one to its newest round."""
-    played = elected()
+    played = script_after_election()
     peer = state(played, 1)
     peer.mode, peer.no_space = Mode.RECOVERING, True
     assert send(played, 1, 0, Heartbeat(1, 0)) == [HeartbeatReply(2, 0, 0, counts=False, no_space=True)]
 
 
 def test_5_1_the_term_survives_a_restart() -> None:
-    played = elected("crash 1\nrestart 1")
+    played = script_after_election("crash 1\nrestart 1")
     assert state(played, 1).term == 2
 
 
@@ -75,7 +75,7 @@ def test_5_1_the_term_survives_a_restart() -> None:
 
 
 def test_5_2_a_candidate_enters_a_new_term_votes_for_itself_and_asks_all() -> None:
-    played = script("cluster 3\ntimeout 0\ndeliver 0->1\ndeliver 1->0")
+    played = run_script("cluster 3\ntimeout 0\ndeliver 0->1\ndeliver 1->0")
     assert state(played, 0).role_name is RaftRole.CANDIDATE
     assert state(played, 0).term == 2 and state(played, 0).vote == 0
     asked = {to for (_, to), wires in played.wires.items() for e in wires if e.message == RequestVote(2, LogId(1, 1))}
@@ -83,7 +83,7 @@ def test_5_2_a_candidate_enters_a_new_term_votes_for_itself_and_asks_all() -> No
 
 
 def test_5_2_at_most_one_vote_in_a_term_first_come_first_served() -> None:
-    played = script("cluster 3")
+    played = run_script("cluster 3")
     (first,) = send(played, 2, 0, RequestVote(7, LogId(1, 1)))
     (second,) = send(played, 2, 1, RequestVote(7, LogId(1, 1)))
     (again,) = send(played, 2, 0, RequestVote(7, LogId(1, 1)))
@@ -91,7 +91,7 @@ def test_5_2_at_most_one_vote_in_a_term_first_come_first_served() -> None:
 
 
 def test_5_2_the_vote_survives_a_restart() -> None:
-    played = script("cluster 3")
+    played = run_script("cluster 3")
     send(played, 2, 0, RequestVote(7, LogId(1, 1)))
     played.run("crash 2\nrestart 2\npass 2")
     (other,) = send(played, 2, 1, RequestVote(7, LogId(1, 1)))
@@ -99,7 +99,7 @@ def test_5_2_the_vote_survives_a_restart() -> None:
 
 
 def test_5_2_a_majority_makes_a_leader_and_less_does_not() -> None:
-    played = script("cluster 5\ntimeout 0\ndeliver 0->1\ndeliver 0->2\ndeliver 1->0\ndeliver 2->0")
+    played = run_script("cluster 5\ntimeout 0\ndeliver 0->1\ndeliver 0->2\ndeliver 1->0\ndeliver 2->0")
     played.run("deliver 0->1\ndeliver 1->0")
     assert state(played, 0).role_name is RaftRole.CANDIDATE
     played.run("deliver 0->2\ndeliver 2->0")
@@ -107,20 +107,20 @@ def test_5_2_a_majority_makes_a_leader_and_less_does_not() -> None:
 
 
 def test_5_2_a_candidate_that_hears_the_leader_of_its_term_follows_it() -> None:
-    played = script("cluster 3\ntimeout 0\ndeliver 0->1\ndeliver 1->0")
+    played = run_script("cluster 3\ntimeout 0\ndeliver 0->1\ndeliver 1->0")
     send(played, 0, 2, Heartbeat(2, 0))
     assert state(played, 0).role_name is RaftRole.FOLLOWER and state(played, 0).leader == 2
 
 
 def test_5_2_granting_a_vote_resets_the_election_timer() -> None:
-    played = script("cluster 3\npass 0.25")
+    played = run_script("cluster 3\npass 0.25")
     before = state(played, 2).election_deadline
     send(played, 2, 0, RequestVote(7, LogId(1, 1)))
     assert state(played, 2).election_deadline >= played.now + 0.3 > before - 0.3
 
 
 def test_5_2_timeouts_are_drawn_from_the_interval() -> None:
-    played = script("cluster 7")
+    played = run_script("cluster 7")
     deadlines = {state(played, peer).election_deadline for peer in range(7)}
     assert len(deadlines) == 7 and all(0 <= d <= 0.3 for d in deadlines)  # nobody leads yet
 
@@ -129,13 +129,13 @@ def test_5_2_timeouts_are_drawn_from_the_interval() -> None:
 
 
 def test_5_3_an_append_that_does_not_fit_is_refused_with_a_hint() -> None:
-    played = elected()
+    played = script_after_election()
     (reply,) = send(played, 1, 0, AppendEntries(2, LogId(2, 9), (entry(2, 10),), 0))
     assert isinstance(reply, AppendReply) and reply.match is None and reply.hint == 3
 
 
 def test_5_3_conflicting_entries_are_replaced_by_the_leaders() -> None:
-    played = script("cluster 3 log 1 1 1")
+    played = run_script("cluster 3 log 1 1 1")
     (reply,) = send(played, 1, 0, AppendEntries(3, LogId(1, 2), (entry(3, 3),), 0))
     assert isinstance(reply, AppendReply) and reply.match == 3
     assert [state(played, 1).log.term_at(i) for i in (1, 2, 3, 4)] == [1, 1, 3, None]
@@ -144,7 +144,7 @@ def test_5_3_conflicting_entries_are_replaced_by_the_leaders() -> None:
 
 def test_5_3_after_a_refusal_only_the_answer_to_the_probe_lets_the_leader_send_more() -> None:
     """Appends of one entry overtake each other. An answer to an old one must not send the whole window again."""
-    played = elected("".join(f"propose 0 {value}\n" for value in "abcd"))
+    played = script_after_election("".join(f"propose 0 {value}\n" for value in "abcd"))
     (probe,) = send(played, 0, 1, AppendReply(2, None, prev_index=5, hint=3))
     assert isinstance(probe, AppendEntries) and (probe.prev.index, len(probe.entries)) == (2, 4)
     assert send(played, 0, 1, AppendReply(2, 3)) == [], "an answer to the first append"
@@ -156,7 +156,7 @@ def test_5_3_after_a_refusal_only_the_answer_to_the_probe_lets_the_leader_send_m
 
 def test_5_3_old_refusals_of_a_recovering_peer_make_the_leader_send_nothing() -> None:
     """If each were taken for a loss of entries, the whole window would be sent again, and cause more refusals."""
-    played = elected("".join(f"propose 0 {value}\n" for value in "abcd"))
+    played = script_after_election("".join(f"propose 0 {value}\n" for value in "abcd"))
     assert send(played, 0, 1, AppendReply(2, 6, counts=False)) == []
     for index in (3, 4, 5):
         assert send(played, 0, 1, AppendReply(2, None, prev_index=index, hint=3, counts=False)) == []
@@ -165,7 +165,7 @@ def test_5_3_old_refusals_of_a_recovering_peer_make_the_leader_send_nothing() ->
 
 
 def test_5_3_entries_that_are_there_already_cut_nothing() -> None:
-    played = elected("propose 0 a\npropose 0 b\ndeliver all")
+    played = script_after_election("propose 0 a\npropose 0 b\ndeliver all")
     log = state(played, 1).log
     known = log.slice(2, 3, 1 << 20)
     send(played, 1, 0, AppendEntries(2, LogId(1, 1), known, 0))
@@ -173,13 +173,13 @@ def test_5_3_entries_that_are_there_already_cut_nothing() -> None:
 
 
 def test_5_3_a_follower_commits_what_the_leader_says_up_to_what_it_verified() -> None:
-    played = script("cluster 3 log 1 1 1")
+    played = run_script("cluster 3 log 1 1 1")
     send(played, 1, 0, AppendEntries(3, LogId(1, 2), (), 4))
     assert state(played, 1).commit == 2
 
 
 def test_5_3_a_leader_never_overwrites_its_own_log() -> None:
-    played = elected("propose 0 a")
+    played = script_after_election("propose 0 a")
     before = state(played, 0).log.slice(1, 3, 1 << 20)
     played.run("propose 0 b\ndeliver all\ntick 0\ndeliver all")
     assert state(played, 0).log.slice(1, 3, 1 << 20) == before
@@ -205,14 +205,14 @@ def test_5_3_entries_with_gaps_or_falling_terms_are_no_append() -> None:
     [(LogId(1, 3), False), (LogId(1, 9), True), (LogId(2, 2), True), (LogId(1, 4), True), (LogId(0, 9), False)],
 )
 def test_5_4_1_no_vote_for_a_log_that_is_less_up_to_date(last: LogId, granted: bool) -> None:
-    played = script("cluster 3 log 1 1 1")
+    played = run_script("cluster 3 log 1 1 1")
     (reply,) = send(played, 1, 0, RequestVote(7, last))
     assert reply == VoteReply(7, granted, behind=last > LogId(1, 4))
 
 
 def test_5_4_2_entries_of_older_terms_are_not_committed_by_counting() -> None:
     """Figure 8: a new leader that finds an old entry on a majority must not call it committed before one of its own."""
-    played = script("cluster 3 log 1 1\ntimeout 0\ndeliver 0->1\ndeliver 1->0\ndeliver 0->1\ndeliver 1->0")
+    played = run_script("cluster 3 log 1 1\ntimeout 0\ndeliver 0->1\ndeliver 1->0\ndeliver 0->1\ndeliver 1->0")
     leader = played.core(0)
     assert state(played, 0).role_name is RaftRole.LEADER
     leader.step(Envelope(1, 0, AppendReply(2, 3)), played.now)
@@ -222,7 +222,7 @@ def test_5_4_2_entries_of_older_terms_are_not_committed_by_counting() -> None:
 
 
 def test_5_5_a_repeated_request_does_no_harm() -> None:
-    played = elected()
+    played = script_after_election()
     message = AppendEntries(2, LogId(2, 2), (entry(2, 3),), 0)
     first, again = send(played, 1, 0, message), send(played, 1, 0, message)
     assert first == again and state(played, 1).log.last == LogId(2, 3)
@@ -232,7 +232,7 @@ def test_5_5_a_repeated_request_does_no_harm() -> None:
 
 
 def installing(at: LogId) -> RaftCore:
-    played = script("cluster 3 log 1 1 1")
+    played = run_script("cluster 3 log 1 1 1")
     core = played.core(1)
     assert core.begin_install(at)
     core.installed(at, THREE)
@@ -246,18 +246,18 @@ def test_7_a_snapshot_keeps_the_suffix_only_if_index_and_term_match() -> None:
 
 
 def test_7_a_snapshot_that_brings_nothing_is_not_installed() -> None:
-    played = elected()
+    played = script_after_election()
     assert not played.core(0).begin_install(LogId(2, 2))
 
 
 def test_8_a_leader_begins_its_term_with_an_entry_of_it() -> None:
-    played = elected()
+    played = script_after_election()
     (noop,) = state(played, 0).log.slice(2, 2, 1 << 20)
     assert noop.kind is EntryKind.NOOP and noop.term == 2
 
 
 def test_8_a_read_is_answered_after_a_round_that_began_after_it() -> None:
-    played = elected()
+    played = script_after_election()
     core = played.core(0)
     core.read("r", played.now)
     assert not core.take_effects().reads
@@ -274,7 +274,7 @@ def test_the_bootstrap_entry_is_the_same_bytes_on_all_peers() -> None:
 
 
 def test_too_large_a_proposal_and_too_much_uncommitted_are_refused() -> None:
-    played = elected()
+    played = script_after_election()
     core = played.core(0)
     (refused,) = core.propose_many([Proposal(b"x" * (1 << 21))], played.now)
     assert refused.name == "TOO_LARGE"  # type: ignore[union-attr]
@@ -288,7 +288,7 @@ def test_too_large_a_proposal_and_too_much_uncommitted_are_refused() -> None:
 
 def test_a_lease_begins_once_the_noop_is_applied_and_not_when_it_is_committed() -> None:
     """What earlier leaders acknowledged is only seen once it is applied."""
-    played = elected()
+    played = script_after_election()
     core = played.core(0)
     leader = core.state.role
     played.run("tick 0\ndeliver all")

@@ -134,8 +134,8 @@ def test_truncating_without_a_conflict_is_found(monkeypatch: pytest.MonkeyPatch)
                 state.truncate(first)
         original(state, entries)  # type: ignore[arg-type]
 
-    original = follower._take
-    monkeypatch.setattr(follower, "_take", take)
+    original = follower._append_new_entries
+    monkeypatch.setattr(follower, "_append_new_entries", take)
     assert found_within(20) is not None
 
 

@@ -9,7 +9,7 @@ from shardkv.raftlog.codec import dumps, pack_entry, pack_hard_state
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.membership import fill_log_forming
 from shardkv.raftlog.recovery import recover
-from shardkv.raftlog.start_facts import FACTS, REPAIRS_MAX, StartFacts, facts_in
+from shardkv.raftlog.start_facts import FACTS, REPAIRS_MAX, StartFacts, parse_start_facts
 from shardkv.raftlog.storage import (
     HARD_COPY,
     CorruptLog,
@@ -91,7 +91,7 @@ def journal(disk):
 
 
 def facts(disk):
-    return next(filter(None, (facts_in(line.name) for line in reversed(journal(disk)))))
+    return next(filter(None, (parse_start_facts(line.name) for line in reversed(journal(disk)))))
 
 
 BAD_BOOT, BAD_BASE, TORN = flipped("meta", b"boot"), flipped("meta", b"base"), put("meta", b"intent", "torn")
@@ -271,8 +271,8 @@ def test_a_start_tells_what_it_will_replay_and_a_failing_report_does_not_stop_it
 
 def test_the_facts_of_a_start_are_short_and_other_lines_are_none():
     many = StartFacts(True, 1, 2, 3, ("x" * 300,) * (REPAIRS_MAX + 2))
-    assert facts_in(many.name()).repaired == (*("x" * 200,) * REPAIRS_MAX, "2 more")
-    assert [facts_in(name) for name in ("start", FACTS + "{}", many._replace(last="3").name())] == [None] * 3
+    assert parse_start_facts(many.name()).repaired == (*("x" * 200,) * REPAIRS_MAX, "2 more")
+    assert [parse_start_facts(name) for name in ("start", FACTS + "{}", many._replace(last="3").name())] == [None] * 3
 
 
 @pytest.mark.parametrize(

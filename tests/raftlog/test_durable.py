@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.raftlog.codec import dumps, pack_entry
 from shardkv.raftlog.recovery import read_initial_state, recover
-from shardkv.raftlog.start_facts import StartFacts, facts_in
+from shardkv.raftlog.start_facts import StartFacts, parse_start_facts
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.storage import (
     HARD_COPY,
@@ -28,12 +28,12 @@ from shardkv.raftlog.storage import (
     state_tables,
     write_applied,
     write_compaction,
-    write_flip,
     write_hard,
     write_intent,
     write_journal,
     write_reset,
     write_save,
+    write_slot_switch,
 )
 from shardkv.raftlog.types import Entry, EntryKind, HardState, InitialState, LogId, Member, Membership
 from shardkv.store.engine import CorruptRecord, WriteTxn
@@ -87,7 +87,7 @@ def test_a_tail_above_applied_is_normal_and_every_start_is_counted() -> None:
     assert (found.applied, found.hard.commit, found.entries[-1].id) == (LogId(2, 6), 7, LogId(2, 9))
     assert (found.boot, peer.start().boot) == (1, 2)
     with peer.log.read() as txn:
-        lines = [(facts_in(r.name) or r.name, r.boot) for r in read_journal(txn)]
+        lines = [(parse_start_facts(r.name) or r.name, r.boot) for r in read_journal(txn)]
     assert lines == [("start", 1), (StartFacts(True, 6, 1, 9), 1), ("start", 2), (StartFacts(False, 6, 1, 9), 2)]
 
 
@@ -127,7 +127,7 @@ def test_an_intent_without_its_flip_is_dropped() -> None:
 def test_an_intent_with_its_flip_is_finished(at: LogId, kept: list[int]) -> None:
     peer = Peer()
     peer.write_log(lambda txn: write_intent(txn, at, THREE))
-    peer.write_state(lambda txn: write_flip(txn, 1, at, THREE, b"hash"))
+    peer.write_state(lambda txn: write_slot_switch(txn, 1, at, THREE, b"hash"))
     found = peer.start()
     assert (found.base, found.applied, peer.indexes()) == (at, at, kept)
     assert peer.start().base == at, "and that once and for all"
@@ -141,7 +141,7 @@ def test_a_snapshot_of_where_the_log_begins_leaves_what_follows() -> None:
     peer.write_log(lambda txn: write_reset(txn, at, THREE))
     assert peer.indexes() == [7, 8, 9]
     peer.write_log(lambda txn: write_intent(txn, at, THREE))
-    peer.write_state(lambda txn: write_flip(txn, 1, at, THREE, b"hash"))
+    peer.write_state(lambda txn: write_slot_switch(txn, 1, at, THREE, b"hash"))
     found = peer.start()
     assert (found.base, found.applied, peer.indexes()) == (at, at, [7, 8, 9]), "nor does a start that finishes it"
     assert [e.id.index for e in found.entries] == [7, 8, 9]

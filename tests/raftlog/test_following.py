@@ -134,7 +134,7 @@ def test_bytes_that_come_from_the_leader_postpone_an_election_and_those_of_other
         lone.hear(1, Heartbeat(1, 0))
         for _ in range(4):
             lone.now += 0.375
-            lone.call("moving", sender)
+            lone.call("on_partial_message", sender)
         lone.wait(0)
         assert (role(lone) is RaftRole.FOLLOWER) == stays
 

@@ -14,8 +14,8 @@ from shardkv.raftlog.group_clock import (
     SETTLED_S,
     WITH_A_COMMIT,
     GroupClock,
-    Slack,
     StoredTime,
+    StoreThreshold,
     VoterTime,
 )
 
@@ -89,7 +89,7 @@ def test_downtime_is_what_the_own_wall_clock_has_advanced(advanced_ms: int, down
     host = Host(5 * DAY_MS + advanced_ms)
     clock = host.clock(StoredTime(DAY_MS, 5 * DAY_MS))
     host.wall_ms += DAY_MS  # it runs again, so this is no downtime
-    assert clock.lately_ms() == 0
+    assert clock.fresh_time_ms() == 0
     clock.begin(0, ())
     assert clock.time_ms() == DAY_MS + downtime_ms
 
@@ -100,9 +100,9 @@ def test_a_heartbeat_that_has_waited_through_a_suspend_does_not_undo_it() -> Non
     clock.follow(DAY_MS, term=1)
     host.go_on(3600)
     clock.follow(DAY_MS + 100, term=1)
-    assert clock.followed_ms() == DAY_MS + 3_600_000
+    assert clock.known_time_ms() == DAY_MS + 3_600_000
     clock.follow(DAY_MS - 100, term=2)  # whatever a new leader says is the time
-    assert clock.followed_ms() == DAY_MS - 100
+    assert clock.known_time_ms() == DAY_MS - 100
 
 
 def test_a_leader_makes_up_no_adjustment_after_a_pause() -> None:
@@ -117,19 +117,19 @@ def test_a_leader_makes_up_no_adjustment_after_a_pause() -> None:
 def test_the_time_is_stored_again_only_for_a_reason() -> None:
     host = Host(DAY_MS)
     clock = host.clock()
-    assert clock.to_store(ALONE_IF_AWAITED) is None
+    assert clock.take_time_to_store(ALONE_IF_AWAITED) is None
     clock.follow(1000)
-    assert clock.to_store(ALONE) is None
-    assert clock.to_store(ALONE_IF_AWAITED) == (1000, DAY_MS)
+    assert clock.take_time_to_store(ALONE) is None
+    assert clock.take_time_to_store(ALONE_IF_AWAITED) == (1000, DAY_MS)
     host.go_on(60)
-    assert clock.to_store(ALONE) is None
-    assert clock.to_store(ALONE_IF_AWAITED) == (61_000, DAY_MS + 60_000)
+    assert clock.take_time_to_store(ALONE) is None
+    assert clock.take_time_to_store(ALONE_IF_AWAITED) == (61_000, DAY_MS + 60_000)
     host.wall_ms -= 500
-    assert clock.to_store(ALONE) is None, "it may be the beginning of an adjustment"
+    assert clock.take_time_to_store(ALONE) is None, "it may be the beginning of an adjustment"
     host.go_on(10)
-    assert clock.to_store(ALONE) == (71_000, DAY_MS + 69_500)
+    assert clock.take_time_to_store(ALONE) == (71_000, DAY_MS + 69_500)
     host.wall_ms -= 1500
-    assert clock.to_store(ALONE) == (71_000, DAY_MS + 68_000)
+    assert clock.take_time_to_store(ALONE) == (71_000, DAY_MS + 68_000)
 
 
 def test_a_leader_that_has_just_started_asks_its_voters() -> None:
@@ -169,7 +169,7 @@ def following(host: Host) -> GroupClock:
     """It has heard the time, which is that of its wall clock, and has stored it."""
     clock = host.clock()
     clock.follow(host.wall_ms, 1)
-    assert clock.to_store(ALWAYS) == (host.wall_ms, host.wall_ms)
+    assert clock.take_time_to_store(ALWAYS) == (host.wall_ms, host.wall_ms)
     return clock
 
 
@@ -184,12 +184,14 @@ def following(host: Host) -> GroupClock:
         (ALONE, 99, JUMP_MS + 1, True),
     ],
 )
-def test_the_time_is_stored_just_beyond_each_slack(slack: Slack, seconds: float, set_ms: int, stores: bool) -> None:
+def test_the_time_is_stored_just_beyond_each_slack(
+    slack: StoreThreshold, seconds: float, set_ms: int, stores: bool
+) -> None:
     clock = following(host := Host(DAY_MS))
     host.go_on(seconds)
     host.wall_ms += set_ms
     assert clock.has_jumped() == (set_ms > JUMP_MS)
-    assert (clock.to_store(slack) is not None) == stores
+    assert (clock.take_time_to_store(slack) is not None) == stores
 
 
 def test_a_small_correction_is_stored_when_it_has_settled() -> None:
@@ -197,7 +199,7 @@ def test_a_small_correction_is_stored_when_it_has_settled() -> None:
     host.wall_ms += 500
     stored = []
     for _ in range(3):
-        stored.append(clock.to_store(ALONE) is not None)
+        stored.append(clock.take_time_to_store(ALONE) is not None)
         host.go_on(SETTLED_S / 2)
     assert stored == [False, False, True]
 
@@ -207,4 +209,4 @@ def test_a_heartbeat_is_too_late_only_if_no_leader_can_be_so_slow(term: int, ahe
     clock = following(host := Host(DAY_MS))
     host.go_on(2)
     clock.follow(DAY_MS + ahead_ms, term)
-    assert clock.followed_ms() == DAY_MS + (ahead_ms if taken else 2000)
+    assert clock.known_time_ms() == DAY_MS + (ahead_ms if taken else 2000)

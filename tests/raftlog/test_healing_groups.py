@@ -19,18 +19,20 @@ from shardkv.raftlog.storage import HARD_COPY, index_key
 from shardkv.raftlog.types import Mode, ReplacementRefused
 from shardkv.store.engine import EngineFenced
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, server_name
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
-from tests.support.raft_groups import SMALL, client, disk, put_some, whole
+from tests.support.raft_groups import SMALL, client, disk, put_some, wait_until_recovered
 
 pytestmark = pytest.mark.virtual
 
 
-def run(body: Callable[[SimWorld, SimGroup, Client], Awaitable[None]], limits: NodeLimits | None = None) -> Watch:
+def run(
+    body: Callable[[SimWorld, SimGroup, Client], Awaitable[None]], limits: NodeLimits | None = None
+) -> InvariantMonitor:
     """A group of three with everything watched."""
 
-    async def main(world: SimWorld) -> Watch:
-        world._watch = Watch()
+    async def main(world: SimWorld) -> InvariantMonitor:
+        world._watch = InvariantMonitor()
         group = SimGroup(world, 0, 3, KvMachine, limits=limits)
         group.start()
         await group.wait_leader()
@@ -56,7 +58,7 @@ def test_a_lost_entry_is_got_back_before_the_peer_votes_or_counts() -> None:
         group.start(follower)
         state = group.peers[follower].node.core.state
         assert state.mode is Mode.RECOVERING and not state.electable and group._repaired
-        await whole(group, follower)
+        await wait_until_recovered(group, follower)
         await put_some(kv)
 
     run(body, NodeLimits(flush_idle_s=60.0))
@@ -79,7 +81,7 @@ def test_a_committed_entry_that_its_only_other_holder_lost_is_not_voted_away() -
         assert not group.leaders(), "a leader without an acknowledged entry"
         group.start(leader)
         assert await kv.get("acknowledged") == (b"by two", 1)
-        await whole(group, holder)
+        await wait_until_recovered(group, holder)
 
     run(body, NodeLimits(flush_idle_s=60.0))
 
@@ -98,7 +100,7 @@ def test_a_crash_in_the_middle_of_recovering_forgets_nothing() -> None:
             assert group.peers[peer].node.core.state.mode is Mode.RECOVERING
             group.crash(peer)
         group.start()
-        await whole(group, peer)
+        await wait_until_recovered(group, peer)
 
     run(body, NodeLimits(flush_idle_s=60.0))
 
@@ -119,7 +121,7 @@ def test_a_lost_state_comes_back_in_a_snapshot_while_the_peer_votes_on() -> None
         group.start(peer)
         state = group.peers[peer].node.core.state
         assert state.needs_snapshot and state.electable and not state.may_lead and state.log.base.index > 0
-        await whole(group, peer)
+        await wait_until_recovered(group, peer)
         await put_some(kv, 5)
 
     run(body, SMALL)
@@ -145,7 +147,7 @@ def test_a_damaged_record_that_a_read_finds_kills_and_heals_the_peer() -> None:
         assert value[0].startswith(b"x" * 50) and leader in group._damaged
         group.start(leader)
         assert group.peers[leader].node.core.state.needs_snapshot
-        await whole(group, leader)
+        await wait_until_recovered(group, leader)
 
     run(body, SMALL)
 
@@ -177,7 +179,7 @@ def test_each_kind_of_record_heals(kind: str, table: str, which: bytes | int, li
         damaged.corrupt(table, damaged.tables[table].keys[which] if isinstance(which, int) else which)
         await group.wait_leader()
         group.start(peer)
-        await whole(group, peer)
+        await wait_until_recovered(group, peer)
         await put_some(kv, 5)
         assert not group._died
 
@@ -194,7 +196,7 @@ def test_a_whole_environment_that_is_gone_heals_if_it_held_no_promise() -> None:
         del world._disks[server_name(0, peer), "state"]
         await group.wait_leader()
         group.start(peer)
-        await whole(group, peer)
+        await wait_until_recovered(group, peer)
 
     run(body, SMALL)
     run(body, NodeLimits(flush_idle_s=60.0))
@@ -219,13 +221,13 @@ def test_a_running_peer_writes_its_log_again_from_memory(table: str, which: byte
         log.corrupt(table, key)
         alive = group.peers[peer]
         scrub = Scrub(alive.node, None)
-        scrub.whole_round()
+        scrub.scrub_all()
         assert scrub.found == 1
         await trio.sleep(0.2)
         assert group.leaders() == [peer], "nobody noticed"
         if key not in (b"hard", HARD_COPY) and table != "journal":  # the commit in it has moved on
             assert log.tables[table].records[key] == before[table][key]
-        scrub.whole_round()
+        scrub.scrub_all()
         assert scrub.found == 1
 
     run(body, SMALL)
@@ -241,10 +243,10 @@ def test_a_scrub_that_finds_a_damaged_state_has_the_peer_start_over() -> None:
         table = next(name for name, t in sorted(state.tables.items()) if name.startswith("rows@") and t.keys)
         state.corrupt(table, state.tables[table].keys[0])
         with pytest.raises(EngineFenced):
-            Scrub(group.peers[peer].node, None).whole_round()
+            Scrub(group.peers[peer].node, None).scrub_all()
         assert peer not in group.peers and peer in group._damaged
         group.start(peer)
-        await whole(group, peer)
+        await wait_until_recovered(group, peer)
 
     run(body, SMALL)
 
@@ -262,7 +264,7 @@ def test_the_successor_of_a_lost_disk_is_refilled_and_counts_again(limits: NodeL
             assert await group._replace(peer)
             state = group.peers[peer].node.core.state
             assert state.mode is Mode.RECOVERING and not state.electable
-            await whole(group, peer)
+            await wait_until_recovered(group, peer)
         await put_some(kv, 5)
         memberships = {p.node.core.state.membership for p in group.peers.values()}
         assert [[m.incarnation > m.id + 1 for m in membership.voters] for membership in memberships] == [[True] * 3]
@@ -280,7 +282,7 @@ def test_nobody_is_taken_in_without_a_majority_of_the_others() -> None:
         assert lost not in group.peers
         group.start(other)
         assert await group._replace(lost)
-        await whole(group, lost)
+        await wait_until_recovered(group, lost)
 
     run(body)
 
@@ -301,7 +303,7 @@ def test_an_entry_that_the_lost_disk_had_helped_to_commit_survives() -> None:
         assert not group.leaders()
         group.start(leader)
         assert await group._replace(lost)
-        await whole(group, lost)
+        await wait_until_recovered(group, lost)
         assert await kv.get("acknowledged") == (b"by two", 1)
 
     run(body)

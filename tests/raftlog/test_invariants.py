@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.raftlog.invariants import GroupWitness, InvariantBroken, check, check_effects, check_step, core_now
+from shardkv.raftlog.invariants import GroupWitness, InvariantBroken, capture_core, check, check_effects, check_step
 from shardkv.raftlog.leadership import membership_proposal, refresh_members
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotReply
 from shardkv.raftlog.state import Candidate, Effects, Promise, ReadRound, Save, SendMode, SentAppend
@@ -150,12 +150,12 @@ def test_a_step_that_raft_rules_out_is_found(before, said):
     lone.saves = False
     lone.propose()
     with pytest.raises(InvariantBroken, match=said):
-        check_step(core_now(lone.core)._replace(**before), lone.core)
+        check_step(capture_core(lone.core)._replace(**before), lone.core)
 
 
 def test_a_committed_entry_that_is_no_longer_durable_is_found():
     lone = leader()
-    before = core_now(lone.core)
+    before = capture_core(lone.core)
     lone.state.durability.stable = 3
     with pytest.raises(InvariantBroken, match="no longer durable"):
         check_step(before, lone.core)
@@ -163,7 +163,7 @@ def test_a_committed_entry_that_is_no_longer_durable_is_found():
 
 def test_an_old_entry_that_is_committed_by_counting_is_found():
     lone = Lone(terms=(1, 1)).elected()
-    before = core_now(lone.core)
+    before = capture_core(lone.core)
     lone.state.commit = 3
     with pytest.raises(InvariantBroken, match="by counting"):
         check_step(before, lone.core)
@@ -171,7 +171,7 @@ def test_an_old_entry_that_is_committed_by_counting_is_found():
 
 def test_a_step_may_span_terms_in_which_another_leader_has_replaced_entries():
     lone = leader()
-    before = core_now(lone.core)
+    before = capture_core(lone.core)
     lone.hear(1, AppendEntries(3, LogId(2, 4), (entry(3, 5),), 5))
     assert check_step(before, lone.core).commit == LogId(3, 5)
     lone.saves = True

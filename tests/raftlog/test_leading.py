@@ -287,7 +287,7 @@ LATE_NEWS = {
     "heartbeat": lambda lone: lone.hear(1, HeartbeatReply(2, 0, needs_snapshot=True)),
     "installed": lambda lone: lone.hear(1, SnapshotReply(2, (0, LogId(2, 8)), 1, installed=True)),
     "entries read": lambda lone: lone.call("entries_read", *READ),
-    "bytes move": lambda lone: lone.call("moving", 1),
+    "bytes move": lambda lone: lone.call("on_partial_message", 1),
     "snapshot began": lambda lone: lone.core.snapshot_began(1, 5),
     "snapshot ended": lambda lone: lone.core.snapshot_ended(1),
 }
@@ -322,7 +322,7 @@ def test_only_a_voter_that_counts_keeps_a_leader_in_office(peer, counts, leads):
 def test_bytes_that_move_keep_a_leader_in_office():
     lone = Lone().leading()
     lone.now += 0.75
-    lone.call("moving", 1)
+    lone.call("on_partial_message", 1)
     lone.wait(0.75)
     assert lone.leads
 

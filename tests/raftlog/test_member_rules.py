@@ -193,7 +193,7 @@ def test_a_far_incarnation_is_a_stranger_except_for_a_member_below_the_level(lev
     ],
 )
 def test_what_can_never_be_removed_is_named(members, peer, why):
-    assert member_rules.against_removing(members, peer) == why
+    assert member_rules.removal_refusal(members, peer) == why
 
 
 def test_a_removal_needs_new_answers_from_a_majority_of_those_that_stay():
@@ -202,8 +202,8 @@ def test_a_removal_needs_new_answers_from_a_majority_of_those_that_stay():
     assert not member_rules.is_confirmed(state, leader, 0)
     lone.beats(1, 1)
     assert member_rules.is_confirmed(state, leader, 0) and not member_rules.is_confirmed(state, leader, 1)
-    assert not member_rules.majority_lacking(state, leader, 2, 0)
-    assert "only 1 of 2 voters would work" in member_rules.majority_lacking(state, leader, 1, 0)
+    assert not member_rules.quorum_loss_refusal(state, leader, 2, 0)
+    assert "only 1 of 2 voters would work" in member_rules.quorum_loss_refusal(state, leader, 1, 0)
 
 
 def test_a_read_that_waited_only_for_a_peer_is_answered_when_that_is_removed():

@@ -111,7 +111,7 @@ def test_an_interrupted_admission_makes_no_voter_that_a_peer_rejects(committed):
         group.start(*others)
         group.names[3], group._incarnations[3] = group.names[0][:-1] + "3", 11  # the earlier disk comes after all
         group._lose_disks(3)
-        group._succeed(3, at)
+        group._start_replacement(3, at)
         await trio.sleep(4)
         leader = group.peers[await group.wait_leader()].node
         members = leader.core.state.committed_membership

@@ -7,7 +7,7 @@ import pytest
 from shardkv.raftlog.state import Candidate, Follower, Leader
 from shardkv.raftlog.window import FIRST_BYTES, GROWTH, Window
 from tests.raftlog.script_runner import Script
-from tests.support.raft_scripts import leaders, led
+from tests.support.raft_scripts import leaders, script_after_heartbeat
 
 
 def only_bytes_move(script: Script, seconds: int, *pairs: tuple[int, int]) -> None:
@@ -15,12 +15,12 @@ def only_bytes_move(script: Script, seconds: int, *pairs: tuple[int, int]) -> No
     for _ in range(seconds * 10):
         script.run("pass 0.1")
         for peer, other in pairs:
-            script.core(peer).moving(other, script.now)
+            script.core(peer).on_partial_message(other, script.now)
         script.run("look 0\nlook 1\nlook 2")
 
 
 def test_moving_bytes_keep_the_leader_but_confirm_no_read_extend_no_lease_and_commit_nothing() -> None:
-    script = led(leases=(0,))
+    script = script_after_heartbeat(leases=(0,))
     core = script.core(0)
     before = core.state.commit, core.lease_until()
     script.run("propose 0 x\nread 0 r")
@@ -33,20 +33,20 @@ def test_moving_bytes_keep_the_leader_but_confirm_no_read_extend_no_lease_and_co
 
 
 def test_time_outs_go_on_when_the_bytes_stop() -> None:
-    script = led()
+    script = script_after_heartbeat()
     only_bytes_move(script, 2, (0, 1), (1, 0), (2, 0))
     only_bytes_move(script, 1)
     assert not leaders(script) and isinstance(script.core(1).state.role, Candidate)
 
 
 def test_only_the_bytes_of_its_leader_hold_a_follower_back() -> None:
-    script = led()
+    script = script_after_heartbeat()
     only_bytes_move(script, 1, (1, 2), (2, 0))
     assert isinstance(script.core(1).state.role, Candidate) and isinstance(script.core(2).state.role, Follower)
 
 
 def test_the_bytes_of_a_minority_do_not_keep_a_leader() -> None:
-    script = led(5)
+    script = script_after_heartbeat(5)
     only_bytes_move(script, 1, (0, 1))
     assert not leaders(script)
 
@@ -59,7 +59,7 @@ def test_a_window_holds_what_its_link_carries_in_a_second(bytes_per_s: int, fitt
     for speed in (bytes_per_s, 1 << 40, bytes_per_s):
         for _ in range(3):
             before = window.size_bytes
-            window.took(before, before / speed)
+            window.record_round_trip(before, before / speed)
             assert window.size_bytes <= GROWTH * before
-    window.took(100, 0.001)
+    window.record_round_trip(100, 0.001)
     assert window.size_bytes == fitting

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.raftlog import features, member_rules
 from shardkv.raftlog import rsm as rsm_module
-from shardkv.raftlog.authors import own
+from shardkv.raftlog.authors import leader_operation
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Alarm,
@@ -35,7 +35,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.node import GATHER_S, REPEATS_FROM_ENTRIES, StorageStalled
 from shardkv.raftlog.node_time import ALARM_AGAIN_MS
-from shardkv.raftlog.rsm import BACKGROUND_S, BACKLOG_S, REPEATS_KEPT, Repeats
+from shardkv.raftlog.rsm import BACKGROUND_S, BACKLOG_S, REPEATS_KEPT, InFlightOperations
 from shardkv.raftlog.storage import index_key, read_clock
 from shardkv.raftlog.submissions import in_batches
 from shardkv.raftlog.types import LEVEL, LogId, Member, Mode, Shortage
@@ -171,7 +171,7 @@ async def test_a_leader_that_is_behind_lets_a_repeat_share_the_entry(
 @pytest.mark.parametrize(("most_bytes", "kept"), [(99, REPEATS_KEPT), (3, 4)])
 def test_the_oldest_repeat_gives_way_when_there_are_too_many(monkeypatch, most_bytes, kept):
     monkeypatch.setattr(rsm_module, "REPEATS_BYTES", most_bytes)
-    repeats, told = Repeats(), []
+    repeats, told = InFlightOperations(), []
     tell_all = repeats.expect(plain(A), told.append)
     for _ in range(kept):
         assert not told and repeats.join(plain(A), told.append)
@@ -307,7 +307,7 @@ async def test_after_a_failed_turn_nothing_more_is_done_or_flushed(autojump_cloc
     await peer.wait()
     assert peer.ended and peer.node.compact_to(2, True) == (False, 2)
     with trio.move_on_after(0.05):
-        await peer.node.maintenance.all_flushed()
+        await peer.node.maintenance.wait_until_flushed()
     assert (peer.sent(HeartbeatReply), peer.store.steps, len(peer.deaths)) == ([], [], 1)
 
 
@@ -623,7 +623,7 @@ async def test_nothing_is_flushed_or_compacted_while_the_state_is_being_replaced
 async def test_a_compaction_waits_for_the_last_one_and_for_a_new_state(autojump_clock, busy):
     peer, begun = LoneNode(), []
     await peer.append(A, B)
-    await peer.node.maintenance.all_flushed()
+    await peer.node.maintenance.wait_until_flushed()
     peer.log.held = busy
     if busy == "compact":
         peer.node.compact_to(2, False)
@@ -660,7 +660,7 @@ async def test_a_flush_stores_the_time_and_shows_a_recorder_each_entry_once(auto
     await peer.leading()
     for command in (A, B):
         await peer.write(command)
-        await peer.node.maintenance.all_flushed()
+        await peer.node.maintenance.wait_until_flushed()
     restarted = LoneNode(1, disks=[disk.copy() for disk in peer.disks])
     assert recorded == [[1, 2, 3], [4]] and restarted.node.rsm.time_ms == peer.state.log.last_time_ms > 0
 
@@ -692,7 +692,7 @@ async def test_a_wall_clock_that_is_set_is_stored_without_a_save_and_makes_an_en
 @pytest.mark.parametrize(("level", "token"), [(features.AUTHORS - 1, None), (features.AUTHORS, b"self")])
 async def test_an_entry_names_its_sender_from_the_level_on(autojump_clock, level, token):
     peer = await LoneNode(1, level=level).leading()
-    at = peer.node.start(own(A))
+    at = peer.node.start(leader_operation(A))
     assert decode_operations(peer.state.log.slice(at.index, at.index, 0)[0].data)[0].token == token
 
 

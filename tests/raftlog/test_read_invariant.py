@@ -2,14 +2,14 @@
 
 import pytest
 
-from shardkv.raftlog.invariants import InvariantBroken, check_step, core_now
+from shardkv.raftlog.invariants import InvariantBroken, capture_core, check_step
 from shardkv.raftlog.messages import Envelope, HeartbeatReply
-from tests.support.raft_scripts import elected
+from tests.support.raft_scripts import script_after_election
 
 
 def waiting_read():
     """A leader, and a round whose index its state machine has not applied."""
-    played = elected("propose 0 x\ndeliver all")
+    played = script_after_election("propose 0 x\ndeliver all")
     core = played.core(0)
     core.state.applied -= 1
     core.read("r", played.now)
@@ -24,7 +24,7 @@ def waiting_read():
 @pytest.mark.parametrize("in_one_step", [False, True])
 def test_a_voter_may_cease_to_count_after_it_has_confirmed_a_round(in_one_step):
     core, reply = waiting_read()
-    seen = core_now(core)
+    seen = capture_core(core)
     reply(counts=True)
     seen = seen if in_one_step else check_step(seen, core)
     reply(counts=False)
@@ -40,7 +40,7 @@ def test_a_round_that_no_counting_voter_has_answered_must_not_be_confirmed(repli
     core, reply = waiting_read()
     if replied:
         reply(counts=False)
-    seen, leader = core_now(core), core.state.role
+    seen, leader = capture_core(core), core.state.role
     leader.confirmed.append(leader.rounds.popleft())
     with pytest.raises(InvariantBroken, match="a quorum has acknowledged"):
         check_step(seen, core)
@@ -49,7 +49,7 @@ def test_a_round_that_no_counting_voter_has_answered_must_not_be_confirmed(repli
 def test_a_confirmed_round_must_wait_for_the_state_machine():
     core, reply = waiting_read()
     reply(counts=True)
-    seen = core_now(core)
+    seen = capture_core(core)
     core.state.role.confirmed.clear()
     with pytest.raises(InvariantBroken, match="applied 2"):
         check_step(seen, core)

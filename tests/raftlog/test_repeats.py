@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.client.in_flight import call_each
 from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
-from shardkv.raftlog.rsm import REPEATS_BYTES, REPEATS_KEPT, Repeats
+from shardkv.raftlog.rsm import REPEATS_BYTES, REPEATS_KEPT, InFlightOperations
 from shardkv.raftlog.state import RaftConfig
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
@@ -41,7 +41,7 @@ def test_shards_move_though_the_queue_is_longer_than_any_attempt() -> None:
 
 
 def test_each_repeat_gets_one_outcome_and_few_are_kept() -> None:
-    repeats, operation = Repeats(), Operation(7, 1, 1, 0, b"a")
+    repeats, operation = InFlightOperations(), Operation(7, 1, 1, 0, b"a")
     told: list[OperationOutcome] = []
     assert not repeats.join(operation, told.append)
     done = repeats.expect(operation, told.append)
@@ -54,7 +54,7 @@ def test_each_repeat_gets_one_outcome_and_few_are_kept() -> None:
 
 
 def test_large_repeats_are_limited_by_their_bytes() -> None:
-    repeats = Repeats()
+    repeats = InFlightOperations()
     for seq in (1, 2):  # the second one has the room that the first one had
         operation = Operation(7, seq, 1, 0, bytes(REPEATS_BYTES // 2))
         told: list[OperationOutcome] = []

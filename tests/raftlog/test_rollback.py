@@ -22,10 +22,10 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, Mode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.raftlog.script_runner import Script
-from tests.support.raft_groups import SMALL, client, disk, put_some, whole
+from tests.support.raft_groups import SMALL, client, disk, put_some, wait_until_recovered
 
 
 @dataclass
@@ -48,10 +48,10 @@ class Scene:
 
     async def write(self, count: int = 30) -> None:
         await put_some(self.kv, count)
-        await whole(self.group, self.peer)
+        await wait_until_recovered(self.group, self.peer)
 
     def put_back(self, **disks: MemoryDisk) -> None:
-        self.world._watch.put_back(0, self.peer, self.state.highest)
+        self.world._watch.note_disk_rollback(0, self.peer, self.state.highest)
         self.group.crash(self.peer)
         for kind, old in disks.items():
             self.world._disks[self.group.names[self.peer], kind] = old
@@ -64,7 +64,7 @@ class Scene:
     async def counts_again(self) -> None:
         """The peer has noticed it, and is filled. The group works with it in the place of the other follower."""
         await self.until(lambda: WENT_BACK in self.state.marks)
-        await whole(self.group, self.peer)
+        await wait_until_recovered(self.group, self.peer)
         assert health(self.group.peers[self.peer].node) == "ok"
         self.group.crash(self.other)
         await self.write(3)
@@ -72,7 +72,7 @@ class Scene:
 
 def run(body: Callable[[Scene], Awaitable[None]], **options) -> None:
     async def main(world: SimWorld) -> None:
-        world._watch = Watch()
+        world._watch = InvariantMonitor()
         group = SimGroup(world, 0, 3, KvMachine, **options)
         group.start()
         leader = await group.wait_leader()
@@ -131,7 +131,7 @@ def test_an_old_copy_waits_for_a_majority_of_the_others_through_crashes_and_dama
         scene.group.start(scene.peer)
         assert scene.state.went_back
         scene.group.start(scene.other)
-        await whole(scene.group, scene.peer)
+        await wait_until_recovered(scene.group, scene.peer)
 
     run(body)
 
@@ -213,7 +213,7 @@ def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapsh
         node.fatal = errors.append
         if wrong == "a record":
             disk(scene.world, scene.leader, "state").corrupt("meta", b"applied")
-            Scrub(node, None).whole_round()
+            Scrub(node, None).scrub_all()
         else:
             node.comparison.heal = wrong == "the hash"
             for peer in group.peers:

@@ -34,7 +34,7 @@ async def used():
 
 async def scrubbed(peer, stamp=STAMP):
     scrub = Scrub(peer.node, stamp)
-    scrub.whole_round()
+    scrub.scrub_all()
     await peer.wait()
     return scrub
 
@@ -143,7 +143,7 @@ async def test_a_damaged_state_ends_the_peer_also_after_a_snapshot_and_for_good_
     await peer.chunk(0, [b"a"], [b"a"])
     peer.state.forked = forked
     peer.store.disk.corrupt("rows@1", b"a")
-    scrub.whole_round()
+    scrub.scrub_all()
     assert ([type(death) for death in peer.deaths], scrub.rounds) == ([error], 1)
 
 

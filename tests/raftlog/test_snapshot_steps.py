@@ -23,7 +23,7 @@ def wanted(peer):
 async def with_state(count=3, size=4, **limits):
     peer = LoneNode(**limits)
     await peer.append(*commands(count, size))
-    await peer.node.maintenance.all_flushed()
+    await peer.node.maintenance.wait_until_flushed()
     await peer.wait()
     return peer
 
@@ -348,7 +348,7 @@ async def test_a_transfer_ends_if_the_state_grows_into_the_reserve(autojump_cloc
     peer, first = await sending(snapshot_reserve_bytes=100)
     if grows:
         await peer.write(b"0009")
-        await peer.node.maintenance.all_flushed()
+        await peer.node.maintenance.wait_until_flushed()
     peer.store.disk.capacity_bytes = peer.store.disk.used_bytes + free
     assert len(await reply(peer, first, 1, b"0001")) == goes_on
     assert ["was cancelled" in trouble for trouble in peer.troubles] == [True] * (not goes_on)
@@ -365,7 +365,7 @@ async def test_a_transfer_that_has_failed_begins_again_when_the_peer_is_heard(au
 
 async def test_a_leader_without_a_state_sends_none(autojump_clock):
     peer = await LoneNode().leading()
-    await peer.node.maintenance.all_flushed()
+    await peer.node.maintenance.wait_until_flushed()
     peer.state.needs_snapshot = True
     await ask(peer)
     assert not peer.sent(SnapshotChunk)

@@ -229,7 +229,7 @@ def test_a_snapshot_brings_its_membership_and_later_entries_stay_only_if_they_fo
 def test_a_window_grows_with_fast_answers_and_shrinks_only_with_slow_ones():
     window, sizes = Window(1000, least=10), []
     for size, seconds in [(50, 0), (20, 1.0), (150, 0.5), (900, 0), (100, 2.0), (1, 9.0)]:
-        window.took(size, seconds)
+        window.record_round_trip(size, seconds)
         sizes.append(window.size_bytes)
     assert sizes == [200, 200, 300, 1000, 50, 10]
 

@@ -3,7 +3,7 @@
 from itertools import groupby
 from pathlib import Path
 
-from shardkv.tools.testkit.harness.crash_points import points
+from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/testing/crash-points.md"
 HEAD = "| points | the step |\n|---|---|\n"
@@ -12,7 +12,9 @@ HEAD = "| points | the step |\n|---|---|\n"
 def page() -> str:
     """The page as it is, with the table as it should be. The points of one step share a row."""
     rows = []
-    for what, found in groupby(sorted(points().items(), key=_step), key=lambda point: point[1].partition(": ")[0]):
+    for what, found in groupby(
+        sorted(crash_point_descriptions().items(), key=_step), key=lambda point: point[1].partition(": ")[0]
+    ):
         first, *others = (name for name, _ in found)
         names = [first, *(f".{name.rpartition('.')[2]}" for name in others)]
         rows.append(f"| {', '.join(f'`{name}`' for name in names)} | {what} |\n")

@@ -14,7 +14,7 @@ from shardkv.raftlog.net.frames import PROTOCOLS, Answer
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
-from shardkv.tools.cluster.files.setting_table import KEYS, File, variable_name
+from shardkv.tools.cluster.files.setting_table import KEYS, FileKind, variable_name
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import METHODS
@@ -142,7 +142,7 @@ def test_the_table_has_the_variables_of_the_code_and_no_page_has_others() -> Non
     folders = ("store", "raftlog", "shardkv", "ctrler", "tools")
     files = [ROOT / "setup.py", *(file for folder in folders for file in (ROOT / folder).rglob("*.py"))]
     used = {name for file in files for name in VARIABLE.findall(file.read_text(encoding="utf-8"))} - NOT_OFFERED
-    of_options = {variable_name(row.key) for row in KEYS[File.OPTIONS]}
+    of_options = {variable_name(row.key) for row in KEYS[FileKind.OPTIONS]}
     assert defaults("Environment variables").keys() == used - (of_options - {"SHARDKV_CA"})
     assert set(VARIABLE.findall(section("settings.md", "A peer without a file"))) == of_options
     for name, text in TODAY.items():

@@ -9,7 +9,7 @@ import trio
 import shardkv
 from shardkv.machine.shards import State
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.stored_state import overlaid
+from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.wire.shard_copy import is_live_position
 from tests.releases.stored import HERE, call, expected, unpack, use
 from tests.support.waiting import until
@@ -27,7 +27,7 @@ def top(request, tmp_path, monkeypatch):
 
 def shard_in(directory):
     """The record of the only shard, after the peer's log."""
-    with open_peer(directory) as peer, peer.view() as view, overlaid(view) as player:
+    with open_peer(directory) as peer, peer.view() as view, open_overlay_replayer(view) as player:
         list(player.catch_up(view.log))
         return view.machine.record(player.view, 0)
 

@@ -333,7 +333,7 @@ def test_too_many_shards_are_refused_with_the_way_out(cases):
     edit(cases / "init/cluster.toml", "shards = 12", "shards = 16385")
     assert "scan its keys with the first release" in refused(cases / "init")
     with pytest.raises(ClusterError, match="scan its keys"):
-        old_cluster._configuration(json.dumps({"Num": 0, "Shards": [0] * 16385, "Groups": {}}))
+        old_cluster._parse_configuration(json.dumps({"Num": 0, "Shards": [0] * 16385, "Groups": {}}))
 
 
 # --- data in other places --------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.tools.cluster.processes import ROOT
-from tests.support.release_programs import FIRST, blocks, files, python, write
+from tests.support.release_programs import FIRST, first_release_blocks, release_files, run_python, write_files
 from tests.surface.lines import FILE as SURFACE
 
 pytestmark = pytest.mark.real_starts
@@ -23,7 +23,7 @@ SIMULATED = f"{PYTEST} -p no:trio -p shardkv.legacy"
 
 
 def example(release: str, name: str) -> dict[str, str]:
-    return {Path(path).name: text for path, text in files(release).items() if f"/examples/{name}/" in path}
+    return {Path(path).name: text for path, text in release_files(release).items() if f"/examples/{name}/" in path}
 
 
 # --- b7a370e -----------------------------------------------------------------------------------------------------------
@@ -32,43 +32,51 @@ def example(release: str, name: str) -> dict[str, str]:
 @pytest.fixture
 def counter(tmp_path: Path) -> Path:
     """The counter example, and the tests of its page as `test_page_0.py` and on."""
-    page = [block for block in blocks("docs/testing-your-own.md", "python") if "def test_" in block]
-    write(tmp_path, example(FIRST, "counter") | {f"test_page_{number}.py": text for number, text in enumerate(page)})
+    page = [block for block in first_release_blocks("docs/testing-your-own.md", "python") if "def test_" in block]
+    write_files(
+        tmp_path, example(FIRST, "counter") | {f"test_page_{number}.py": text for number, text in enumerate(page)}
+    )
     return tmp_path
 
 
 @pytest.mark.slow
 def test_the_simulated_tests_of_the_first_release(counter: Path) -> None:
-    said = python(f"{SIMULATED} -W error test_counter.py test_page_0.py test_page_1.py", counter)
+    said = run_python(f"{SIMULATED} -W error test_counter.py test_page_0.py test_page_1.py", counter)
     assert "6 passed in" in said
 
 
 @pytest.mark.system
 def test_its_planted_bug_is_found_and_the_line_of_the_report_repeats_it(counter: Path) -> None:
-    (plant,) = [line for line in "".join(blocks("docs/testing-your-own.md", "sh")).splitlines() if line[:4] == "sed "]
+    (plant,) = [
+        line
+        for line in "".join(first_release_blocks("docs/testing-your-own.md", "sh")).splitlines()
+        if line[:4] == "sed "
+    ]
     subprocess.run(shlex.split(plant), cwd=counter, check=True)
     report = re.compile(r"^(seed \d+: .* trace \w+)\npytest (.*)$", re.MULTILINE)
-    trace, line = report.findall(python(f"{SIMULATED} test_counter.py -k exactly_once --sim-seeds 3", counter, 1))[0]
-    assert report.findall(python(f"{PYTEST} -p no:trio {line}", counter, 1)) == [(trace, line)]
+    trace, line = report.findall(run_python(f"{SIMULATED} test_counter.py -k exactly_once --sim-seeds 3", counter, 1))[
+        0
+    ]
+    assert report.findall(run_python(f"{PYTEST} -p no:trio {line}", counter, 1)) == [(trace, line)]
 
 
 @pytest.mark.system
 def test_its_tests_run_in_an_executor(counter: Path) -> None:
     executor = "--sim-executor concurrent.futures:ThreadPoolExecutor"
-    assert "1 passed in" in python(f"{SIMULATED} {executor} test_page_0.py", counter)
+    assert "1 passed in" in run_python(f"{SIMULATED} {executor} test_page_0.py", counter)
 
 
 @pytest.mark.process
 @pytest.mark.system
 def test_its_tests_with_real_processes_need_no_old_import_names(counter: Path) -> None:
-    assert "4 passed in" in python(f"{PYTEST} test_processes.py test_page_2.py", counter)
+    assert "4 passed in" in run_python(f"{PYTEST} test_processes.py test_page_2.py", counter)
 
 
 @pytest.mark.process
 @pytest.mark.system
 def test_its_chaos_program(counter: Path) -> None:
     """The peers import the counter in processes of their own."""
-    said = python("-m shardkv.legacy chaos.py 1", counter)
+    said = run_python("-m shardkv.legacy chaos.py 1", counter)
     assert re.search(r"^passed: \d+ increments; the states of 3 peers compared", said, re.MULTILINE)
     assert "shardkv chaos" in (counter / "chaos-report/report.html").read_text()
 
@@ -76,12 +84,12 @@ def test_its_chaos_program(counter: Path) -> None:
 @pytest.mark.process
 @pytest.mark.system
 def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
-    (program,) = blocks("README.md", "python")
+    (program,) = first_release_blocks("README.md", "python")
     with shardkv_cluster(ctrl_peers=1, groups=1, replicas=1) as cluster:
         program = re.sub(r'\["127.*?\]', repr(cluster.controllers), program)
         elsewhere = tmp_path / "program"
         elsewhere.mkdir()
-        assert python(["-c", program], elsewhere, SHARDKV_TOKEN=os.environ["SHARDKV_TOKEN"]) == "b'a' b'1' 1\n"
+        assert run_python(["-c", program], elsewhere, SHARDKV_TOKEN=os.environ["SHARDKV_TOKEN"]) == "b'a' b'1' 1\n"
 
 
 # --- the later releases ------------------------------------------------------------------------------------------------
@@ -114,15 +122,15 @@ def projects() -> list[tuple[str, str]]:
 @pytest.mark.system
 @pytest.mark.parametrize(("release", "name"), projects())
 def test_the_example_projects_of_later_releases(release: str, name: str, tmp_path: Path) -> None:
-    write(tmp_path, example(release, name))
-    assert " passed" in python(PYTEST, tmp_path)
+    write_files(tmp_path, example(release, name))
+    assert " passed" in run_python(PYTEST, tmp_path)
 
 
 @pytest.mark.process
 @pytest.mark.system
 def test_the_life_of_a_controller_as_e416081_wrote_it(tmp_path: Path) -> None:
-    (tmp_path / "test_life.py").write_text(files("e416081")[LIFE], encoding="utf-8")
-    assert "2 passed" in python(f"{PYTEST} --sim-points=none", tmp_path)
+    (tmp_path / "test_life.py").write_text(release_files("e416081")[LIFE], encoding="utf-8")
+    assert "2 passed" in run_python(f"{PYTEST} --sim-points=none", tmp_path)
 
 
 @pytest.mark.parametrize("release", LATER)
@@ -130,16 +138,16 @@ def test_their_other_examples_are_still_those_of_the_docs(release: str) -> None:
     """Then the tests of the docs run them. Before you change such an example, give its old copy a test here. Only
     `list_log.py` may change: it reads the bytes on disk, which no release offers. The old Kubernetes example runs in
     tests/tools/cluster/test_kubernetes.py."""
-    for path, text in files(release).items():
+    for path, text in release_files(release).items():
         if (release, path) == ("e416081", LIFE):
             continue
         if "/kubernetes/" in path and release in ("d33f166", "5b3992d"):
-            assert text == files("5b3992d")[path], path
+            assert text == release_files("5b3992d")[path], path
         elif path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
             assert (ROOT / path).read_text(encoding="utf-8") == text, path
 
 
 @pytest.mark.parametrize("release", LATER[1:])
 def test_no_line_of_its_public_surface_is_changed_or_removed(release: str) -> None:
-    released = {line for line in files(release)["tests/surface/surface.txt"].splitlines() if line[0] != "#"}
+    released = {line for line in release_files(release)["tests/surface/surface.txt"].splitlines() if line[0] != "#"}
     assert released - set(SURFACE.read_text(encoding="utf-8").splitlines()) == set()

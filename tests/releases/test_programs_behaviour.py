@@ -17,7 +17,7 @@ from trio.testing import MockClock
 
 import shardkv
 from shardkv import txn
-from shardkv.client.write_order import _Write
+from shardkv.client.write_order import _OrderedWrite
 from shardkv.store.directory import has_owner
 from shardkv.testing import SimpleMachine, World, start_group
 from tests.releases.stored import call
@@ -107,11 +107,11 @@ def test_a_handler_comes_after_a_put_many_that_ends_in_time(deadline_s: float | 
 
     async def main() -> None:
         unfinished = set()
-        unfinished.add(load := _Write(unfinished, [b"loaded"], True))
+        unfinished.add(load := _OrderedWrite(unfinished, [b"loaded"], True))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(load.run, inf, lambda: write("load", 200))
             await trio.sleep(1)
-            await _Write(unfinished, [b"other"], False).run(deadline_s or inf, lambda: write("handler", 0))
+            await _OrderedWrite(unfinished, [b"other"], False).run(deadline_s or inf, lambda: write("handler", 0))
 
     order = []
     trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -15,7 +15,7 @@ from shardkv.testing import HistoryBroken, Op, check_history
 from shardkv.tools.cli.main import cli
 from shardkv.tools.legacy.versions import OldVersionedModel
 from shardkv.tools.testkit.history.history import to_line
-from tests.support.release_programs import blocks
+from tests.support.release_programs import first_release_blocks
 
 pytestmark = pytest.mark.real_starts
 
@@ -64,7 +64,7 @@ def test_a_search_by_the_old_rule_that_is_cut_short_passes_nothing() -> None:
 
 
 def test_the_histories_of_its_page() -> None:
-    pages = blocks("docs/history-format.md", "jsonl")
+    pages = first_release_blocks("docs/history-format.md", "jsonl")
     assert [CliRunner().invoke(cli, ["check", "-"], input=text).exit_code for text in pages] == [0, 1]
 
 
@@ -129,10 +129,10 @@ def test_the_search_finds_what_brute_force_finds() -> None:
         for _ in range(rng.randrange(3)):
             place, other = rng.randrange(len(ops)), rng.choice(ops)
             ops[place] = replace(ops[place], start=other.start, end=other.end)
-        verdicts.append(OldVersionedModel()._search(b"k", ops, 100_000).run().verdict == "ok")
+        verdicts.append(OldVersionedModel()._new_search(b"k", ops, 100_000).run().verdict == "ok")
         assert verdicts[-1] == explained_by_brute_force(ops), "\n".join(map(str, ops))
     assert 100 < sum(verdicts) < 380
 
 
 def test_a_long_history_with_unknown_outcomes_is_decided() -> None:
-    assert OldVersionedModel()._search(b"k", made(Random(1), 1000, 0.05), 100_000).run().verdict == "ok"
+    assert OldVersionedModel()._new_search(b"k", made(Random(1), 1000, 0.05), 100_000).run().verdict == "ok"

@@ -15,7 +15,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.processes import ROOT
 from shardkv.tools.legacy import names
 from tests.mutants.catalogue import MUTANTS
-from tests.support.release_programs import python
+from tests.support.release_programs import run_python
 
 pytestmark = pytest.mark.real_starts
 
@@ -72,7 +72,7 @@ def test_a_cluster_with_the_old_option_failpoints_and_keys(tmp_path: Path, monke
     monkeypatch.setenv("SHARDKV_DIR", str(tmp_path))
     monkeypatch.setenv("SHARDKV_FAILPOINTS", "image.send=sleep:1")
     try:
-        python(f"{SHARDKV} up --detach --retain-bases 5 --ctrl-peers 1 --groups 1 --replicas 1", ROOT / "docs")
+        run_python(f"{SHARDKV} up --detach --retain-bases 5 --ctrl-peers 1 --groups 1 --replicas 1", ROOT / "docs")
         armed = {row["name"] for row in rows("failpoints", "server-1-0", "purge.done=sleep:1") if row["armed"]}
         status = rows("status")
     finally:
@@ -139,22 +139,22 @@ def test_which_powercut_is_meant(line: str, words: str | None) -> None:
 def test_they_run_in_a_checkout(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests/__init__.py").write_text("raise SystemExit('these are the tests of the user')")
-    said = python(f"{SHARDKV} mutants --list purge-without-its-base --json", tmp_path)
+    said = run_python(f"{SHARDKV} mutants --list purge-without-its-base --json", tmp_path)
     assert json.loads(said)["name"] == "compaction-without-its-base"
 
 
 @pytest.mark.system
 def test_scenarios_and_powercut_run_in_a_checkout(tmp_path: Path) -> None:
-    assert "5D" in python(f"{SHARDKV} scenarios --match '5D, kvraft 3' --list", tmp_path)
-    assert "no scenario has" in python(f"{SHARDKV} scenarios --match nothing", tmp_path, 2)
+    assert "5D" in run_python(f"{SHARDKV} scenarios --match '5D, kvraft 3' --list", tmp_path)
+    assert "no scenario has" in run_python(f"{SHARDKV} scenarios --match nothing", tmp_path, 2)
     if shutil.which("strace") is None:
         pytest.skip("strace is not installed")
-    report = json.loads(python(f"{SHARDKV} powercut store --states 10 --jobs 1 --json", tmp_path))
+    report = json.loads(run_python(f"{SHARDKV} powercut store --states 10 --jobs 1 --json", tmp_path))
     assert (report["target"], report["failures"]) == ("store", []) and report["recovered"] >= 10
 
 
 @pytest.mark.medium
 def test_without_a_checkout_they_say_where_they_are(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "shardkv", tmp_path / "shardkv", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-    (line,) = python(f"{SHARDKV} powercut store", tmp_path, 3).splitlines()
+    (line,) = run_python(f"{SHARDKV} powercut store", tmp_path, 3).splitlines()
     assert "`python -m tests.powercut` in a checkout" in line

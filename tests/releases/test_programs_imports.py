@@ -14,13 +14,13 @@ from shardkv.config import shard_of
 from shardkv.raftlog.machine import Applied, AppliedAt, NotLeader, NotTaken, Unknown
 from shardkv.raftlog.types import LogId
 from shardkv.testing import ProcessCluster, SimCluster, SimpleMachine, Simulation
-from shardkv.tools.chaos.faults import chosen_faults
+from shardkv.tools.chaos.faults import parse_fault_names
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import ROOT
 from shardkv.tools.legacy import chaos, imports, names, sim
 from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.proxy import CUT, PERFECT, open_proxy
-from tests.support.release_programs import python, write
+from tests.support.release_programs import run_python, write_files
 from tests.surface.first_release import OFFERED
 
 pytestmark = pytest.mark.real_starts
@@ -46,7 +46,7 @@ try:
 except ModuleNotFoundError as error:
     print(error)
 """
-    assert python(["-W", "error", "-c", program], ROOT / "docs") == "[]\nNo module named 'tools.nothing'\n"
+    assert run_python(["-W", "error", "-c", program], ROOT / "docs") == "[]\nNo module named 'tools.nothing'\n"
 
 
 @pytest.mark.slow
@@ -59,7 +59,7 @@ print([name for name in sys.modules if "legacy" in name])
 import shardkv.testing
 print([one for one in sys.meta_path if "shardkv.tools" in type(one).__module__], "shardkv.legacy" in sys.modules)
 """
-    assert python(["-c", program], tmp_path) == "[]\n[]\n[] False\n"
+    assert run_python(["-c", program], tmp_path) == "[]\n[]\n[] False\n"
 
 
 def test_a_project_keeps_its_own_packages(tmp_path: Path) -> None:
@@ -69,27 +69,27 @@ import importlib.util, shardkv.legacy, tools, ctrler, store.mine, store.engine
 print(tools.WHOSE, ctrler.WHOSE, store.mine.WHOSE, store.engine.ReadTxn.__module__, importlib.util.find_spec("tools.sim"))
 """
     own = dict.fromkeys(("tools/__init__.py", "ctrler.py", "store/mine.py"), "WHOSE = 'own'")
-    write(tmp_path, own | {"program.py": program, "site/shardkv/__init__.py": ""})
+    write_files(tmp_path, own | {"program.py": program, "site/shardkv/__init__.py": ""})
     (tmp_path / "site/shardkv/__init__.py").write_text(f"__path__ = [{str(ROOT / 'shardkv')!r}]")
-    said = python("-S program.py", tmp_path, PYTHONPATH=str(tmp_path / "site"))  # as if installed from a wheel
+    said = run_python("-S program.py", tmp_path, PYTHONPATH=str(tmp_path / "site"))  # as if installed from a wheel
     assert said == "own own own shardkv.store.engine None\n"
 
 
 @pytest.mark.medium
 def test_a_program_is_run_as_python_would(tmp_path: Path) -> None:
     program = "import sys, beside, raftlog.types\nprint(__name__, sys.argv[1:])\nsys.exit(7)"
-    write(tmp_path, {"in/program.py": program, "in/beside.py": ""})
-    assert python("-m shardkv.legacy in/program.py -m 1", tmp_path, 7) == "__main__ ['-m', '1']\n"
-    assert python("-m shardkv.legacy -m program 1", tmp_path / "in", 7) == "__main__ ['1']\n"
+    write_files(tmp_path, {"in/program.py": program, "in/beside.py": ""})
+    assert run_python("-m shardkv.legacy in/program.py -m 1", tmp_path, 7) == "__main__ ['-m', '1']\n"
+    assert run_python("-m shardkv.legacy -m program 1", tmp_path / "in", 7) == "__main__ ['1']\n"
     for wrong in ("absent.py", "-m absent.too"):
-        (line,) = python(f"-m shardkv.legacy {wrong}", tmp_path, 2).splitlines()
+        (line,) = run_python(f"-m shardkv.legacy {wrong}", tmp_path, 2).splitlines()
         assert f"there is no program {wrong};" in line
 
 
 @pytest.mark.system
 def test_the_old_command_for_a_peer_of_ones_own_machine(tmp_path: Path) -> None:
-    write(tmp_path, {"mine.py": "import raftlog.types\nMine = object"})
-    assert "--new" in python("-m shardkv.legacy -m tools.chaos.machine_peer mine:Mine", tmp_path, 2)
+    write_files(tmp_path, {"mine.py": "import raftlog.types\nMine = object"})
+    assert "--new" in run_python("-m shardkv.legacy -m tools.chaos.machine_peer mine:Mine", tmp_path, 2)
 
 
 # --- the client --------------------------------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ def test_a_plan_has_its_fields_in_the_old_order() -> None:
 
 
 def test_faults_have_their_old_names() -> None:
-    chosen = chosen_faults("partition-one,partition-leader,partition-halves")
+    chosen = parse_fault_names("partition-one,partition-leader,partition-halves")
     assert [fault.name for fault in chosen] == ["partition-isolate", "partition-minority"]
 
 

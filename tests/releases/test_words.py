@@ -5,15 +5,23 @@ import pytest
 from shardkv.client.session import failure_of
 from shardkv.ctrler import refusals
 from shardkv.failures import FAILED
-from shardkv.machine.reasons import Reason, impossible, in_words
+from shardkv.machine.reasons import Reason, impossible, with_reason_text
 from shardkv.raftlog.codec import too_many_items
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.refusals import NO_MAJORITY
 from shardkv.raftlog.types import REPAIRED, LogId
 from shardkv.redis.actions import error_of
-from shardkv.tools.common.recovery_text import NO_COPY, Taken, backup_source, may_have, part, peer_source, source_of
+from shardkv.tools.common.recovery_text import (
+    NO_COPY,
+    ShardOrigin,
+    backup_source,
+    format_shard_source,
+    may_include_shard,
+    peer_source,
+    source_of,
+)
 from shardkv.tools.inspect.disk.token_names import token_name
-from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE, is_token_or_operator, token_words
+from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE, format_token_author, is_token_or_operator
 from shardkv.wire.codes import is_unknown_method, unknown_method
 from shardkv.wire.limits import COMMAND_ITEMS
 from shardkv.wire.replies import decode_reply
@@ -39,7 +47,7 @@ def test_the_reply_to_an_unknown_method():
     ],
 )
 def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, released, told):
-    assert in_words(written) == released
+    assert with_reason_text(written) == released
     assert str(error_of(failure_of(decode_reply(released, 0)))).endswith(told)
 
 
@@ -50,47 +58,51 @@ def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, release
             [21, 0],
             peer_source(1, 2, LogId(3, 17)),
             "shards 0, 21 from server-1-2 up to entry 3:17",
-            Taken(1, LogId(3, 17)),
+            ShardOrigin(1, LogId(3, 17)),
         ),
         (
             [21],
             backup_source(BACKUP_MS),
             "shard 21 from the backup of 2026-01-02 03:04:05 UTC",
-            Taken(backup_ms=BACKUP_MS),
+            ShardOrigin(backup_ms=BACKUP_MS),
         ),
-        (range(22), NO_COPY, MANY, Taken(is_empty=True)),
+        (range(22), NO_COPY, MANY, ShardOrigin(is_empty=True)),
         ([21], "group 2", "shard 21 from group 2", None),
     ],
 )
 def test_the_sources_of_a_recovery(shards, source, released, taken):
-    assert part(shards, source) == released
-    assert (source_of(released, 21), may_have(released, 21)) == (taken, taken is not None)
+    assert format_shard_source(shards, source) == released
+    assert (source_of(released, 21), may_include_shard(released, 21)) == (taken, taken is not None)
 
 
 def test_a_recovery_from_several_sources_does_not_tell_that_of_an_unnamed_shard():
     one = "shard 31 from server-1-2 up to entry 3:17"
     found = [source_of(f"{MANY}; {one}", shard) for shard in (1, 21, 31)]
-    assert found == [Taken(is_empty=True), Taken(), Taken(1, LogId(3, 17))]
-    assert source_of(one, 1) is None and not may_have(one, 1)
+    assert found == [ShardOrigin(is_empty=True), ShardOrigin(), ShardOrigin(1, LogId(3, 17))]
+    assert source_of(one, 1) is None and not may_include_shard(one, 1)
 
 
 @pytest.mark.parametrize(
     ("cause", "released"), [("", "change 4 was cancelled"), ("a: b", "change 4 was cancelled: a: b")]
 )
 def test_the_outcome_of_a_cancelled_change(cause, released):
-    assert refusals.cancelled_text(4, cause) == released and refusals.cause_in(released) == cause
-    assert refusals.says_cancelled(released) and refusals.says_posted(released)
+    assert refusals.cancelled_text(4, cause) == released and refusals.parse_cancel_cause(released) == cause
+    assert refusals.is_cancelled_refusal(released) and refusals.is_cancelled_after_post(released)
 
 
 def test_other_refusals_of_the_controllers():
     early, silent = "it was cancelled before it began", "no answer from group 1 in 5 s: start it"
-    assert (early, silent) == (refusals.CANCELLED_EARLY, refusals.silent_text("group 1", 5.0, "start it"))
-    assert refusals.says_cancelled(early) and not refusals.says_posted(early) and not refusals.says_silent(early)
-    assert refusals.says_silent(silent) and not refusals.says_cancelled(silent)
+    assert (early, silent) == (refusals.CANCELLED_EARLY, refusals.format_no_answer("group 1", 5.0, "start it"))
+    assert (
+        refusals.is_cancelled_refusal(early)
+        and not refusals.is_cancelled_after_post(early)
+        and not refusals.is_no_answer_refusal(early)
+    )
+    assert refusals.is_no_answer_refusal(silent) and not refusals.is_cancelled_refusal(silent)
 
 
 def test_the_senders_of_operations(tmp_path):
-    written = [token_words("", "shop"), *(token_name(token, tmp_path) for token in (bytes(8), b"admin", b""))]
+    written = [format_token_author("", "shop"), *(token_name(token, tmp_path) for token in (bytes(8), b"admin", b""))]
     assert written == ["token shop", "a token with the id 0000000000000000", "the operator", "a caller without a token"]
     assert list(map(is_token_or_operator, written)) == [True, True, True, False]
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.tools.cli.common import json_option, put_out, put_table, tell
+from shardkv.tools.cli.common import json_option, print_json, print_progress, print_table
 from shardkv.tools.cli.main import main
 from shardkv.tools.common.failure import NEGATIVE, fail
 
@@ -47,9 +47,9 @@ def scenarios(wanted: str, seed: int, jobs: int | None, only_list: bool, as_json
         for result in workers.map(partial(play, seed=seed), titles):
             results.append(result)
             if as_json:
-                put_out(asdict(result))
+                print_json(asdict(result))
             else:
-                tell(f"{result.name} {result.variant}: {'passed' if result.passed else result.error}")
+                print_progress(f"{result.name} {result.variant}: {'passed' if result.passed else result.error}")
     if not as_json:
         _table(results)
     sys.exit(0 if all(result.passed for result in results) else NEGATIVE)
@@ -63,7 +63,7 @@ def _table(results: list[Result]) -> None:
         official = ["-", "-", "-"] if result.official is None else [str(figure) for figure in result.official]
         ours = [f"{result.seconds:.1f}", str(result.rpcs), str(result.ops)] if result.passed else ["FAILED", "", ""]
         table.add_row(result.name, result.variant, *ours, *official, f"{result.cpu_s:.1f}")
-    put_table(table)
+    print_table(table)
     for result in results:
         if not result.passed:
             click.echo(f"{result.name} {result.variant}: {result.error}")

@@ -12,7 +12,7 @@ import re
 import subprocess
 import sys
 
-from shardkv.tools.common.workers import end_with
+from shardkv.tools.common.workers import exit_with_parent
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.planting import Edit, Mutant, plant
 
@@ -51,7 +51,7 @@ OWN = (
                 "            DEAD.append(at)\n"
                 "            raise CorruptRecord('rows', b'k', 'planted')\n" + _APPLY,
             ),
-            Edit("shardkv.machine.kv_machine", "def _too_new(", _DEAD + "def _too_new("),
+            Edit("shardkv.machine.kv_machine", "def _too_new_reason(", _DEAD + "def _too_new_reason("),
         ),
     ),
     Mutant(
@@ -175,7 +175,7 @@ def main(bugs: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    end_with(os.getppid())
+    exit_with_parent(os.getppid())
     if sys.argv[1:2] == ["--play"]:
         print(json.dumps(_play(*sys.argv[2:])))
     else:

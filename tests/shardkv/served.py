@@ -16,7 +16,7 @@ from shardkv.client.api import find_token
 from shardkv.client.router import Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.reasons import in_words
+from shardkv.machine.reasons import with_reason_text
 from shardkv.peer.calls import Gate
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
@@ -124,7 +124,7 @@ class Cluster:
             if self.holding:
                 self.held.put(request)
             elif request.method == Method.WRITE:
-                request.reply(in_words(self.box.run(Operation(*request.args))))
+                request.reply(with_reason_text(self.box.run(Operation(*request.args))))
             else:
                 self.pages += request.method == Method.SCAN
                 request.reply(self.box.read(Method(request.method), *request.args))

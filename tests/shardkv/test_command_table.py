@@ -8,7 +8,7 @@ import pytest
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.machine import Operation
-from shardkv.tools.inspect.disk.entry_text import Narrator, has_written
+from shardkv.tools.inspect.disk.entry_text import EntryFormatter, has_written
 from shardkv.wire import protocol as p
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import COMMANDS, STEPS, Sender, Tag, decode_command, encode_command
@@ -77,7 +77,7 @@ def test_a_command_is_applied_and_put_into_words(kind):
     assert decode_command(data) == command and type(decode_command(data)) is kind.cls
     reply = decode_reply(serving().do(command), ok_fields(command))
     assert (reply.code, reply.tick) == (Code.OK, None)
-    assert Narrator().encoded(data) == words
+    assert EntryFormatter().format_encoded(data) == words
 
 
 @EACH_COMMAND
@@ -85,13 +85,13 @@ def test_a_command_is_known_by_its_first_bytes(kind):
     command = WORDS[kind.cls][0]
     for one in (command, command._replace(level=1)) if "level" in command._fields else (command,):
         data = encode_command(one)
-        assert [cls for cls in COMMANDS if data.startswith(p.prefixes(lambda row, cls=cls: row.cls is cls))] == [
-            kind.cls
-        ]
+        assert [
+            cls for cls in COMMANDS if data.startswith(p.encoded_prefixes(lambda row, cls=cls: row.cls is cls))
+        ] == [kind.cls]
         assert p.moves_shards(data) == (kind.cls not in (p.Put, p.Delete, p.Transact))
         assert p.grows(data) == (kind.cls in (p.Put, p.Transact, p.InstallChunk, p.LiveChunk))
         if kind.sender is Sender.CONTROLLERS:
-            assert p.moves_shards(p.in_epoch(7, data)) and p.grows(p.in_epoch(7, data)) == p.grows(data)
+            assert p.moves_shards(p.wrap_with_epoch(7, data)) and p.grows(p.wrap_with_epoch(7, data)) == p.grows(data)
 
 
 @EACH_STEP
@@ -104,15 +104,15 @@ def test_a_step_is_applied_and_put_into_words(kind):
     assert outcome_of(command, reply).held and type(reply.fields[0][1]) is kind.result
     assert has_written(command, reply.fields[0]) == (box.hash != before)
     assert p.grows(data) == (kind.cls not in (p.DeleteStep, p.ExpireStep, p.ExpireIfStep))
-    assert Narrator().encoded(data) == f"transact: {words}"
+    assert EntryFormatter().format_encoded(data) == f"transact: {words}"
 
 
 NO_STEP = "level 3 does not have this step: run `shardkv upgrade`"
 TOO_NEW = [
     (encode_command(p.RaiseFloor(9)), "unknown command 25"),
     (encode_command(p.ListShards()), "unknown command 30"),
-    (p.in_epoch(7, encode_command(p.ListShards())), "unknown command 29"),
-    (p.in_epoch(7, encode_command(p.Keep(0, 2))), "unknown command 29"),
+    (p.wrap_with_epoch(7, encode_command(p.ListShards())), "unknown command 29"),
+    (p.wrap_with_epoch(7, encode_command(p.Keep(0, 2))), "unknown command 29"),
     (encode_command(p.Transact((), (STEP_WORDS[p.ExpireIfStep][0],))), NO_STEP),
     (encode_command(p.Transact((), (), (p.Transact((), (p.ExpiryStep(b"k"),)),))), NO_STEP),
 ]

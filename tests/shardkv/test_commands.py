@@ -122,7 +122,7 @@ def test_any_bytes_are_a_command_or_a_codec_error(data: bytes) -> None:
     except CodecError as problem:
         assert bad_request(problem)[0] in (Code.BAD_REQUEST, Code.TOO_LARGE)
     else:
-        assert found == protocol._build(loads(data))
+        assert found == protocol._build_command(loads(data))
 
 
 def test_one_limit_for_keys_and_values_on_both_ways() -> None:

@@ -26,7 +26,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from tests.store.helpers import disarm_all
-from tests.support.client_calls import awaited, blocked, check_calls, from_everywhere
+from tests.support.client_calls import call_async, call_blocking, check_calls, from_everywhere
 
 
 @pytest.mark.medium
@@ -79,7 +79,7 @@ def test_every_acknowledged_put_survives_a_kill(tmp_path: Path) -> None:
         for _ in range(50):
             last = int(process.stdout.readline())
         with pytest.raises(shardkv.Unavailable, match=f"in use by another process, {process.pid}: stop it first"):
-            blocked(tmp_path / "notes", "get", ("000000",), {})
+            call_blocking(tmp_path / "notes", "get", ("000000",), {})
         process.kill()
         last = max([last, *map(int, process.stdout.read().split())])
         process.wait()
@@ -153,7 +153,7 @@ def test_the_folder_of_something_else_is_refused(tmp_path: Path) -> None:
         with pytest.raises(shardkv.Refused, match=why):
             shardkv.open_sync(tmp_path / name)
         with pytest.raises(shardkv.Refused, match=why):
-            trio.run(awaited, tmp_path / name, "get", ("k",), {})
+            trio.run(call_async, tmp_path / name, "get", ("k",), {})
         assert sorted(tmp_path.rglob("*")) == before
 
 
@@ -263,9 +263,9 @@ async def test_a_key_that_expired_while_the_folder_was_closed_is_missing_at_once
     time_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3601 * 10**9)
     async with Connection(tmp_path) as server:
-        assert server.look(b"session") is False  # a reader in another thread must wait for the expiry, too
+        assert server.read_direct(b"session") is False  # a reader in another thread must wait for the expiry, too
         assert await server.call("", Method.GET, [b"session"]) == [Code.NO_KEY]
-        assert server.look(b"session") is None
+        assert server.read_direct(b"session") is None
 
 
 async def test_a_closed_folder_says_so(tmp_path: Path) -> None:

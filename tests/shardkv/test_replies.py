@@ -16,7 +16,7 @@ from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.raftlog.codec import CodecError
 from shardkv.redis.calls import KeyCalls
-from shardkv.redis.jobs import watched
+from shardkv.redis.jobs import read_watched_versions
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Check, ExpireStep, GetStep, Method, SetStep, Transact
 from shardkv.wire.replies import (
@@ -179,7 +179,9 @@ def test_a_mismatch_of_another_format_leaves_a_write_unknown(ttl: int | None, go
 
 @pytest.mark.parametrize("one", [7, [0], [0, b"v"], [0, "v", 1], [0, b"v", None]])
 def test_a_key_of_another_format_among_many_refuses_the_read(one: Any) -> None:
-    error = run(make_group_client, lambda kv: watched(kv, [b"a", b"b"]), {Method.GET_MANY: [0, [[1], one]]})
+    error = run(
+        make_group_client, lambda kv: read_watched_versions(kv, [b"a", b"b"]), {Method.GET_MANY: [0, [[1], one]]}
+    )
     assert type(error) is Refused and "another format" in str(error)
 
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from shardkv.shell import command, wrapped
+from shardkv.shell import command, wrap_paragraph
 
 PIECES = [*(bytes([byte]) for byte in range(1, 256)), *(one.encode() for one in "é\u00a0\u2028\u202e")]
 ODD = [b" ", b"  ", b"'", b'"', b"\\", b"\n", b"`", b"$HOME", b"%s", b"-", b"~", b"*", b"{a,b}", b"7", b"\xff", b"!!"]
@@ -44,7 +44,7 @@ def test_a_path_that_is_not_utf_8_keeps_its_bytes() -> None:
 
 def test_a_paragraph_is_never_broken_inside_a_command() -> None:
     text = "a`b is down: start it (`shardkv serve 'a long name.toml'`), and wait"
-    assert wrapped(text, 20, rest="  ") == [
+    assert wrap_paragraph(text, 20, rest="  ") == [
         "a`b is down: start",
         "  it",
         "  (`shardkv serve 'a long name.toml'`),",

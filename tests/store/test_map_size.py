@@ -12,7 +12,7 @@ from shardkv.store import map_size as sizes
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import ROOM_BYTES, VARIABLE, map_size, reader_size
-from shardkv.store.space import Space, shortage
+from shardkv.store.space import Space, format_shortage
 from shardkv.store.stamp import Stamp
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -31,7 +31,7 @@ TABLES, STAMP = ("meta", "rows"), Stamp("state", bytes(16), 1, 0, 1)
 )
 def test_the_default_fits_the_file_and_the_address_space(monkeypatch, file, limit, size):
     monkeypatch.setattr(resource, "getrlimit", lambda which: (limit, limit))
-    monkeypatch.setattr(sizes, "_used_bytes", lambda: GIB)
+    monkeypatch.setattr(sizes, "_used_address_space", lambda: GIB)
     assert map_size(file) == size
 
 
@@ -53,7 +53,7 @@ def test_a_wrong_variable_is_refused_and_nothing_is_created(tmp_path, monkeypatc
 
 
 def test_a_map_that_is_full_or_nearly_so_names_the_setting(tmp_path):
-    assert "`map_bytes`" in shortage([Space(50 * MIB, GIB, alarm=True)])
+    assert "`map_bytes`" in format_shortage([Space(50 * MIB, GIB, alarm=True)])
     LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
     engine = LmdbEngine.open(tmp_path / "state", TABLES, STAMP, map_size_bytes=MIB)
     with closing(engine), pytest.raises(StoreError, match=f"its map is full.*{VARIABLE}"), engine.write() as txn:

@@ -16,7 +16,7 @@ from shardkv.store.reserve import Reserve, release_reserve
 from shardkv.store.space import RESERVE_BYTES
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import ThreadWriter
-from tests.support.small_disks import MIB, filled, small_disk
+from tests.support.small_disks import MIB, disk_filler, small_disk
 
 STAMP, TABLES = Stamp("state", b"c" * 16, 1, 2, 3), ("meta", "rows")
 KINDS = pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
@@ -35,7 +35,7 @@ def test_the_reserve_takes_disk_space_and_leaves_the_length_of_the_file(tmp_path
         for number in range(12):
             with engine.write() as txn:
                 txn.put("rows", bytes([number]), bytes(MIB))
-                assert reserve.lacks(txn) == 0
+                assert reserve.commit_shortfall(txn) == 0
             stat = (tmp_path / "db" / "data.mdb").stat()
             assert stat.st_size == engine.used_bytes()
             assert RESERVE_BYTES - 3 * MIB < stat.st_blocks * 512 - stat.st_size <= RESERVE_BYTES + MIB
@@ -57,7 +57,7 @@ def test_the_reserve_is_given_back_only_while_nobody_can_write(tmp_path, monkeyp
     with opened(tmp_path) as engine:
         with engine.write() as txn:
             txn.put("rows", b"key", b"value")
-            assert Reserve(engine).lacks(txn) == 0
+            assert Reserve(engine).commit_shortfall(txn) == 0
         assert has_reserve_after_release()
     sharer, _ = share_ownership(path)
     assert has_reserve_after_release()
@@ -101,7 +101,7 @@ def test_without_allocation_the_free_space_counts_unless_a_quota_is_used_up(tmp_
     with opened(tmp_path) as engine, engine.write() as txn:
         reserve = Reserve(engine)
         txn.put("rows", b"k", bytes(MIB))
-        assert (reserve.lacks(txn) > MIB, reserve.missing() > 0) == (lacks, lacks)
+        assert (reserve.commit_shortfall(txn) > MIB, reserve.missing_bytes() > 0) == (lacks, lacks)
 
 
 @pytest.mark.system
@@ -116,7 +116,7 @@ async def test_a_commit_uses_the_reserve_then_waits_and_goes_on_when_space_is_ba
         fatal, done = [], []
         writer = ThreadWriter(engine, fatal.append, reserve=Reserve(engine), stall_s=60)
         with closing(writer):
-            with filled(disk) as wait_until_full:
+            with disk_filler(disk) as wait_until_full:
                 wait_until_full()
                 refused_at = None
                 while not (writer.waits_for_space or fatal):
@@ -141,7 +141,7 @@ async def test_the_reserve_outlives_its_process_and_a_waiting_job_ends_quietly(t
     with small_disk(tmp_path / "disk", kind, 64) as disk:
         with opened(disk) as engine:
             Reserve(engine)
-        with filled(disk) as wait_until_full:
+        with disk_filler(disk) as wait_until_full:
             wait_until_full()
             with opened(disk) as engine:
                 fatal = []
@@ -166,5 +166,5 @@ def test_a_file_with_holes_keeps_its_reserve(tmp_path):
         for number, size in enumerate((1, 1, 5 * MIB, 1)):
             with engine.write() as txn:
                 txn.put("rows", bytes([number]), bytes(size))
-                assert reserve.lacks(txn) == 0
+                assert reserve.commit_shortfall(txn) == 0
         assert data.stat().st_blocks * 512 - engine.used_bytes() > RESERVE_BYTES - MIB

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.space import Space, SpaceMonitor, shortage
+from shardkv.store.space import Space, SpaceMonitor, format_shortage
 
 MIB = 1 << 20
 
@@ -30,7 +30,7 @@ def test_the_alarm_begins_below_the_reserve_and_ends_by_itself_a_little_above_it
     alarms = []
     for free_mib in (100, 65, 63, 65, 79, 81, 65, 10, 200):
         disk.free_bytes = free_mib * MIB
-        alarms.append(monitor.look().alarm)
+        alarms.append(monitor.poll().alarm)
     assert alarms == [False, False, True, True, True, False, False, True, False]
 
 
@@ -38,14 +38,14 @@ def test_a_map_that_fills_up_raises_it_too(tmp_path: Path) -> None:
     engine = MemoryEngine(MemoryDisk(("t",)))
     size = engine.info().map_size_bytes
     monitor = SpaceMonitor(engine, tmp_path, map_reserve_bytes=size - 1000, disk_free_bytes=Disk(1 << 40))
-    assert not monitor.look().alarm
+    assert not monitor.poll().alarm
     with engine.write() as txn:
         txn.put("t", b"k", bytes(2000))
-    space = monitor.look()
+    space = monitor.poll()
     assert space.alarm and space.map_free_bytes < size - 2000
     with engine.write() as txn:
         txn.delete("t", b"k")
-    assert not SpaceMonitor(engine, tmp_path, map_reserve_bytes=1, disk_free_bytes=Disk(1 << 40)).look().alarm
+    assert not SpaceMonitor(engine, tmp_path, map_reserve_bytes=1, disk_free_bytes=Disk(1 << 40)).poll().alarm
 
 
 def test_who_fills_a_disk_stops_before_who_shares_it_is_short(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_who_fills_a_disk_stops_before_who_shares_it_is_short(tmp_path: Path) ->
     disk = Disk(2 * MIB - 1)
     state, log = (MemoryEngine(MemoryDisk(("t",))) for _ in range(2))
     looks = [
-        SpaceMonitor(engine, tmp_path, map_reserve_bytes=1, disk_reserve_bytes=MIB, disk_free_bytes=disk).look
+        SpaceMonitor(engine, tmp_path, map_reserve_bytes=1, disk_reserve_bytes=MIB, disk_free_bytes=disk).poll
         for engine in (state, log)
     ]
     with state.write() as txn:
@@ -70,7 +70,7 @@ def test_nobody_looks_at_a_dead_engine(tmp_path: Path) -> None:
     monitor = SpaceMonitor(engine, tmp_path)
     engine.fence()
     with pytest.raises(EngineFenced):
-        monitor.look()
+        monitor.poll()
 
 
 def space(disk, *, freed=0, wanted=0, live=1, map_free=10_000, alarm=None):
@@ -102,7 +102,7 @@ def space(disk, *, freed=0, wanted=0, live=1, map_free=10_000, alarm=None):
     ],
 )
 def test_the_advice_says_how_much_to_free_and_names_deletes_only_if_they_help(log, state, missing, ending):
-    told = shortage([log, state], missing)
+    told = format_shortage([log, state], missing)
     assert told.endswith(ending)
     assert ("only deletes are accepted" in told) == (not missing)
 
@@ -110,7 +110,7 @@ def test_the_advice_says_how_much_to_free_and_names_deletes_only_if_they_help(lo
 def test_freeing_what_the_advice_says_ends_the_alarm(tmp_path):
     disk = Disk(10 * MIB)
     monitor = SpaceMonitor(MemoryEngine(MemoryDisk(("t",))), tmp_path, map_reserve_bytes=1, disk_free_bytes=disk)
-    disk.free_bytes += monitor.look().wanted_bytes - 1
-    assert monitor.look().alarm
+    disk.free_bytes += monitor.poll().wanted_bytes - 1
+    assert monitor.poll().alarm
     disk.free_bytes += 1
-    assert shortage([monitor.look()]) == ""
+    assert format_shortage([monitor.poll()]) == ""

@@ -135,6 +135,6 @@ def test_a_readers_guard_holds_over_a_commit_only_if_the_writer_has_the_same_loc
         guard = ReadGuard(path, lock=True)
         assert guard.lock == (lock_file != "replaced before")
         replace_if("replaced after")
-        assert guard.holds()
+        assert guard.is_valid()
         put(engine, "a", (b"key", b"value"))
-        assert guard.holds() == (lock_file == "kept")
+        assert guard.is_valid() == (lock_file == "kept")

@@ -168,7 +168,7 @@ async def test_a_slow_disk_is_left_to_the_thread_until_it_is_fast_again(monkeypa
 async def test_a_commit_that_hangs_on_the_loops_thread_is_fatal_though_the_loop_stands_still(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.store.writer.LOOK_S", 0.02)
+    monkeypatch.setattr("shardkv.store.writer.POLL_S", 0.02)
     for limit in ("FAST_S", "SLOW_COMMIT_S"):  # a pause of this process must not send the next commit to the thread
         monkeypatch.setattr(f"shardkv.store.writer.{limit}", 60.0)
     told = threading.Event()

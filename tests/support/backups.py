@@ -25,11 +25,11 @@ def write_shard(writer: BackupWriter, shard: int, rows: RowList, time_ms: int = 
         writer.page(encode_entries([(b"\0" + key, row)]))
 
 
-def of_shard(rows: Mapping[bytes, bytes], shard: int, shards: int) -> RowList:
+def rows_in_shard(rows: Mapping[bytes, bytes], shard: int, shards: int) -> RowList:
     return sorted(item for item in rows.items() if shard_of(item[0], shards) == shard)
 
 
-def made(
+def backup_bytes(
     write: Callable[[BackupWriter], object] | None = None, shards: int = 3, kind: type[BackupWriter] = BackupWriter
 ) -> bytes:
     stream = io.BytesIO()
@@ -37,7 +37,7 @@ def made(
     if write is not None:
         write(writer)
     for shard in range(shards if write is None else 0):
-        write_shard(writer, shard, of_shard(ROWS, shard, shards))
+        write_shard(writer, shard, rows_in_shard(ROWS, shard, shards))
     writer.end()
     return stream.getvalue()
 

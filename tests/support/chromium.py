@@ -47,7 +47,7 @@ class Tab:
         assert "result" in message, message
         return dict(message["result"])
 
-    def reported(self, method: str) -> list[dict[str, Any]]:
+    def event_params(self, method: str) -> list[dict[str, Any]]:
         return [event["params"] for event in self.events if event["method"] == method]
 
     def open(self, file: Path, fragment: str = "") -> None:
@@ -55,9 +55,9 @@ class Tab:
         self.call("Page.setLifecycleEventsEnabled", enabled=True)
         self.events.clear()
         loaded = ("load", self.call("Page.navigate", url=file.as_uri() + fragment)["loaderId"])
-        while all((event["name"], event["loaderId"]) != loaded for event in self.reported("Page.lifecycleEvent")):
+        while all((event["name"], event["loaderId"]) != loaded for event in self.event_params("Page.lifecycleEvent")):
             self.events.append(self._receive())
-        assert not self.reported("Runtime.exceptionThrown"), self.reported("Runtime.exceptionThrown")
+        assert not self.event_params("Runtime.exceptionThrown"), self.event_params("Runtime.exceptionThrown")
         self.value(
             "window.browser?.ariaBusy === 'true' && new Promise((done, fail) => {"
             "browser.addEventListener('ready', () => done()); onerror = fail; })"
@@ -91,7 +91,7 @@ class Tab:
     def resize(self, width: int, height: int) -> None:
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
-    def picture(self) -> bytes:
+    def screenshot(self) -> bytes:
         """The window as a PNG file."""
         return b64decode(self.call("Page.captureScreenshot")["data"])
 

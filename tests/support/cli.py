@@ -25,5 +25,5 @@ def serve(*arguments: str | Path, optimize: bool = False) -> subprocess.Complete
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
 
 
-def names_in(folder):
+def file_names(folder):
     return sorted(path.name for path in folder.iterdir())

@@ -30,14 +30,14 @@ CALLS: list[tuple[str, tuple[Any, ...], dict[str, Any], Any]] = [
 ]
 
 
-async def awaited(where: str | Path, name: str, args: Any, options: Any) -> Any:
+async def call_async(where: str | Path, name: str, args: Any, options: Any) -> Any:
     """Make one call, in a cluster or in a folder."""
     async with shardkv.open(where) if isinstance(where, Path) else shardkv.connect(where) as kv:
         call = getattr(kv, name)(*args, **options)
         return [row async for row in call] if name == "scan" else await call
 
 
-def blocked(where: str | Path, name: str, args: Any, options: Any) -> Any:
+def call_blocking(where: str | Path, name: str, args: Any, options: Any) -> Any:
     """The same, without an event loop."""
     with shardkv.open_sync(where) if isinstance(where, Path) else shardkv.connect_sync(where) as kv:
         found = getattr(kv, name)(*args, **options)
@@ -46,7 +46,7 @@ def blocked(where: str | Path, name: str, args: Any, options: Any) -> Any:
 
 from_everywhere = pytest.mark.parametrize(
     "call",
-    [lambda *args: trio.run(awaited, *args), lambda *args: asyncio.run(awaited(*args)), blocked],
+    [lambda *args: trio.run(call_async, *args), lambda *args: asyncio.run(call_async(*args)), call_blocking],
     ids=["trio", "asyncio", "sync"],
 )
 
@@ -64,7 +64,7 @@ def check_calls(call: Callable[..., Any], where: str | Path) -> None:
             assert found == expected and type(found) is type(expected)
 
 
-def play(body: Callable[[SimCluster, Client], Awaitable[None]]) -> None:
+def run_with_sim_client(body: Callable[[SimCluster, Client], Awaitable[None]]) -> None:
     """On a cluster of two groups that share the shards, with a client that has the API's own deadline."""
 
     async def whole(world: SimWorld) -> None:

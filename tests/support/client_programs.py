@@ -72,7 +72,7 @@ else:
 PROGRAMS = [(LAST_WORDS, "2 n\nlog\n"), (FIRST_CALL_AT_EXIT, "1\n"), (MADE_BEFORE_A_FORK, "1 1 1\n1\n")]
 
 
-def said(program: str, *args: object, python: str = sys.executable) -> str:
+def program_output(program: str, *args: object, python: str = sys.executable) -> str:
     """What a program prints. It must end well, and without a warning."""
     warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning", "-W", "ignore:The global interpreter"]
     command = [python, *warnings, "-c", program, *map(str, args)]

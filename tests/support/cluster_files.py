@@ -17,7 +17,7 @@ from shardkv.tools.cluster.processes import child_environment, free_ports, serve
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=2)
 
 
-def up(folder, **layout):
+def prepare_cluster(folder, **layout):
     """All of `up` but the processes."""
     cluster = LocalCluster(folder)
     with cluster.locked():
@@ -29,15 +29,17 @@ def edit(file, old, new):
     file.write_text(file.read_text().replace(old, new, 1))
 
 
-def command(*words: str | Path, token: str | None = None) -> Result:
+def run_command(*words: str | Path, token: str | None = None) -> Result:
     return CliRunner().invoke(cli, [*map(str, words)], env={"SHARDKV_TOKEN": token})
 
 
 @contextmanager
-def controller(folder: Path, *options: str) -> Iterator[int]:
+def running_controller(folder: Path, *options: str) -> Iterator[int]:
     """Make a cluster and start its controller. Yields the port."""
     port, other = free_ports(2)
-    made = command("init", *options, "--out", folder, "--ctrl", f"127.0.0.1:{port}", "--group", f"127.0.0.1:{other}")
+    made = run_command(
+        "init", *options, "--out", folder, "--ctrl", f"127.0.0.1:{port}", "--group", f"127.0.0.1:{other}"
+    )
     assert made.exit_code == 0, made.output
     words = [*serve_command(folder / "server-0-0.toml"), "--new"]
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, env=child_environment()) as process:

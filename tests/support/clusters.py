@@ -16,7 +16,7 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
 
 @asynccontextmanager
-async def running(folder: Path, layout: Layout) -> AsyncIterator[LocalCluster]:
+async def running_cluster(folder: Path, layout: Layout) -> AsyncIterator[LocalCluster]:
     """A cluster that is up, and that leaves no process behind."""
     cluster = LocalCluster(folder)
     try:
@@ -27,7 +27,7 @@ async def running(folder: Path, layout: Layout) -> AsyncIterator[LocalCluster]:
             await cluster.kill_all()
 
 
-def controllers(cluster: LocalCluster) -> list[str]:
+def controller_addresses(cluster: LocalCluster) -> list[str]:
     return list(cluster.addresses(0).values())
 
 
@@ -35,12 +35,12 @@ def controllers(cluster: LocalCluster) -> list[str]:
 async def clients(cluster: LocalCluster) -> AsyncIterator[tuple[shardkv.Client, ControllerClient, RpcClient]]:
     async with (
         network(cluster.manifest.cluster, cluster.manifest.token) as rpc,
-        shardkv.connect(controllers(cluster)) as kv,
+        shardkv.connect(controller_addresses(cluster)) as kv,
     ):
-        yield kv, controller_client(rpc, controllers(cluster)), rpc
+        yield kv, controller_client(rpc, controller_addresses(cluster)), rpc
 
 
-async def spread(kv: shardkv.Client, count: int = 60) -> dict[str, bytes]:
+async def spread_puts(kv: shardkv.Client, count: int = 60) -> dict[str, bytes]:
     """As the labs' SpreadPuts: each key created once, so its version must stay 1."""
     values = {f"k{i}": f"value-{i:014}".encode() for i in range(count)}
     for key, value in values.items():
@@ -48,6 +48,6 @@ async def spread(kv: shardkv.Client, count: int = 60) -> dict[str, bytes]:
     return values
 
 
-async def check(kv: shardkv.Client, values: dict[str, bytes]) -> None:
+async def check_values(kv: shardkv.Client, values: dict[str, bytes]) -> None:
     for key, value in values.items():
         assert await kv.get(key, deadline_s=20) == (value, 1), key

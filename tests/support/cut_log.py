@@ -47,16 +47,16 @@ def damage_entry(directory: Path, index: int) -> None:
         txn.put("entries", storage.index_key(index), b"damaged")
 
 
-def start(directory: Path) -> InitialState:
+def open_initial_state(directory: Path) -> InitialState:
     disk = open_disk(directory, STAMP, GroupMachine(), 0)
     with closing(disk.log), closing(disk.state):
         return disk.initial
 
 
-def logged_behind(directory: Path) -> list[Entry]:
+def entries_after_damage(directory: Path) -> list[Entry]:
     with closing(LmdbEngine.open_readonly(directory / "log", storage.LOG_TABLES)) as log, log.read() as txn:
         return list(storage.read_entries(txn, DAMAGED + 1))
 
 
-def saves(directory: Path) -> dict[str, list[Entry]]:
+def saved_cut_entries(directory: Path) -> dict[str, list[Entry]]:
     return {file.name: list(read_cut_entries(file).entries) for file in cut_files(directory)}

@@ -35,7 +35,7 @@ main()
 """
 
 
-class Load:
+class CheckedLoad:
     """Each writer counts in keys of its own, and must read what it has written. No call may fail."""
 
     def __init__(self, kv):
@@ -53,7 +53,7 @@ class Load:
             self.calls += 2
             await trio.sleep(0.01)
 
-    async def more(self, calls=200):
+    async def wait_for_calls(self, calls=200):
         until = self.calls + calls
         while self.calls < until:
             await trio.sleep(0.05)

@@ -14,31 +14,31 @@ from shardkv.raftlog.storage import LOG_TABLES, read_hard, write_hard
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire.protocol import Command, Put
-from tests.tools.inspect.peer_builder import NOON_MS, Made, commands, noop
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, commands, noop
 
 LOG = [noop(2, 2, 0), *commands(3, 9, 2)]
 
 
-def write(folder: Path, *peers: Made) -> list[Path]:
+def write_peers(folder: Path, *peers: PeerBuilder) -> list[Path]:
     return [peer.write(folder) for peer in peers]
 
 
-def faults(*paths: Path) -> list[tuple[str, tuple[str, ...]]]:
+def fault_findings(*paths: Path) -> list[tuple[str, tuple[str, ...]]]:
     return [(found.kind, found.suspects) for found in judge(paths).findings if found.severity == "fault"]
 
 
-def set_hard(directory: Path, **fields: Any) -> None:
+def set_hard_state(directory: Path, **fields: Any) -> None:
     with closing(LmdbEngine.open(directory / "log", LOG_TABLES, None)) as log, log.write() as txn:
         write_hard(txn, replace(read_hard(txn), **fields))
 
 
-def own_log(folder: Path, name: str, *lines: dict[str, Any] | str) -> None:
+def write_event_log(folder: Path, name: str, *lines: dict[str, Any] | str) -> None:
     (folder / "logs").mkdir(exist_ok=True)
     texts = (line if isinstance(line, str) else json.dumps({"time": NOON_MS + 50, **line}) for line in lines)
     (folder / "logs" / f"{name}.jsonl").write_text("\n".join(texts))
 
 
-def start(ms: int, boot: int, term: int = 2, mode: str = "voter") -> dict[str, Any]:
+def start_event(ms: int, boot: int, term: int = 2, mode: str = "voter") -> dict[str, Any]:
     return {"time": NOON_MS + ms, "event": "recovered", "boot": boot, "term": term, "mode": mode}
 
 
@@ -46,9 +46,9 @@ FIRST = ShardConfig.initial(4).join({1: ["server-1-0"]})
 SECOND = FIRST.join({2: ["server-2-0"]})
 
 
-def posted(config: ShardConfig, version: int, request: bytes = b"") -> Command:
+def put_next_config(config: ShardConfig, version: int, request: bytes = b"") -> Command:
     return Put(NEXT.encode(), pack_change(Change(config, request)), version)
 
 
-def in_force(config: ShardConfig, version: int) -> Command:
+def put_current_config(config: ShardConfig, version: int) -> Command:
     return Put(CURRENT.encode(), pack_config(config), version)

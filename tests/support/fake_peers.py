@@ -28,7 +28,7 @@ def config(num, *owners):
     return ShardConfig(num, tuple(owners), {gid: tuple(names) for gid, names in groups.items()})
 
 
-class Peers:
+class FakePeers:
     """Stands for the network. The first peer of each group leads. `meanwhile` is called with the time before each call."""
 
     requests_sent = 0
@@ -100,7 +100,7 @@ class Peers:
         }[method]
 
 
-def virtually(work, *arguments):
+def run_in_virtual_time(work, *arguments):
     return trio.run(work, *arguments, clock=trio.testing.MockClock(autojump_threshold=0))
 
 

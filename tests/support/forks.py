@@ -4,7 +4,7 @@ Tests need not know this. They call `subprocess` or `trio.run_process`, and get 
 environment and exit code. The start is a real one unless all of this holds:
 
 * The command is `python [-P] -m MODULE ...` with a module of `OF_TESTS`, or the script `shardkv` beside this Python.
-* A new Python would begin as the preloaded one did: see `circumstances`.
+* A new Python would begin as the preloaded one did: see `inherited_state`.
 * The test is not marked `real_starts`, and pytest was not given `--real-starts`.
 
 Mark a test whose subject is the start, the command line or the process itself. A fork differs from a new process:
@@ -64,7 +64,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _really_start = subprocess.Popen._execute_child
 
 
-class Request(NamedTuple):
+class ForkRequest(NamedTuple):
     """A program to start. Descriptors come with it: the pipe for its process id, its working directory, and one for each of
     `numbers`."""
 
@@ -80,7 +80,7 @@ class Request(NamedTuple):
     starts_others: bool
 
 
-def circumstances(environment: Mapping[str, str]) -> list[object]:
+def inherited_state(environment: Mapping[str, str]) -> list[object]:
     """What a child of this thread would begin with, and a fork cannot be given afterwards."""
     me = Path("/proc/thread-self")
     variables = {name: value for name, value in environment.items() if name.startswith(READ_AT_START)}
@@ -127,7 +127,7 @@ def adopting_orphans() -> Iterator[None]:
         prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0))
 
 
-class Forks:
+class PopenForker:
     """Forks these `programs` for this process. The first one starts the preloaded process, unless its socket and its process
     id are given as `preloaded`."""
 
@@ -138,7 +138,7 @@ class Forks:
         self._owner = os.getpid()
         self._lock = threading.Lock()
         self._environment = dict(os.environ)
-        self._circumstances = circumstances(os.environ)
+        self._circumstances = inherited_state(os.environ)
 
     def install(self) -> None:
         """Take over the step of `Popen` that creates the process. It has no public name."""
@@ -153,12 +153,13 @@ class Forks:
                 _really_start(process, *arguments)
 
         subprocess.Popen._execute_child = execute_child
-        os.register_at_fork(after_in_child=self._forget)  # a fork of this process must not keep the preloaded one alive
+        # A fork of this process must not keep the preloaded one alive.
+        os.register_at_fork(after_in_child=self._drop_preloaded)
         atexit.register(self.close)
 
-    def follow_changes(self) -> None:
+    def reset_baseline(self) -> None:
         """Take the present circumstances as the usual ones. For example, a peer inside a test raises a limit for good."""
-        if (now := circumstances(os.environ)) != self._circumstances:
+        if (now := inherited_state(os.environ)) != self._circumstances:
             self.close()
             self._environment, self._circumstances = dict(os.environ), now
 
@@ -166,11 +167,11 @@ class Forks:
         """End the preloaded process, and wait for that."""
         if self._preloaded is not None:
             pid = self._preloaded[1]
-            self._forget()
+            self._drop_preloaded()
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
 
-    def _forget(self) -> None:
+    def _drop_preloaded(self) -> None:
         if self._preloaded is not None:
             self._preloaded[0].close()
             self._preloaded = None
@@ -190,7 +191,7 @@ class Forks:
         try:
             folder = Path(os.fsdecode(given["cwd"] or ".")).resolve(strict=True)
             program, words, path = program_of(words, environment, folder)
-            if program not in self._programs or circumstances(environment) != self._circumstances:
+            if program not in self._programs or inherited_state(environment) != self._circumstances:
                 return None
             for descriptor in descriptors.values():
                 os.fstat(descriptor)
@@ -199,7 +200,9 @@ class Forks:
             return None
         starts_others = program == BUILDER or (program in COMMANDS and not STARTING_OTHERS.isdisjoint(words[:1]))
         path += python_path(environment)
-        request = Request(program, words, path, environment, [*descriptors], given["start_new_session"], starts_others)
+        request = ForkRequest(
+            program, words, path, environment, [*descriptors], given["start_new_session"], starts_others
+        )
         try:
             return self._send(json.dumps(request).encode(), [place, *descriptors.values()])
         finally:

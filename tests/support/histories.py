@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from shardkv.tools.testkit.history.edn import read_edn
-from shardkv.tools.testkit.history.history import DECODER, OPS, BadHistory, Op, op_of
-from shardkv.tools.testkit.history.jepsen import Events
+from shardkv.tools.testkit.history.history import DECODER, OPS, BadHistory, Op, parse_op
+from shardkv.tools.testkit.history.jepsen import EventConverter
 from shardkv.tools.testkit.history.search import Model
 
 REGISTER = """\
@@ -36,11 +36,11 @@ def read_history(lines: Iterable[str], ops: Iterable[str] = OPS) -> Iterator[Op]
             row = DECODER.decode(line)
             if not isinstance(row, dict):
                 raise BadHistory("no JSON object")
-            yield op_of(row, names)
+            yield parse_op(row, names)
         except (ValueError, TypeError, RecursionError) as error:
             raise BadHistory(f"line {number}: {error}") from error
 
 
 def read_jepsen(text: str, model: Model, *, by_key: bool = False) -> list[Op]:
-    """Read the operations of a `history.edn`. See `Events`."""
-    return Events(read_edn(text), model, by_key=by_key).ops
+    """Read the operations of a `history.edn`. See `EventConverter`."""
+    return EventConverter(read_edn(text), model, by_key=by_key).ops

@@ -11,7 +11,7 @@ import trio
 from shardkv.testing import Host, World
 
 
-def after_crash(write: Callable[[], None], seed: int = 1) -> tuple[dict[str, bytes], World]:
+def files_after_crash(write: Callable[[], None], seed: int = 1) -> tuple[dict[str, bytes], World]:
     """What is in a host's folder when it is up again after a crash."""
     found: dict[str, bytes] = {}
 
@@ -20,20 +20,20 @@ def after_crash(write: Callable[[], None], seed: int = 1) -> tuple[dict[str, byt
         await host.run(trio.to_thread.run_sync, write)
         host.crash()
         host.start()
-        found.update(contents(host))
+        found.update(host_files(host))
 
     world = World(seed)
     world.run(main)
     return found, world
 
 
-def contents(host: Host) -> dict[str, bytes]:
+def host_files(host: Host) -> dict[str, bytes]:
     return {str(path.relative_to(host.folder)): path.read_bytes() for path in host.folder.rglob("*") if path.is_file()}
 
 
-def everything(write: Callable[[], None]) -> set[tuple[tuple[str, bytes], ...]]:
+def crash_outcomes(write: Callable[[], None]) -> set[tuple[tuple[str, bytes], ...]]:
     """What several seeds leave."""
-    return {tuple(sorted(after_crash(write, seed)[0].items())) for seed in range(40)}
+    return {tuple(sorted(files_after_crash(write, seed)[0].items())) for seed in range(40)}
 
 
 def sync_folder(path: str) -> None:
@@ -42,7 +42,7 @@ def sync_folder(path: str) -> None:
     os.close(folder)
 
 
-def play(main, seed=1, **options):
+def run_world(main, seed=1, **options):
     world = World(seed, **options)
     try:
         return world.run(main, world)
@@ -50,7 +50,7 @@ def play(main, seed=1, **options):
         world.close()
 
 
-def restarted(program, *args, how="crash", **options):
+def files_after_restart(program, *args, how="crash", **options):
     """The program runs, its host goes down, and it runs again. Returns the files then."""
 
     async def main(world):
@@ -59,21 +59,21 @@ def restarted(program, *args, how="crash", **options):
         getattr(host, how)()
         host.start()
         await trio.sleep(1)
-        return contents(host)
+        return host_files(host)
 
-    return play(main, **options)
+    return run_world(main, **options)
 
 
-def stories(program, kind="crash", seeds=4):
+def fault_descriptions(program, kind="crash", seeds=4):
     async def main(world):
         world.host("a", program)
         await world.inject_faults(10, kinds=[kind], every_s=0.5, lasts_s=1)
         return [text for _, text in world._story]
 
-    return [text for seed in range(seeds) for text in play(main, seed)]
+    return [text for seed in range(seeds) for text in run_world(main, seed)]
 
 
-async def answer(stream: trio.SocketStream) -> None:
+async def serve_http(stream: trio.SocketStream) -> None:
     """Serve one HTTP connection with h11."""
     connection = h11.Connection(h11.SERVER)
     target = b""

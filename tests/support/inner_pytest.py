@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import HostCrashed, NotSimulated, World
-from shardkv.tools.testkit.world.sweeps.sweep import Ending, Sweep
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep
 from tests.tools.installed import WITHOUT_HYPOTHESIS
 
 
@@ -23,7 +23,7 @@ def run_pytest(folder: Path, *options: str, others: bool = False) -> subprocess.
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, env=env)
 
 
-def suite(folder: Path, text: str, *options: str, others: bool = False) -> str:
+def run_test_file(folder: Path, text: str, *options: str, others: bool = False) -> str:
     """What pytest says about a file with these tests."""
     (folder / "test_suite.py").write_text(text)
     return run_pytest(folder, "-W", "error", *options, others=others).stdout
@@ -35,27 +35,27 @@ def failure_reports(said):
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
-def played(play, test, *args, seed=1):
+def run_one_play(play, test, *args, seed=1):
     world = World(seed)
     world._attach(play)
     try:
         world.run(test, world, *args)
     except (AssertionError, NotSimulated) as error:
-        return Ending(str(error) or "fails")
+        return RunOutcome(str(error) or "fails")
     except HostCrashed as error:
-        return Ending.of(error)
+        return RunOutcome.of(error)
     finally:
         world.close()
-    return Ending()
+    return RunOutcome()
 
 
-def swept(test, *args, seed=1, **options):
+def run_sweep(test, *args, seed=1, **options):
     sweep = Sweep(**options)
-    sweep.run(lambda play: played(play, test, *args, seed=seed))
+    sweep.run(lambda play: run_one_play(play, test, *args, seed=seed))
     return sweep
 
 
-def installed(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def use_installed_tools(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if not (path := Path(sys.prefix, folder)).exists():
         pytest.skip(f"{path} is missing: `make test-tools` makes it")
     monkeypatch.setenv("PYTHONPATH", str(path), prepend=os.pathsep)

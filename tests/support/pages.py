@@ -23,7 +23,7 @@ PLAIN = re.compile(r"""shardkv(?: +(?:[\w@%+=:,./-]|'[^']*'|"[^"$`\\]*")+)*""")
 """A command in which a shell would only split the words and remove the quotes."""
 
 
-def blocks(text: str, language: str = "sh") -> list[str]:
+def code_blocks(text: str, language: str = "sh") -> list[str]:
     """The code blocks of a language."""
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
@@ -34,7 +34,7 @@ def commands(block: str) -> list[str]:
     return [line.split("  #")[0].strip() for line in lines if line.strip() and not line.strip().startswith("#")]
 
 
-def words_of(line: str) -> list[str]:
+def argv_for(line: str) -> list[str]:
     """What runs this line. A plain command needs no shell, and can then be a fork: see `tests.support.forks`."""
     return shlex.split(line) if PLAIN.fullmatch(line) else ["bash", "-c", line]
 
@@ -51,7 +51,7 @@ class Shell:
     def run(self, line: str, code: int = 0) -> str:
         if line.endswith("&"):
             command, _, log = line.rstrip("& ").partition(" >> ")
-            words = words_of(f"exec {command}") if ">" in command else command.split()  # `end` signals this process
+            words = argv_for(f"exec {command}") if ">" in command else command.split()  # `end` signals this process
             with (self.folder / (log or os.devnull)).open("ab") as out:  # without a shell, the command can be a fork
                 self.background.append(
                     subprocess.Popen(
@@ -60,7 +60,7 @@ class Shell:
                 )
             return ""
         done = subprocess.run(
-            words_of(line),
+            argv_for(line),
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.DEVNULL,
@@ -79,12 +79,12 @@ class Shell:
             assert process.wait(timeout=30) == 0
         for cluster in self.folder.glob("*/cluster.toml"):
             line = f"shardkv down --dir {cluster.parent.name}"
-            subprocess.run(words_of(line), cwd=self.folder, env=self.environment, capture_output=True)
+            subprocess.run(argv_for(line), cwd=self.folder, env=self.environment, capture_output=True)
 
 
-def typed(page: str) -> list[str]:
+def typed_commands(page: str) -> list[str]:
     """What a reader types, in its order."""
-    lines = [line for block in blocks(page) for line in commands(block)]
+    lines = [line for block in code_blocks(page) for line in commands(block)]
     return [line for line in lines if not line.startswith("export PATH")]
 
 

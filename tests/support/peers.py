@@ -14,7 +14,7 @@ from shardkv.raftlog.net.base import Transport
 from shardkv.tools.cluster.processes import free_ports
 
 
-def spec_of(folder: Path) -> PeerSettings:
+def single_peer_settings(folder: Path) -> PeerSettings:
     address = ("127.0.0.1", free_ports(1)[0])
     return PeerSettings(
         cluster=b"c" * 16,
@@ -27,17 +27,17 @@ def spec_of(folder: Path) -> PeerSettings:
     )
 
 
-async def leads(replica: RaftReplica) -> None:
+async def wait_until_leader(replica: RaftReplica) -> None:
     with trio.fail_after(20):
         while not (replica.node.is_leader() and replica.rsm.applied.index):
             await trio.sleep(0.01)
 
 
-def code_of(body: Any) -> int:
+def reply_code(body: Any) -> int:
     return int((loads(body) if type(body) is bytes else body)[0])
 
 
-def told_by(transport: Transport) -> list[str]:
+def record_link_events(transport: Transport) -> list[str]:
     told: list[str] = []
     transport.on_broken = lambda peer: told.append(f"broken {peer}")
     transport.on_unreachable = lambda peer: told.append(f"unreachable {peer}")

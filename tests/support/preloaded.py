@@ -25,7 +25,7 @@ from importlib import import_module
 from pathlib import Path
 
 from tests.support import forks
-from tests.support.forks import DESCRIPTORS_MAX, MESSAGE_BYTES, Request
+from tests.support.forks import DESCRIPTORS_MAX, MESSAGE_BYTES, ForkRequest
 
 MODULES = (
     *("rich.console", "rich.table", "shardkv.ctrler.service", "shardkv.tools.serve", "shardkv.tools.cli.main"),
@@ -36,7 +36,7 @@ MODULES = (
 """What many programs need. A fork imports the rest itself."""
 
 
-def serve(caller: socket.socket) -> Request:
+def serve(caller: socket.socket) -> ForkRequest:
     """Fork for each request, and exit when the socket closes. Only the forks return, each with its request."""
     interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the programs
     with caller:
@@ -57,12 +57,12 @@ def serve(caller: socket.socket) -> Request:
     os.close(tell_adopted)
     os.read(adopted, 1)  # some programs ask for their parent, to end with it
     signal.signal(signal.SIGINT, interrupt)
-    request = Request(*json.loads(message))
-    take_over(request, descriptors)
+    request = ForkRequest(*json.loads(message))
+    set_up_fork(request, descriptors)
     return request
 
 
-def take_over(request: Request, descriptors: list[int]) -> None:
+def set_up_fork(request: ForkRequest, descriptors: list[int]) -> None:
     """Give this fork what a new process would have got. Then tell the caller its process id."""
     top = max(request.numbers) + 1
     answer, folder, *given = (fcntl.fcntl(descriptor, fcntl.F_DUPFD, top) for descriptor in descriptors)
@@ -94,7 +94,7 @@ def close_all_but(numbers: list[int]) -> None:
             os.close(descriptor)
 
 
-def run(request: Request) -> None:
+def run(request: ForkRequest) -> None:
     """Run the program as `__main__`."""
     sys.path[:0] = request.path
     sys.argv = [request.program, *request.words]
@@ -126,7 +126,7 @@ def main() -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if pid := os.fork():
             theirs.close()
-            forks.Forks(forks.OF_COMMANDS, (ours, pid)).install()
+            forks.PopenForker(forks.OF_COMMANDS, (ours, pid)).install()
         else:
             ours.close()
             for number in range(3):  # whoever reads the program's output must see its end

@@ -10,10 +10,10 @@ def children(pid: int) -> set[int]:
     return {process.pid for process in psutil.process_iter(["ppid"]) if process.info["ppid"] == pid}
 
 
-def youngest(pid: int) -> set[int]:
+def leaf_descendants(pid: int) -> set[int]:
     """The descendants of a process, itself included, that have no children."""
     below = children(pid)
-    return set().union(*map(youngest, below)) if below else {pid}
+    return set().union(*map(leaf_descendants, below)) if below else {pid}
 
 
 def has_ended(process: psutil.Process) -> bool:

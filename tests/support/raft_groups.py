@@ -28,7 +28,7 @@ async def put_some(kv: Client, count: int = 30) -> None:
         await kv.put(f"k{number % 7}", b"x" * 50 + str(number).encode())
 
 
-async def whole(group: SimGroup, peer: int, within_s: float = 10.0) -> None:
+async def wait_until_recovered(group: SimGroup, peer: int, within_s: float = 10.0) -> None:
     """The peer counts again, has a state, and has applied what the leader has."""
     with trio.fail_after(within_s):
         while True:
@@ -44,6 +44,6 @@ async def whole(group: SimGroup, peer: int, within_s: float = 10.0) -> None:
                 return
 
 
-def stored(peer):
+def logged_commands(peer):
     with peer.node.log.engine.read() as txn:
         return [(entry.level, entry.data) for entry in read_entries(txn) if entry.kind is EntryKind.COMMAND]

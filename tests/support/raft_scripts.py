@@ -8,21 +8,21 @@ from shardkv.raftlog.types import Member, Membership
 from tests.raftlog.script_runner import Peer, Script
 
 
-def script(text: str) -> Script:
+def run_script(text: str) -> Script:
     played = Script()
     played.run(text)
     return played
 
 
-def elected(more: str = "") -> Script:
+def script_after_election(more: str = "") -> Script:
     """Three peers, of which 0 leads in term 2 and everybody has its no-op."""
-    return script(f"cluster 3\ntimeout 0\ndeliver all\ntick 0\ndeliver all\n{more}")
+    return run_script(f"cluster 3\ntimeout 0\ndeliver all\ntick 0\ndeliver all\n{more}")
 
 
 ELECTED = "timeout 0\ndeliver all\ntick 0\ndeliver all"
 
 
-def led(
+def script_after_heartbeat(
     peers: int = 3, *, leases: tuple[int, ...] = (), level: int = features.FAST_FAILOVER, learners: int = 0
 ) -> Script:
     """Peer 0 leads, and all have just heard its heartbeat. Learners are down, or they would become voters."""

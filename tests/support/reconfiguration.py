@@ -100,7 +100,7 @@ def with_two_groups(body: Callable[[SimCluster, Controller], Awaitable[None]], *
     simulate(whole, limit_s=200.0, seed=seed)
 
 
-async def serving(cluster: SimCluster, gid: int) -> dict[int, int]:
+async def served_shards(cluster: SimCluster, gid: int) -> dict[int, int]:
     """shard -> its rows, of those that a group serves."""
     group = cluster.group(gid)
     peer = group.peers[await group.wait_leader()]
@@ -109,14 +109,14 @@ async def serving(cluster: SimCluster, gid: int) -> dict[int, int]:
     return {shard: record.rows for shard, record in records.items() if record.state is State.SERVING}
 
 
-async def serves_all(cluster: SimCluster) -> None:
+async def check_serves_all_keys(cluster: SimCluster) -> None:
     client = cluster.client(deadline_s=5.0)
     for key in KEYS:
         assert (await client.get(key))[0] == b"v"
         await client.put(key, b"v")
 
 
-def stops_at(patch: pytest.MonkeyPatch, step: str, then: Callable[[], None], *, after: bool = False) -> None:
+def hook_move_step(patch: pytest.MonkeyPatch, step: str, then: Callable[[], None], *, after: bool = False) -> None:
     """`then` is called once, when a move comes to this step, or once the group has answered it."""
     command, called = MoveCalls.command, []
 
@@ -131,7 +131,7 @@ def stops_at(patch: pytest.MonkeyPatch, step: str, then: Callable[[], None], *, 
     patch.setattr(MoveCalls, "command", watched)
 
 
-async def outcome_of(change: Awaitable[int], told: list[str]) -> None:
+async def record_outcome(change: Awaitable[int], told: list[str]) -> None:
     try:
         told.append(str(await change))
     except Refused as refused:

@@ -12,10 +12,10 @@ from shardkv.peer.standing import Standing
 from shardkv.raftlog.storage import SlotReadTxn, read_slot
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.floor import SINCE_MS
-from shardkv.tools.inspect.disk.peer_directory import View
-from shardkv.tools.recovery.copies import survivor
+from shardkv.tools.inspect.disk.peer_directory import PeerView
+from shardkv.tools.recovery.copies import survivor_source
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.controller_rebuild import addresses_of, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
@@ -23,12 +23,12 @@ KEYS = {b"k%d" % number: b"v%d" % number for number in range(12)}
 SHARDS = 4
 
 
-async def has_all_keys(cluster):
+async def check_has_all_keys(cluster):
     kv = cluster.client(deadline_s=20)
     assert {key: (await kv.get(key)).value for key in KEYS} == KEYS
 
 
-def state_of(cluster, gid, shard):
+def shard_state(cluster, gid, shard):
     peer = cluster.group(gid).peers[0]
     return peer.machine.record(peer.node.view, shard).state
 
@@ -52,7 +52,7 @@ IN = {shard: next(key for key in KEYS if shard_of(key, SHARDS) == shard) for sha
 """A key of each shard. Group 1 has the shards 0 and 2, and group 2 the others."""
 
 
-def with_keys(body, replicas=1, seed=1):
+def run_with_filled_cluster(body, replicas=1, seed=1):
     async def whole(world):
         cluster = await start_cluster(world, groups=2, replicas=replicas, ctrl_peers=1, shards=SHARDS)
         await cluster.client().put_many(KEYS)
@@ -62,12 +62,12 @@ def with_keys(body, replicas=1, seed=1):
     simulate(whole, limit_s=400.0, seed=seed)
 
 
-def disk_of(cluster, stack, gid, peer=0):
+def source_from_disk(cluster, stack, gid, peer=0):
     """The source that a copy of the peer's disk is now."""
     world, machine, name = cluster._world, GroupMachine(SHARDS), cluster.group(gid).names[peer]
     log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
     state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
-    return survivor(stack, gid, peer, View(log, meta, state, machine), lambda: world._wall_ms(name))
+    return survivor_source(stack, gid, peer, PeerView(log, meta, state, machine), lambda: world._wall_ms(name))
 
 
 async def recover(cluster, lost, sources, new=(), **options):
@@ -78,4 +78,4 @@ async def recover(cluster, lost, sources, new=(), **options):
         cluster.controller_client(), lost, sources, targets=new, silence_s=0.05, wall_ms=wall_ms, **options
     )
     plan = await recovery.plan()
-    return plan and await recovery.carry_out(plan, {gid: addresses_of(cluster)[gid] for gid in new})
+    return plan and await recovery.carry_out(plan, {gid: group_addresses(cluster)[gid] for gid in new})

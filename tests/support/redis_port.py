@@ -19,7 +19,7 @@ LEADER, OTHER = 0, 1
 
 
 @contextmanager
-def connected(cluster: Cluster, peer: int = LEADER, **options: Any) -> Iterator[redis.Redis]:
+def redis_client(cluster: Cluster, peer: int = LEADER, **options: Any) -> Iterator[redis.Redis]:
     token = find_token()
     assert token is not None
     options = {"password": token.text, "retry": Retry(NoBackoff(), 0), "socket_timeout": 10, **options}
@@ -28,7 +28,7 @@ def connected(cluster: Cluster, peer: int = LEADER, **options: Any) -> Iterator[
     client.close()
 
 
-def said(client: redis.Redis, *words: Any) -> Any:
+def raw_reply(client: redis.Redis, *words: Any) -> Any:
     """The reply to a command, as it comes. An error becomes its text."""
     connection = client.connection
     assert connection is not None
@@ -39,7 +39,7 @@ def said(client: redis.Redis, *words: Any) -> Any:
         return str(error)
 
 
-def logged_in(cluster: Cluster, data: bytes, *, known: bool = True) -> socket.socket:
+def authenticated_socket(cluster: Cluster, data: bytes, *, known: bool = True) -> socket.socket:
     """A connection on which this was sent."""
     token = find_token()
     assert token is not None
@@ -48,9 +48,9 @@ def logged_in(cluster: Cluster, data: bytes, *, known: bool = True) -> socket.so
     return connection
 
 
-def asked(cluster: Cluster, data: bytes, *, known: bool = True) -> bytes:
+def exchange_bytes(cluster: Cluster, data: bytes, *, known: bool = True) -> bytes:
     """All that comes back for some bytes, until the server closes the connection."""
-    with logged_in(cluster, data, known=known) as connection:
+    with authenticated_socket(cluster, data, known=known) as connection:
         found = b""
         while part := connection.recv(1 << 16):
             found += part

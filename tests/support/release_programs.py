@@ -16,23 +16,23 @@ FIRST = "b7a370e"
 
 
 @cache
-def files(release: str) -> dict[str, str]:
+def release_files(release: str) -> dict[str, str]:
     with tarfile.open(Path(__file__).parents[1] / "releases" / f"programs-{release}.tar.xz") as archive:
         return {one.name: archive.extractfile(one).read().decode() for one in archive if one.isfile()}
 
 
-def blocks(page: str, kind: str) -> list[str]:
+def first_release_blocks(page: str, kind: str) -> list[str]:
     """The blocks of code on a page of the first release."""
-    return re.findall(rf"^```{kind}\n(.*?)^```$", files(FIRST)[page], re.DOTALL | re.MULTILINE)
+    return re.findall(rf"^```{kind}\n(.*?)^```$", release_files(FIRST)[page], re.DOTALL | re.MULTILINE)
 
 
-def write(folder: Path, texts: dict[str, str]) -> None:
+def write_files(folder: Path, texts: dict[str, str]) -> None:
     for name, text in texts.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text, encoding="utf-8")
 
 
-def python(words: str | list[str], folder: Path, code: int = 0, **more: str) -> str:
+def run_python(words: str | list[str], folder: Path, code: int = 0, **more: str) -> str:
     """Run Python with these words, and return what it prints."""
     env = {name: value for name, value in child_environment().items() if not name.startswith("PYTEST_")}
     command = [sys.executable, *(shlex.split(words) if isinstance(words, str) else words)]

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.shards import recorded
+from shardkv.machine.shards import recorded_shards
 from shardkv.machine.versioned import decode_row
 from shardkv.peer.disk import open_disk
 from shardkv.peer.replica import wall_ms
@@ -16,8 +16,8 @@ from shardkv.tools.cluster.files.settings import read_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.procedures.backups import Restore
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.stored_state import overlaid
-from tests.support.backups import ROWS, made, reader
+from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
+from tests.support.backups import ROWS, backup_bytes, reader
 
 
 def prepare(
@@ -25,7 +25,7 @@ def prepare(
 ) -> LocalCluster:
     """What `shardkv restore` does before it starts the peers. It may be repeated."""
     cluster = LocalCluster(folder)
-    with closing(Spool(reader(data or made()), 3, wall_ms)) as keys, cluster.locked():
+    with closing(Spool(reader(data or backup_bytes()), 3, wall_ms)) as keys, cluster.locked():
         source = Restore(keys, read_manifest(folder), **options)
         cluster.prepare(Layout(ctrl_peers=1, groups=groups, replicas=replicas, shards=3, source=source))
     return cluster
@@ -45,10 +45,10 @@ def started(cluster: LocalCluster, name: str) -> tuple[LogId, dict[str, dict[byt
 
 def lasting_state(directory: Path, until_ms: int) -> tuple[LogId, dict[str, object]]:
     """A running peer's base, and its state without what may change by itself until this time, because keys expire."""
-    with open_peer(directory) as peer, peer.view() as view, overlaid(view, to_the_end=True) as player:
+    with open_peer(directory) as peer, peer.view() as view, open_overlay_replayer(view, to_the_end=True) as player:
         assert view.log is not None
         txn = player.view
-        records = {shard: view.machine.record(txn, shard) for shard in recorded(txn)}
+        records = {shard: view.machine.record(txn, shard) for shard in recorded_shards(txn)}
         return read_base(view.log)[0], {
             "shards": {shard: (one.state, one.num, one.incarnation, one.floor) for shard, one in records.items()},
             "rows": [row for row in txn.scan("rows") if not 0 < decode_row(b"", *row).expires_ms < until_ms],

@@ -23,19 +23,19 @@ def assert_is_excerpt(sample: str, output: str, varies: re.Pattern[str] = MACHIN
 
     A line `...` stands for any lines, and `...` within a line for any text in that line.
     """
-    stable_output = _stable(output, varies)
+    stable_output = _mask_varying(output, varies)
     pattern = "^"
     for line in sample.splitlines():
         if CUT_LINES.fullmatch(line):
             pattern += r"(?:.*\n)*?"
         else:
-            pattern += ".*".join(map(re.escape, _stable(line + "\n", varies).split("...")))
+            pattern += ".*".join(map(re.escape, _mask_varying(line + "\n", varies).split("...")))
         assert re.search(pattern, stable_output, re.MULTILINE), (
             f"the page differs at {line!r}. It shows\n{sample}\nbut the output is\n{output}"
         )
 
 
-def _stable(text: str, varies: re.Pattern[str]) -> str:
+def _mask_varying(text: str, varies: re.Pattern[str]) -> str:
     lines = varies.sub("*", text).splitlines()
     if varies is not MACHINE:  # the widths of columns follow their values
         lines = [" ".join(line.split()) for line in lines]

@@ -52,7 +52,7 @@ def small_disk(path, kind, mib):
 
 
 @contextmanager
-def filled(path, step_bytes=1 << 30, pause_s=0.0):
+def disk_filler(path, step_bytes=1 << 30, pause_s=0.0):
     """Another process fills the disk of `path`, and takes whatever becomes free. Yields a function that waits until the
     disk is full. The space is back after the block."""
     file = path / "other.log"

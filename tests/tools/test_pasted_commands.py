@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.tools.cli.inspect.verdict_commands import _fitted
+from shardkv.tools.cli.inspect.verdict_commands import _wrap_line
 from shardkv.tools.cluster.processes import child_environment
-from shardkv.tools.demos.stories import make
+from shardkv.tools.demos.stories import write_story
 from tests.releases.stored import FIRST, unpack
 
 pytestmark = [pytest.mark.process, pytest.mark.real_starts]
@@ -62,7 +62,7 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 
 @pytest.mark.slow
 def test_the_advice_of_a_verdict(tmp_path: Path) -> None:
-    make("lost-vote", tmp_path / "story")
+    write_story("lost-vote", tmp_path / "story")
     terminal = Terminal(tmp_path, PRINTABLE + UNPRINTABLE + os.fsdecode(b"\xff"))
     (tmp_path / "story").rename(terminal.odd)
     said = terminal.run('shardkv inspect "$ODD"', 1)
@@ -116,5 +116,5 @@ def test_a_narrow_terminal_breaks_no_command(monkeypatch: pytest.MonkeyPatch) ->
     with monkeypatch.context() as patch:
         patch.setenv("COLUMNS", "40")
         patch.setattr(sys.stdout, "isatty", lambda: True)
-        lines = _fitted(f"  what to do:   Run {advice} now.").splitlines()
+        lines = _wrap_line(f"  what to do:   Run {advice} now.").splitlines()
     assert lines == ["  what to do:   Run", " " * 16 + advice, " " * 16 + "now."]

@@ -13,16 +13,16 @@ from dataclasses import dataclass
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.pages import Rows, store_rows
-from shardkv.machine.shards import ShardRecord, State, recorded, scope_of
+from shardkv.machine.shards import ShardRecord, State, recorded_shards, scope_of
 from shardkv.machine.versioned import HASH_MODULUS, ROWS, SCOPE_BYTES, row_hashes
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import AppliedAt
-from shardkv.raftlog.storage import SlotEngine, SlotWriteTxn, fill_log, write_flip, write_hard, write_reset
+from shardkv.raftlog.storage import SlotEngine, SlotWriteTxn, fill_log, write_hard, write_reset, write_slot_switch
 from shardkv.raftlog.types import RESTORED_AT, HardState, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.records import prefix_stop
-from shardkv.tools.backup.file import Progress, quiet
-from shardkv.tools.backup.floor import number_for
+from shardkv.tools.backup.file import Progress, no_progress
+from shardkv.tools.backup.floor import min_config_number
 from shardkv.tools.backup.source import OldShards
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
@@ -51,7 +51,7 @@ class FirstState:
     owned: Sequence[int]
     floor: int
     wall_ms: Callable[[], int]
-    progress: Progress = quiet
+    progress: Progress = no_progress
 
     def estimated_bytes(self) -> int:
         """Estimate the size of the database, whose pages may be half empty. Keys that expire are stored twice."""
@@ -63,7 +63,7 @@ class FirstState:
 
         The commands of a move begin and install each shard. The rows between them are stored as by a chunk, but without
         its checks and hashes: the backup's reader has done those, and `verify` finds any change since."""
-        machine, num = GroupMachine(self.shards), number_for(self.floor)
+        machine, num = GroupMachine(self.shards), min_config_number(self.floor)
         slot = SlotEngine(engine, machine.tables, 0)
 
         def apply(txn: WriteTxn, command: InstallChunk | Install, time_ms: int = 0) -> None:
@@ -85,7 +85,7 @@ class FirstState:
                 filled = record._replace(rows=has.rows, size=has.size, hash=int.from_bytes(has.hash), position=has.last)
                 machine.put_record(txn, shard, filled)
                 apply(txn, Install(shard, num, has), has.time_ms)  # so the shard's clock is exactly the group's
-            write_flip(txn, 0, RESTORED_AT, membership, machine.state_hash(txn), self.wall_ms())
+            write_slot_switch(txn, 0, RESTORED_AT, membership, machine.state_hash(txn), self.wall_ms())
 
     def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, Rows]]:
         """Yield the rows of all shards, a page at a time, each with its scope."""
@@ -114,7 +114,7 @@ class FirstState:
         """Read all records of a written state. Raise `StoreError` unless its rows have the hashes of the backup."""
         machine = GroupMachine(self.shards)
         with SlotEngine(engine, machine.tables, 0).read() as txn:
-            if recorded(txn) != list(self.owned):
+            if recorded_shards(txn) != list(self.owned):
                 raise StoreError("the state has other shards than its group is to get")
             for shard in self.owned:
                 record, wanted = machine.record(txn, shard), self.keys.summary(shard)

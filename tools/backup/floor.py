@@ -6,7 +6,7 @@ The original has gone on since the copy was made, and the copy may have been res
 * No shard makes a million changes a second. So the floor adds the time in microseconds, and a later restore is above all
   that an earlier one has counted since.
 
-The new cluster's configurations begin at `number_for(floor)`, so the first point holds there, too.
+The new cluster's configurations begin at `min_config_number(floor)`, so the first point holds there, too.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
     if wall_ms < SINCE_MS:
         raise Refused("this machine's clock shows a year before 2025: set it, because new versions depend on it")
     # Rounded, so that copies of one cluster nearly always have the same base, and the clock orders their restores.
-    base = (max(num, number_for(max(changes, above))) // MARGIN + 2) * MARGIN
+    base = (max(num, min_config_number(max(changes, above))) // MARGIN + 2) * MARGIN
     floor = first_count(base) + (wall_ms - SINCE_MS) * 1000
-    if number_for(floor) > MAX_NUM - MARGIN:
+    if min_config_number(floor) > MAX_NUM - MARGIN:
         raise Refused(f"versions above {floor} leave no room for changes of the configuration")
     return floor
 
@@ -42,6 +42,6 @@ def floor_after(num: int, wall_ms: int) -> int:
     return first_count(num) + 1000 * (wall_ms - SINCE_MS) % _BLOCK // 2
 
 
-def number_for(count: int) -> int:
+def min_config_number(count: int) -> int:
     """The lowest number of a configuration under which a shard with this count has room for 2^40 more changes."""
     return count // _BLOCK + 1

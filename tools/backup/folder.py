@@ -14,7 +14,7 @@ from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.pages import Rows, store_rows
 from shardkv.machine.shards import scope_of
-from shardkv.machine.versioned import Contents
+from shardkv.machine.versioned import ShardContents
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.shard_views import rows_page
@@ -26,7 +26,7 @@ from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
-from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, quiet
+from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, no_progress
 from shardkv.tools.backup.source import OldShards, checked_rows
 from shardkv.tools.backup.target import Target, new_backup
 from shardkv.wire.limits import MAX_PAGE_BYTES
@@ -39,21 +39,21 @@ ROW_BYTES = 256
 """What a row counts for a batch, beside its own bytes."""
 
 
-def back_up_folder(folder: Path, file: Target, progress: Progress = quiet) -> Totals:
+def back_up_folder(folder: Path, file: Target, progress: Progress = no_progress) -> Totals:
     """Write a folder to the new `file`. A program may have the folder open. Raises `Refused`, `StoreError`, and as
     `NewBackup`."""
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     state = folder / STATE
     with new_backup(file) as new:
-        with _last_commit(state) as view:
+        with _read_last_commit(state) as view:
             check_stamp(STAMP, read_stamp(view, str(state)), str(state))
-            digest = _write(view, new.stream, wall_ms(), progress)
+            digest = _write_backup(view, new.stream, wall_ms(), progress)
         return new.finish(digest, progress)
 
 
 @contextmanager
-def _last_commit(state: Path) -> Iterator[ReadTxn]:
+def _read_last_commit(state: Path) -> Iterator[ReadTxn]:
     """Read a store's database. Raise `Refused`, also instead of another error, if a writer may have overwritten what this
     block has read."""
     open_it = partial(LmdbEngine.open_readonly, state, kvsrv_tables(KvMachine()), growing=True)
@@ -62,13 +62,13 @@ def _last_commit(state: Path) -> Iterator[ReadTxn]:
         with closing(guard.open(lambda lock: open_it(lock=lock))) as engine, engine.read() as view:
             yield view
     finally:
-        if not guard.holds():
+        if not guard.is_valid():
             raise Refused(
                 f"{state} was changed by a writer with another lock file while it was read: run the command again"
             )
 
 
-def _write(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progress = quiet) -> bytes:
+def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progress = no_progress) -> bytes:
     """Write the backup of a folder from a view of its database, and return its digest. Raises `BadFile`."""
     machine = KvMachine()
     record = machine.record(view, 0)
@@ -93,7 +93,7 @@ def must_be_empty(folder: Path) -> None:
         raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")
 
 
-def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress = quiet) -> None:
+def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress = no_progress) -> None:
     """Make a store with the keys of shard 0. After a crash there is none, and this can be repeated. Raises `Refused`,
     `StoreError`, `OSError`."""
     make_directory(folder)
@@ -106,7 +106,7 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
         try:
             LmdbEngine.create(path, tables, STAMP, partial(mark_level, level=features.FLOORS))
             with closing(LmdbEngine.open(path, tables, STAMP)) as engine:
-                _fill(engine, keys, floor, progress)
+                _fill_store(engine, keys, floor, progress)
             path.rename(folder / STATE)
         finally:
             shutil.rmtree(path, ignore_errors=True)  # it may have filled the disk
@@ -114,23 +114,23 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
         unfinished.rmdir()
 
 
-def _fill(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progress) -> None:
+def _fill_store(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progress) -> None:
     machine, summary = KvMachine(), keys.summary(0)
-    record = machine.missing()._replace(changes=floor, removed=floor, floor=floor, time_ms=summary.time_ms)
-    contents, pages = Contents(0, record), checked_rows(keys, 0, 1)
+    record = machine.default_record()._replace(changes=floor, removed=floor, floor=floor, time_ms=summary.time_ms)
+    contents, pages = ShardContents(0, record), checked_rows(keys, 0, 1)
     more = True
     with suppress(CodecError):  # then rows are missing
         while more:
             before = contents.size
             with engine.write() as txn:
-                more = _some(txn, contents, pages)
+                more = _store_next_batch(txn, contents, pages)
                 machine.put_record(txn, 0, contents.record())
             progress("writing", contents.size - before)
     if (contents.rows, contents.record().digest) != (summary.rows, summary.hash):
         raise CannotOpen("the keys have changed in their temporary file: run the command again")
 
 
-def _some(txn: WriteTxn, contents: Contents, pages: Iterator[Rows]) -> bool:
+def _store_next_batch(txn: WriteTxn, contents: ShardContents, pages: Iterator[Rows]) -> bool:
     """False if there are no more rows."""
     size = 0
     for rows in pages:

@@ -66,9 +66,9 @@ class FrameReader:
         if found != magic:
             why = {b"": ": it is empty", b"\x1f\x8b": ": it is compressed, so run `gunzip` first"}.get(found[:2], "")
             raise BadFile(f"{name} is not {what} of shardkv{why}")  # its bytes may be those of a token
-        self._pass(found)
+        self._hash_and_advance(found)
 
-    def _pass(self, *parts: bytes) -> None:
+    def _hash_and_advance(self, *parts: bytes) -> None:
         self._wait_for_hash()
         size = sum(map(len, parts))
         self._offset += size
@@ -103,7 +103,7 @@ class FrameReader:
         if kind == b"Z":
             self._wait_for_hash()
             self._before = self._sha.copy()
-        self._pass(head, body, crc)
+        self._hash_and_advance(head, body, crc)
         return kind, body
 
     def _header(self) -> bytes:
@@ -128,7 +128,7 @@ def begins_with(file: Path, magic: bytes) -> bool:
     return False
 
 
-def too_new(name: str, what: str, found: Any, known: int) -> FormatMismatch:
+def too_new_error(name: str, what: str, found: Any, known: int) -> FormatMismatch:
     """The error for a file of a later release."""
     return FormatMismatch(f"{name} has {what} {found!r:.20}, but this program reads up to {known}: use a newer program")
 

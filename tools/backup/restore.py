@@ -36,7 +36,7 @@ from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.backup.floor import number_for
+from shardkv.tools.backup.floor import min_config_number
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import RaiseFloor, encode_command
@@ -71,7 +71,7 @@ class Installer:
         self._tell: Callable[[str], None] = lambda line: None
         self._short: set[int] = set()
         """The groups that have said that they have no space."""
-        self._mover = Mover(Change(config), self, self._note, trio.current_time, page_bytes, level)
+        self._mover = Mover(Change(config), self, self._record_step, trio.current_time, page_bytes, level)
 
     async def install(self, shard: int, source: ShardGroup, target: ShardGroup) -> None:
         """One shard. Raises `Unavailable`, and `Refused` if the target has another past."""
@@ -101,7 +101,7 @@ class Installer:
         if error is not None:
             raise error
 
-    def _note(self, step: MoveStep | None, shard: int) -> None:
+    def _record_step(self, step: MoveStep | None, shard: int) -> None:
         if step is None:
             self._steps.pop(shard, None)
         else:
@@ -127,7 +127,7 @@ class Installer:
         """Wait for it."""
 
 
-async def announce(controller: Controller, source: str, groups: Groups) -> Groups:
+async def announce_restore(controller: Controller, source: str, groups: Groups) -> Groups:
     """Before anything is installed: let the controllers know that this restore is due, so that they refuse a join. It needs
     `features.DUE_WORK`. Returns the groups with which it has begun. Raises `Refused` if `groups` lack one: two would get
     the same shard."""
@@ -145,7 +145,7 @@ async def announce(controller: Controller, source: str, groups: Groups) -> Group
             await controller.records.store.put(RESTORING, pack_restoring(source, groups), version)
 
 
-async def publish(
+async def publish_config(
     controller: Controller, config: ShardConfig, groups: Groups, wall_ms: Callable[[], int], begun: str = ""
 ) -> None:
     """Put a first configuration in force whose shards are installed. `begun` is when their backup began, if they are
@@ -162,10 +162,10 @@ async def publish(
         return config
 
     source = f"a backup of {begun}" if begun else "a copy of the keys"
-    await _jump(controller, config.num, make, f"restored from {source}", wall_ms)
+    await _skip_to_config_number(controller, config.num, make, f"restored from {source}", wall_ms)
 
 
-async def give_floor(group: ShardGroup, floor: int) -> None:
+async def raise_version_floor(group: ShardGroup, floor: int) -> None:
     """Raise the floor of the shards that a group has now. Raises `Refused`, and may wait for ever."""
     reply = decode_reply(await group.command(encode_command(RaiseFloor(floor)), deadline_s=None), 0)
     if reply.code is not Code.OK:
@@ -180,13 +180,15 @@ async def end_import(
     state = await controller.read_state()
     if exported and not state.current.num and state.running is None:
         raise Refused("the controllers are not the imported ones: run `shardkv ctrl rebuild`, then `shardkv up` again")
-    num = number_for(floor)
-    await _jump(controller, num, lambda current: replace(current, num=num), "imported from exports", wall_ms)
+    num = min_config_number(floor)
+    await _skip_to_config_number(
+        controller, num, lambda current: replace(current, num=num), "imported from exports", wall_ms
+    )
     for group in groups:  # that change may have created shards
-        await give_floor(group, floor)
+        await raise_version_floor(group, floor)
 
 
-async def _jump(
+async def _skip_to_config_number(
     controller: Controller, num: int, make: Callable[[ShardConfig], ShardConfig], text: str, wall_ms: Callable[[], int]
 ) -> None:
     """Make a repair that moves nothing (`shardkv.ctrler.repairs`), and put it in force. The cluster's controllers would

@@ -39,7 +39,7 @@ class Run:
     last: int = END
 
 
-def usual_folder() -> str:
+def default_temp_folder() -> str:
     """/var/tmp comes before /tmp, which is often in memory."""
     folders = (os.environ.get("SQLITE_TMPDIR", ""), os.environ.get("TMPDIR", ""), "/var/tmp", "/usr/tmp", "/tmp")
     return next((one for one in folders if os.access(one, os.W_OK | os.X_OK) and Path(one).is_dir()), ".")
@@ -51,10 +51,10 @@ class RunFile:
     def __init__(self, folder: Path | None = None) -> None:
         self.size = 0
         self._advice = "set TMPDIR" if folder is None else f"make room in {folder}"
-        self._file = SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(folder or usual_folder()))  # noqa: SIM115
+        self._file = SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(folder or default_temp_folder()))  # noqa: SIM115
         self._free: deque[tuple[int, int]] = deque(maxlen=MAX_FREE_EXTENTS)
 
-    def _failed(self, error: OSError) -> CannotOpen:
+    def _temp_file_error(self, error: OSError) -> CannotOpen:
         return CannotOpen(f"the keys cannot be sorted in a temporary file ({error.strerror or error}): {self._advice}")
 
     def append(self, run: Run, entries: bytes, rows: int, last: tuple[bytes, bytes]) -> None:
@@ -64,7 +64,7 @@ class RunFile:
         file, rest = self._file, memoryview(entries)
         try:
             while rest:
-                offset, size = self._extent(len(rest))
+                offset, size = self._allocate_extent(len(rest))
                 if run.last == END:
                     run.first = offset
                 else:
@@ -76,9 +76,9 @@ class RunFile:
                 run.last, rest = offset, rest[size:]
             file.flush()
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._temp_file_error(error) from error
 
-    def _extent(self, wanted: int) -> tuple[int, int]:
+    def _allocate_extent(self, wanted: int) -> tuple[int, int]:
         """The offset and size of an extent for at most so many bytes."""
         if not self._free:
             offset, self.size = self.size, self.size + _HEADER.size + wanted
@@ -98,7 +98,7 @@ class RunFile:
                 following, size, rows, last_at, length = _HEADER.unpack(self._file.read(_HEADER.size))
                 parts.append(self._file.read(size))
             except OSError as error:
-                raise self._failed(error) from error
+                raise self._temp_file_error(error) from error
             if take:
                 self._free.append((offset, size))
             offset = following

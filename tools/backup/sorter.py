@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.config import shard_of
-from shardkv.machine.pages import ROW, Page, Rows, page_of
+from shardkv.machine.pages import ROW, Page, Rows, fill_page
 from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.runs import END, Run, RunFile
@@ -33,7 +33,7 @@ ENTRY_BYTES = 16
 """What an entry counts for a page, beside its own bytes."""
 
 
-class _Mark(NamedTuple):
+class _PageBoundary(NamedTuple):
     """A place between two stored pages: the last position before it, and the offset of the page that follows."""
 
     after: bytes
@@ -41,17 +41,17 @@ class _Mark(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Shard:
+class _ShardRuns:
     rows: int = 0
     size: int = 0
     hash: int = 0
     last: bytes = b""
     runs: dict[int, Run] = field(default_factory=dict)
-    marks: tuple[_Mark, ...] = ()
+    marks: tuple[_PageBoundary, ...] = ()
     """Where the last read began and ended. The next one most often goes on there, or repeats it."""
 
 
-def _encoded(rows: Rows) -> bytes:
+def _encode_rows(rows: Rows) -> bytes:
     return encode_entries([(ROW + key, row) for key, row in zip(*rows, strict=True)])
 
 
@@ -61,7 +61,7 @@ class Sorter:
 
     def __init__(self, shards: int, only: Collection[int] | None = None, folder: Path | None = None) -> None:
         self.shards = shards
-        self._kept = {shard: _Shard() for shard in (range(shards) if only is None else only)}
+        self._kept = {shard: _ShardRuns() for shard in (range(shards) if only is None else only)}
         self._file = RunFile(folder)
 
     def split(self, page: HashedPage, old: int, old_shards: int) -> Iterator[tuple[int, HashedPage]]:
@@ -92,17 +92,17 @@ class Sorter:
         self.count(shard, page)
         entries, rows, hashes = page
         stored = self._kept[shard].runs.setdefault(run, Run())
-        self._file.append(stored, entries or _encoded(rows), len(hashes), (ROW + rows.keys[-1], rows.payloads[-1]))
+        self._file.append(stored, entries or _encode_rows(rows), len(hashes), (ROW + rows.keys[-1], rows.payloads[-1]))
 
     def merge(self) -> None:
         """Make one run of each shard's runs."""
         for kept in self._kept.values():
             runs = list(kept.runs.values())
             while len(runs) > 1:
-                runs = [*runs[RUNS_AT_ONCE:], self._merged(runs[:RUNS_AT_ONCE])]
+                runs = [*runs[RUNS_AT_ONCE:], self._merge_runs(runs[:RUNS_AT_ONCE])]
             kept.runs = dict(enumerate(runs))
 
-    def _merged(self, runs: list[Run]) -> Run:
+    def _merge_runs(self, runs: list[Run]) -> Run:
         new, size = Run(), 0
         entries: list[tuple[bytes, bytes]] = []
 
@@ -110,7 +110,7 @@ class Sorter:
             self._file.append(new, encode_entries(entries), len(entries), entries[-1])
             entries.clear()
 
-        for entry in heapq.merge(*(chain.from_iterable(self._taken(run)) for run in runs)):
+        for entry in heapq.merge(*(chain.from_iterable(self._consume_run(run)) for run in runs)):
             added = len(entry[0]) + len(entry[1]) + ENTRY_BYTES
             if entries and (size + added > MAX_PAGE_BYTES or len(entries) == MAX_COPY_ROWS):
                 store()
@@ -120,7 +120,7 @@ class Sorter:
         store()
         return new
 
-    def _taken(self, run: Run) -> Iterator[Iterator[tuple[bytes, bytes]]]:
+    def _consume_run(self, run: Run) -> Iterator[Iterator[tuple[bytes, bytes]]]:
         """The entries of each page of a run. The page is removed, so that the merged ones can use its space."""
         for page, _, _ in self._file.pages(run.first, take=True):
             yield zip(*split_entries(page.entries), strict=True)
@@ -134,14 +134,14 @@ class Sorter:
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
         """See `OldShards`. If possible it ends where a stored page ends: then the next one can be sent as it is."""
         kept = self._kept[shard]
-        start = _Mark(b"", kept.runs[0].first if kept.runs else END)
+        start = _PageBoundary(b"", kept.runs[0].first if kept.runs else END)
         begin = end = max(mark for mark in (start, *kept.marks) if mark.after <= after)
         stored: list[Page] = []
         size = rows = 0
         for page, its_rows, following in self._file.pages(begin.offset):
             if stored and (size + len(page.entries) > max_bytes or rows + its_rows > MAX_COPY_ROWS):
                 break
-            end = _Mark(page.last, following)
+            end = _PageBoundary(page.last, following)
             if page.last <= after:
                 begin = end
             else:
@@ -150,14 +150,16 @@ class Sorter:
         kept.marks = (begin, end)
         if len(stored) == 1 and begin.after == after and size <= max_bytes and rows <= MAX_COPY_ROWS:
             return stored[0]
-        return page_of(chain.from_iterable(_following(page.entries, after) for page in stored), max_bytes, len(ROW))
+        return fill_page(
+            chain.from_iterable(_entries_after(page.entries, after) for page in stored), max_bytes, len(ROW)
+        )
 
     def close(self) -> None:
         """Remove the temporary file."""
         self._file.close()
 
 
-def _following(entries: bytes, after: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _entries_after(entries: bytes, after: bytes) -> Iterator[tuple[bytes, bytes]]:
     positions, payloads = split_entries(entries)
     begin = bisect_right(positions, after)
     return zip(positions[begin:], payloads[begin:], strict=True)

@@ -7,8 +7,8 @@ The keys come from a peer's state (`StoredShards`), from a backup (`shardkv.tool
 (`NoKeys`). They keep their values, versions and expiry. Sessions are left behind.
 
 **The rule**: the floor must be above every version that the shard has ever given out, also after the copy was made
-(`shardkv.wire.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with the same
-keys. With other keys the target refuses the copy, and the `Mover` begins it again.
+(`shardkv.wire.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with
+the same keys. With other keys the target refuses the copy, and the `Mover` begins it again.
 """
 
 from __future__ import annotations

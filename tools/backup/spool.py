@@ -34,14 +34,14 @@ class Spool(Sorter):
         try:
             for head, page in reader.pages():
                 for shard, part in self.split(page, head.shard, reader.header.shards):
-                    self.add(shard, head.shard, self._on_wall(shard, head, part))
+                    self.add(shard, head.shard, self._with_wall_clock_expiry(shard, head, part))
             self.merge()
         except BaseException:  # tidy: it is raised again
             self.close()
             raise
         self.totals = reader.totals
 
-    def _on_wall(self, shard: int, head: ShardHead, page: HashedPage) -> HashedPage:
+    def _with_wall_clock_expiry(self, shard: int, head: ShardHead, page: HashedPage) -> HashedPage:
         _, rows, hashes = page
         if not (expiring := rows.expiring()):
             return page
@@ -49,8 +49,8 @@ class Spool(Sorter):
         now_ms = max(head.wall_ms, self._wall_ms())
         for key, row in expiring:
             version, value, expires_ms = decode_row(b"", key, row)
-            self.expired += head.on_wall(expires_ms) <= now_ms
-            place, row = bisect_left(rows.keys, key), encode_row(version, value, head.on_wall(expires_ms))
+            self.expired += head.to_wall_clock(expires_ms) <= now_ms
+            place, row = bisect_left(rows.keys, key), encode_row(version, value, head.to_wall_clock(expires_ms))
             rows.payloads[place], hashes[place] = row, row_hash(key, row)
         return HashedPage(b"", rows, hashes)
 

@@ -24,7 +24,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.window import Window
 from shardkv.shell import command
 from shardkv.store.engine import StoreError
-from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, quiet
+from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, no_progress
 from shardkv.wire.codes import Code, is_unknown_method
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.methods import TICKET_BYTES
@@ -48,7 +48,7 @@ AHEAD_GROUPS = 64
 """How many groups are read at a time."""
 
 
-class _View(NamedTuple):
+class _ShardView(NamedTuple):
     """A shard as one peer shows it. `name` is the ticket and the log index."""
 
     head: ShardHead
@@ -70,7 +70,7 @@ class ClusterBackup:
         *,
         deadline_s: float = DEADLINE_S,
         page_bytes: int = MAX_PAGE_BYTES,
-        progress: Progress = quiet,
+        progress: Progress = no_progress,
     ) -> None:
         self._router = router
         self._wall_ms = wall_ms
@@ -103,7 +103,7 @@ class ClusterBackup:
             self._furthest = 0
             with trio.move_on_at(self._rest.end() + self._deadline_s) as self._patience:
                 await finder.start()
-                while not await self._shard(finder, writer):
+                while not await self._write_shard(finder, writer):
                     await trio.sleep(AGAIN_S)
             if self._patience.cancelled_caught:
                 why = self._why or finder.timeout(self._deadline_s)
@@ -111,10 +111,10 @@ class ClusterBackup:
                 way = f"; `{command('', without=gid)}` saves the other groups" if gid else ""
                 raise Unavailable(f"there is no backup, because shard {shard} cannot be read: {why}{way}")
             self._why = ""
-        self._catch_up(writer)
+        self._write_pending(writer)
         return writer.end()
 
-    def _catch_up(self, writer: CheckingWriter) -> None:
+    def _write_pending(self, writer: CheckingWriter) -> None:
         parts, self._unwritten = self._unwritten, []
         for part in parts:
             if isinstance(part, ShardHead):
@@ -122,10 +122,10 @@ class ClusterBackup:
             else:
                 writer.page(part)
 
-    async def _catch_up_soon(self, writer: CheckingWriter) -> None:
+    async def _write_pending_soon(self, writer: CheckingWriter) -> None:
         for _ in range(SEND_TURNS):
             await trio.lowlevel.checkpoint()
-        self._catch_up(writer)
+        self._write_pending(writer)
 
     async def _read_ahead(self, header: Header) -> None:
         """A shard that fails here is read again in its turn, which reports the error."""
@@ -142,7 +142,7 @@ class ClusterBackup:
                 for shard in shards:
                     await self._rest.wait()
                     with trio.move_on_after(AHEAD_S), suppress(Refused, CodecError):
-                        await self._small_shard(shard, AHEAD_BYTES // header.shards)
+                        await self._prefetch_small_shard(shard, AHEAD_BYTES // header.shards)
                     if shard not in self._ahead:
                         return
 
@@ -152,21 +152,21 @@ class ClusterBackup:
         self._why = ""
         self._progress("reading", sum(len(entries) for _, entries in self._ahead.values()))
 
-    async def _small_shard(self, shard: int, max_bytes: int) -> None:
+    async def _prefetch_small_shard(self, shard: int, max_bytes: int) -> None:
         finder = GroupFinder(self._router, shard)
         await finder.start()
-        if (view := await self._open(finder)) is None:
+        if (view := await self._open_view(finder)) is None:
             return
         if view.head.size <= min(max_bytes, self._window.size_bytes):
             began = trio.current_time()
-            page = await self._page(view.peer, view.name, b"")
+            page = await self._fetch_page(view.peer, view.name, b"")
             if page is not None and page.busy:
                 self._rest.after(len(page.entries), began)
             if page is not None and not page.more:
                 self._ahead[shard] = view.head, page.entries
         await view.close()
 
-    async def _open(self, finder: GroupFinder) -> _View | None:
+    async def _open_view(self, finder: GroupFinder) -> _ShardView | None:
         """None if the leader has no space for a view."""
         ticket = self._router.rng.randbytes(TICKET_BYTES)
         reply = await finder.read(Method.BACKUP_OPEN, [finder.shard, ticket], urgent=True)
@@ -179,11 +179,11 @@ class ClusterBackup:
         head = checked_head([finder.shard, *record, self._wall_ms()])
         group = await finder.group()
         peer = GroupCaller(group.rpc, group.gid, [group.likely_leader], rng=self._router.rng)
-        return _View(head, peer, [ticket, index])
+        return _ShardView(head, peer, [ticket, index])
 
-    async def _shard(self, finder: GroupFinder, writer: CheckingWriter) -> bool:
+    async def _write_shard(self, finder: GroupFinder, writer: CheckingWriter) -> bool:
         """Write a shard from one view. False if it must begin again."""
-        if (view := await self._open(finder)) is None:
+        if (view := await self._open_view(finder)) is None:
             return False
         self._unwritten.append(view.head)
         page, size = ShardPage(b"", b"", more=True), 0
@@ -192,8 +192,8 @@ class ClusterBackup:
             error, began = None, trio.current_time()
             try:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._catch_up_soon, writer)
-                    found = await self._page(view.peer, view.name, page.last)
+                    nursery.start_soon(self._write_pending_soon, writer)
+                    found = await self._fetch_page(view.peer, view.name, page.last)
             except* (Refused, CodecError, StoreError, OSError) as errors:
                 error = leaves(errors)[0]
             if error is not None:
@@ -211,7 +211,7 @@ class ClusterBackup:
         await view.close()
         return True
 
-    async def _page(self, peer: GroupCaller, view: list[Any], after: bytes) -> ShardPage | None:
+    async def _fetch_page(self, peer: GroupCaller, view: list[Any], after: bytes) -> ShardPage | None:
         """None if the peer or its view is gone."""
         attempt_s, until = ATTEMPT_S, trio.current_time() + PAGE_S
         while True:
@@ -230,7 +230,7 @@ class ClusterBackup:
             return None
         self._why = ""
         page = shard_page_of(after, Reply(Code.OK, (None, *reply.fields), reply.tick))
-        self._window.took(len(page.entries), trio.current_time() - began)
+        self._window.record_round_trip(len(page.entries), trio.current_time() - began)
         return page
 
 

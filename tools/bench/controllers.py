@@ -36,7 +36,7 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.bench.report import Report, Reporting, Tell, figure, over_rounds, quantile
+from shardkv.tools.bench.report import Report, ReportBuilder, Tell, format_median, quantile, summarize_rounds
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
@@ -44,7 +44,7 @@ from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.common.cuts import between
 from shardkv.tools.common.page import Bars, Chart, Grid
-from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, spread
+from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, spread_puts
 from shardkv.tools.proxy import UNRELIABLE, behind_proxy
 
 STORES = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))
@@ -119,7 +119,7 @@ FULL = Plan(cases(), rounds=5, watch_s=5.0, unreliable_rounds=3, unreliable_watc
 """Quick: one server against three. Standard: all on the reliable network, the most telling of the unreliable one."""
 
 
-def chosen(plan: Plan, networks: Sequence[str], down: Sequence[str], rounds: int | None = None) -> Plan:
+def filter_plan(plan: Plan, networks: Sequence[str], down: Sequence[str], rounds: int | None = None) -> Plan:
     """Only the plan's cases on these networks and with these faults; without names all of them. In so many rounds, if that
     is said."""
     wanted = [c for c in plan.cases if c.network in (networks or NETWORKS) and c.down in (down or DOWN)]
@@ -131,7 +131,7 @@ def chosen(plan: Plan, networks: Sequence[str], down: Sequence[str], rounds: int
 
 
 @dataclass
-class Watch:
+class LoadObservations:
     """What steady use saw. Times in seconds: latencies, and when a query was answered, from the fault's moment on."""
 
     queries: list[float] = field(default_factory=list)
@@ -139,13 +139,13 @@ class Watch:
     answered: list[float] = field(default_factory=list)
 
 
-def unavailable(begin: float, answered: Sequence[float], end: float, pause_s: float) -> float:
+def downtime_s(begin: float, answered: Sequence[float], end: float, pause_s: float) -> float:
     """For how long nobody answered between begin and end: the sum of the longer pauses."""
     moments = [begin, *(at for at in answered if begin <= at <= end), end]
     return sum(pause for before, after in pairwise(moments) if (pause := after - before) > pause_s)
 
 
-class Faults:
+class ControllerFaults:
     """Kills and starts controller peers. `lost_requests` are those that killed peers had sent and no longer can tell of."""
 
     def __init__(self, cluster: LocalCluster, rpc: RpcClient, down: str) -> None:
@@ -155,18 +155,18 @@ class Faults:
         self._down = down
         self._names = list(cluster.addresses(0))
 
-    async def strike(self, nursery: trio.Nursery) -> None:
+    async def inject(self, nursery: trio.Nursery) -> None:
         """The fault; what goes on of it does so in the nursery."""
         if self._down == "nobody":
             return
         if self._down == "rolling":
-            nursery.start_soon(self._roll)
+            nursery.start_soon(self._rolling_restart)
             return
         leader = await self._cluster.leader(0) if len(self._names) > 1 else self._names[0]
         victim = leader if self._down == "leader" else next(name for name in self._names if name != leader)
         await self._kill(victim)
         if len(self._names) == 1:
-            nursery.start_soon(self._back, victim)
+            nursery.start_soon(self._restart_later, victim)
 
     async def heal(self) -> None:
         """Start everybody who is dead, and wait for a leader."""
@@ -175,11 +175,11 @@ class Faults:
                 await self._cluster.start(name)
         await self._cluster.leader(0)
 
-    async def _back(self, name: str) -> None:
+    async def _restart_later(self, name: str) -> None:
         await trio.sleep(BACK_S)
         await self._cluster.start(name)
 
-    async def _roll(self) -> None:
+    async def _rolling_restart(self) -> None:
         """One after another, the leader of the beginning last: a cancel leaves at most one of them dead."""
         while True:
             for name in self._names:
@@ -194,24 +194,24 @@ class Faults:
         await self._cluster.kill(name)
 
 
-async def play(folder: Path, case: Case, watch_s: float) -> dict[str, float | None]:
+async def run_case(folder: Path, case: Case, watch_s: float) -> dict[str, float | None]:
     """One round of one case in a new directory: its figures. Raises `TROUBLES`."""
     layout = Layout(ctrl_peers=case.peers, groups=2, replicas=3, store=case.store, join=False)
     with trio.move_on_after(CELL_S):
-        async with _clients(folder, layout, case) as (at, rest):
-            faults = Faults(at.cluster, at.rpc, case.down)
-            figures = await _scenario(at, faults)
+        async with _cluster_with_clients(folder, layout, case) as (at, rest):
+            faults = ControllerFaults(at.cluster, at.rpc, case.down)
+            figures = await _run_scenario(at, faults)
             await faults.heal()
             if case.down == "rolling":
                 watch_s = max(watch_s, 2 * ROLL_S * case.peers)  # everybody dies once
-            watch, begin, end = await _steady(at, rest, faults, watch_s)
-            return {**figures, **watched(watch, begin, end, PAUSE_S[case.network])}
+            watch, begin, end = await _run_steady_load(at, rest, faults, watch_s)
+            return {**figures, **steady_load_figures(watch, begin, end, PAUSE_S[case.network])}
     raise DemoFailed(f"no end after {CELL_S:.0f} s")
 
 
-def watched(watch: Watch, begin: float, end: float, pause_s: float) -> dict[str, float | None]:
+def steady_load_figures(watch: LoadObservations, begin: float, end: float, pause_s: float) -> dict[str, float | None]:
     """The figures of steady use."""
-    found: dict[str, float | None] = {"unavailable_s": unavailable(begin, watch.answered, end, pause_s)}
+    found: dict[str, float | None] = {"unavailable_s": downtime_s(begin, watch.answered, end, pause_s)}
     for name, times in (("query", watch.queries), ("change", watch.changes)):
         found[f"{name}_count"] = float(len(times))
         for word, share in (("p50", 0.5), ("p99", 0.99)):
@@ -220,21 +220,23 @@ def watched(watch: Watch, begin: float, end: float, pause_s: float) -> dict[str,
 
 
 @asynccontextmanager
-async def _clients(folder: Path, layout: Layout, case: Case) -> AsyncIterator[tuple[DemoRun, ControllerClient]]:
+async def _cluster_with_clients(
+    folder: Path, layout: Layout, case: Case
+) -> AsyncIterator[tuple[DemoRun, ControllerClient]]:
     """The cluster of a case with its clients, and a second client of the controllers; every process is ended."""
     share_token()
     cluster = LocalCluster(folder)
     try:
         if case.network == "reliable":
             await cluster.up(layout)
-            async with _dialled(cluster, {}, case) as found:
+            async with _connect_clients(cluster, {}, case) as found:
                 yield found
             return
         async with behind_proxy(cluster, layout) as proxy:
             await cluster.up(layout)
             routes = await proxy.join("client")
             proxy.set_all(between(cluster.addresses(0), proxy.hosts), UNRELIABLE)
-            async with _dialled(cluster, routes, case) as found:
+            async with _connect_clients(cluster, routes, case) as found:
                 yield found
             await cluster.kill_all()
     finally:
@@ -243,7 +245,7 @@ async def _clients(folder: Path, layout: Layout, case: Case) -> AsyncIterator[tu
 
 
 @asynccontextmanager
-async def _dialled(
+async def _connect_clients(
     cluster: LocalCluster, routes: dict[str, str], case: Case
 ) -> AsyncIterator[tuple[DemoRun, ControllerClient]]:
     controllers = list(cluster.addresses(0).values())
@@ -258,23 +260,27 @@ async def _dialled(
         yield at, controller_client(others, controllers)
 
 
-async def _scenario(at: DemoRun, faults: Faults) -> dict[str, float | None]:
+async def _run_scenario(at: DemoRun, faults: ControllerFaults) -> dict[str, float | None]:
     """The scenario once."""
-    before = sum((await at.counted()).values()) - at.kv.requests_sent - at.ctl.requests_sent
+    before = sum((await at.request_counts()).values()) - at.kv.requests_sent - at.ctl.requests_sent
     began = time.monotonic()
     async with trio.open_nursery() as nursery:
-        await spread(at)
-        await faults.strike(nursery)
+        await spread_puts(at)
+        await faults.inject(nursery)
         await join_and_leave(at)
         seconds = time.monotonic() - began
         nursery.cancel_scope.cancel()
-    after = sum((await at.counted()).values()) + faults.lost_requests + at.kv.requests_sent + at.ctl.requests_sent
+    after = (
+        sum((await at.request_counts()).values()) + faults.lost_requests + at.kv.requests_sent + at.ctl.requests_sent
+    )
     return {"seconds": seconds, "rpcs": float(after - before), "ops": float(at.outcome.ops)}
 
 
-async def _steady(at: DemoRun, rest: ControllerClient, faults: Faults, watch_s: float) -> tuple[Watch, float, float]:
+async def _run_steady_load(
+    at: DemoRun, rest: ControllerClient, faults: ControllerFaults, watch_s: float
+) -> tuple[LoadObservations, float, float]:
     """Steady use under the fault; what was seen, and from when to when."""
-    watch = Watch()
+    watch = LoadObservations()
     await rest.join({1: list(at.cluster.addresses(1).values())}, deadline_s=CELL_S)
 
     async def queries() -> None:
@@ -301,7 +307,7 @@ async def _steady(at: DemoRun, rest: ControllerClient, faults: Faults, watch_s: 
         watch.queries.clear()
         watch.changes.clear()
         begin = time.monotonic()
-        await faults.strike(nursery)
+        await faults.inject(nursery)
         await trio.sleep(watch_s)
         end = time.monotonic()
         nursery.cancel_scope.cancel()
@@ -313,7 +319,7 @@ async def _steady(at: DemoRun, rest: ControllerClient, faults: Faults, watch_s: 
 
 async def run_controllers(folder: Path, plan: Plan, tell: Tell) -> Report:
     """Every case of the plan, in interleaved rounds, under `folder`. A case that fails is told in its result."""
-    reporting = Reporting("controllers", folder)
+    reporting = ReportBuilder("controllers", folder)
     found: dict[Case, list[dict[str, float | None]]] = {case: [] for case in plan.cases}
     errors: dict[Case, str] = {}
     for number in range(max(map(plan.rounds_of, plan.cases), default=0)):
@@ -324,7 +330,7 @@ async def run_controllers(folder: Path, plan: Plan, tell: Tell) -> Report:
             watch_s = plan.watch_s if case.network == "reliable" else plan.unreliable_watch_s
             place = folder / f"{number}-{'-'.join(map(str, (case.store, case.peers, case.down, case.network)))}"
             try:
-                figures = await play(place, case, watch_s)
+                figures = await run_case(place, case, watch_s)
             except* TROUBLES as group:
                 errors[case] = f"round {number + 1}: {leaves(group)[0]}"
                 tell(f"{case.name()}: {errors[case]}")
@@ -343,7 +349,7 @@ def _result(case: Case, rounds: list[dict[str, float | None]], error: str | None
         "down": case.down,
         "network": case.network,
         "case": case.exists,
-        "figures": over_rounds(rounds) if rounds else {},
+        "figures": summarize_rounds(rounds) if rounds else {},
         "error": error,
     }
 
@@ -360,7 +366,7 @@ _COLUMNS = (
 )
 
 
-def _store(result: dict[str, Any]) -> str:
+def _store_label(result: dict[str, Any]) -> str:
     return "kvsrv" if result["store"] == "kvsrv" else f"kvraft of {result['peers']}"
 
 
@@ -377,8 +383,8 @@ def controllers_grids(report: Report) -> Sequence[Grid]:
                 missing = "n/a"
             elif result["error"] and not result["figures"]:
                 missing = "failed"
-            cells = [missing or figure(result["figures"], name, form) for _, name, form in _COLUMNS]
-            grid.add(_store(result), result["down"], *cells)
+            cells = [missing or format_median(result["figures"], name, form) for _, name, form in _COLUMNS]
+            grid.add(_store_label(result), result["down"], *cells)
         grids.append(grid)
     return grids
 
@@ -395,7 +401,7 @@ def controllers_charts(report: Report) -> Sequence[Chart]:
 def _bars(report: Report, network: str, name: str, title: str) -> Bars:
     results = [result for result in report.results if result["network"] == network]
     down = tuple(dict.fromkeys(result["down"] for result in results))
-    found = {(_store(r), r["down"]): r["figures"].get(name, {}).get("median") for r in results}
-    stores = list(dict.fromkeys(_store(result) for result in results))
+    found = {(_store_label(r), r["down"]): r["figures"].get(name, {}).get("median") for r in results}
+    stores = list(dict.fromkeys(_store_label(result) for result in results))
     rows = tuple((store, tuple(found.get((store, one)) for one in down)) for store in stores)
     return Bars(title, "s", tuple("nobody down" if one == "nobody" else one for one in down), rows)

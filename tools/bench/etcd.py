@@ -5,8 +5,8 @@ spares it the forwarding. etcd-server is Debian's.
 
 The load comes over gRPC from `etcd_load.go`, with etcd's own Go client, built here from Debian's packages. Without them it
 comes from wrk through the HTTP/JSON gateway, which is etcd's slowest interface. Both load generators draw keys and operations
-as ours do (`workload.draws`), and print at their end, as the only line of that kind, how many requests took how long, as
-JSON.
+as ours do (`workload.draw_key_numbers`), and print at their end, as the only line of that kind, how many requests took
+how long, as JSON.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ import trio
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
 from shardkv.tools.bench.system import LOAD, Sample
-from shardkv.tools.bench.workload import OPERATIONS, Workload, draws, key_of, value_of
+from shardkv.tools.bench.workload import OPERATIONS, Workload, draw_key_numbers, key_of, value_of
 from shardkv.tools.cluster.processes import free_ports
 
 MARK = "shardkv-bench "
@@ -87,31 +87,31 @@ class LoadResult:
     broken: int
 
 
-def script(workload: Workload, rng: Random) -> str:
+def lua_script(workload: Workload, rng: Random) -> str:
     """The Lua script for a workload."""
-    picked = draws(workload.choice, workload.keys, rng)
-    keys = ",".join(f'"{text(key_of(number, workload.value_bytes))}"' for number in range(workload.keys))
+    picked = draw_key_numbers(workload.choice, workload.keys, rng)
+    keys = ",".join(f'"{to_base64(key_of(number, workload.value_bytes))}"' for number in range(workload.keys))
     return _SCRIPT.format(
         keys=keys,
         draws=",".join(str(number + 1) for number in picked),
         gets=",".join(str(int(rng.random() < workload.reads)) for _ in picked),
-        value=text(value_of(rng, workload.value_bytes)),
+        value=to_base64(value_of(rng, workload.value_bytes)),
         start=rng.randrange(len(picked)),
         mark=MARK,
     )
 
 
-def text(data: bytes) -> str:
+def to_base64(data: bytes) -> str:
     """Bytes as the gateway wants them."""
     return b64encode(data).decode()
 
 
 def go_workload(workload: Workload, rng: Random) -> str:
     """The standard input of `etcd_load.go` for a workload."""
-    picked = draws(workload.choice, workload.keys, rng)
+    picked = draw_key_numbers(workload.choice, workload.keys, rng)
     found = {
-        "keys": [text(key_of(number, workload.value_bytes)) for number in range(workload.keys)],
-        "value": text(value_of(rng, workload.value_bytes)),
+        "keys": [to_base64(key_of(number, workload.value_bytes)) for number in range(workload.keys)],
+        "value": to_base64(value_of(rng, workload.value_bytes)),
         "draws": picked,
         "gets": [rng.random() < workload.reads for _ in picked],
         "start": rng.randrange(len(picked)),
@@ -143,12 +143,14 @@ def histogram(rows: Sequence[Sequence[int]]) -> Histogram:
     return found
 
 
-def puts_of(keys: Sequence[bytes], value: bytes, most_bytes: int, most: int) -> list[str]:
+def put_transactions(keys: Sequence[bytes], value: bytes, most_bytes: int, most: int) -> list[str]:
     """Bodies of transactions that put all these keys, each with at most so many of them and so many bytes."""
     each = max(1, min(most, most_bytes // max(1, math.ceil(len(value) * 4 / 3))))
-    encoded = text(value)
+    encoded = to_base64(value)
     return [
-        json.dumps({"success": [{"requestPut": {"key": text(key), "value": encoded}} for key in keys[at : at + each]]})
+        json.dumps(
+            {"success": [{"requestPut": {"key": to_base64(key), "value": encoded}} for key in keys[at : at + each]]}
+        )
         for at in range(0, len(keys), each)
     ]
 
@@ -186,7 +188,7 @@ def need_programs() -> None:
         raise BenchError(f"there is no load generator for etcd: install Debian's {GO_PACKAGES}, or wrk")
 
 
-def build_load(folder: Path) -> Path | None:
+def build_load_generator(folder: Path) -> Path | None:
     """The load generator on etcd's own client; None if its packages are not installed. The first time it takes minutes.
     Raises `BenchError`."""
     if not has_go_client():
@@ -273,7 +275,7 @@ class EtcdSystem:
                 with suppress(BenchError):
                     return await trio.to_thread.run_sync(self._find_leader)
                 await trio.sleep(0.05)
-        raise BenchError(f"etcd has no leader after {READY_S:.0f} s: {last_words(self._folder)}")
+        raise BenchError(f"etcd has no leader after {READY_S:.0f} s: {last_log_line(self._folder)}")
 
     def _find_leader(self) -> Member:
         for member in self.members:
@@ -288,19 +290,19 @@ class EtcdSystem:
         leader = await self.leader()
         keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
         value = value_of(Random(1), workload.value_bytes)
-        for body in puts_of(keys, value, TXN_BYTES_MAX, TXN_PUTS_MAX):
+        for body in put_transactions(keys, value, TXN_BYTES_MAX, TXN_PUTS_MAX):
             await trio.to_thread.run_sync(leader.post, "/v3/kv/txn", body)
 
     async def measure(self, workload: Workload, warm_up_s: float, measure_s: float, seed: int) -> Sample:
         """See `System.measure`."""
         leader = await self.leader()
         file = self._folder / "workload"
-        text = (script if self._load is None else go_workload)(workload, Random(seed))
+        text = (lua_script if self._load is None else go_workload)(workload, Random(seed))
         file.write_text(text, encoding="utf-8")
-        await self._play(leader, file, workload.clients, warm_up_s)
-        before, syncs = self._used(), await trio.to_thread.run_sync(self._syncs)
-        result, load_cpu_s = await self._play(leader, file, workload.clients, measure_s)
-        cpu_s = cpu_between(before, self._used())
+        await self._run_load(leader, file, workload.clients, warm_up_s)
+        before, syncs = self._resource_usage(), await trio.to_thread.run_sync(self._syncs)
+        result, load_cpu_s = await self._run_load(leader, file, workload.clients, measure_s)
+        cpu_s = cpu_between(before, self._resource_usage())
         roles = {m.name: "leader" if m is leader else "follower" for m in self.members}
         return Sample(
             result.latencies,
@@ -315,10 +317,10 @@ class EtcdSystem:
     def _syncs(self) -> int:
         return sum(member.syncs() for member in self.members)
 
-    def _used(self) -> dict[str, Usage]:
+    def _resource_usage(self) -> dict[str, Usage]:
         return usages({member.name: member.process.pid for member in self.members})
 
-    async def _play(self, leader: Member, file: Path, clients: int, seconds: float) -> tuple[LoadResult, float]:
+    async def _run_load(self, leader: Member, file: Path, clients: int, seconds: float) -> tuple[LoadResult, float]:
         """Run the load generator for so long; what it measured, and its CPU seconds."""
         address = f"127.0.0.1:{leader.port}"
         if self._load is None:  # wrk takes whole seconds, at least one
@@ -366,7 +368,7 @@ def children_cpu_s() -> float:
     return used.ru_utime + used.ru_stime
 
 
-def last_words(folder: Path) -> str:
+def last_log_line(folder: Path) -> str:
     """The last line of a member's log that says anything."""
     for log in sorted(folder.glob("*.log")):
         lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines()
@@ -380,7 +382,7 @@ async def etcd_system(folder: Path) -> AsyncIterator[EtcdSystem]:
     """Three fresh members with a leader, and a load generator. Raises `BenchError`, also for programs that are not there."""
     need_programs()
     folder.mkdir(parents=True)
-    load = await trio.to_thread.run_sync(build_load, folder)
+    load = await trio.to_thread.run_sync(build_load_generator, folder)
     with etcd_members(folder, load) as system:
         await system.leader()
         yield system

@@ -4,7 +4,8 @@ Each is `python -m shardkv.tools.bench.generator`, with a `Job` as one line of J
 the Python client with one task for each client, as a service on Trio would.
 
 It writes lines of JSON: {"event": "ready"} when it knows where the servers are; then it waits for a line on standard input;
-{"event": "measuring"} after the warm-up; {"event": "done", ...} with the keys of `Measured`, or {"event": "error", "text"}.
+{"event": "measuring"} after the warm-up; {"event": "done", ...} with the keys of `GeneratorResult`,
+or {"event": "error", "text"}.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Histogram
-from shardkv.tools.bench.wire import LoadError, Routes, Times, WireLoad
-from shardkv.tools.bench.workload import Job, Workload, draws, key_of, value_of
+from shardkv.tools.bench.wire import LoadError, LoadTimings, Routes, WireLoad
+from shardkv.tools.bench.workload import Job, Workload, draw_key_numbers, key_of, value_of
 from shardkv.tools.cluster.processes import ProcessError, child_environment
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
-from shardkv.tools.common.workers import end_with
+from shardkv.tools.common.workers import exit_with_parent
 from shardkv.wire.codes import Code
 
 GRACE_S = 60.0
@@ -47,14 +48,14 @@ class BenchError(ProcessError):
     """A measurement could not be made. One line for the user."""
 
 
-class Generator:
+class GeneratorProcess:
     """One process of `shardkv.tools.bench.generator`."""
 
     def __init__(self, process: trio.Process) -> None:
         self._process = process
         self._buffer = b""
 
-    async def give(self, line: str) -> None:
+    async def send_line(self, line: str) -> None:
         """Write a line to it."""
         assert self._process.stdin is not None
         await self._process.stdin.send_all(line.encode() + b"\n")
@@ -74,7 +75,7 @@ class Generator:
         return said
 
 
-class Play:
+class CombinedResult:
     """What generators measured together."""
 
     def __init__(self) -> None:
@@ -93,18 +94,18 @@ class Play:
         self.repeated += said["repeated"]
 
 
-async def play_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[None]]) -> Play:
+async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[None]]) -> CombinedResult:
     """Run a generator per job at the same time. `on_measuring` is awaited when all have warmed up. Their processes are
     ended in every case. Raises `BenchError`."""
-    played = Play()
+    played = CombinedResult()
     failed: BenchError | None = None
     async with trio.open_nursery() as nursery:
-        generators: list[Generator] = []
+        generators: list[GeneratorProcess] = []
         for _ in jobs:
             process: trio.Process = await nursery.start(_run)
-            generators.append(Generator(process))
+            generators.append(GeneratorProcess(process))
         try:
-            await _conduct(list(zip(generators, jobs, strict=True)), on_measuring, played)
+            await _coordinate(list(zip(generators, jobs, strict=True)), on_measuring, played)
         except BenchError as error:  # raised behind the nursery, which would make a group of it
             failed = error
         nursery.cancel_scope.cancel()
@@ -113,19 +114,19 @@ async def play_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[No
     return played
 
 
-async def _conduct(
-    pairs: Sequence[tuple[Generator, Job]], on_measuring: Callable[[], Awaitable[None]], played: Play
+async def _coordinate(
+    pairs: Sequence[tuple[GeneratorProcess, Job]], on_measuring: Callable[[], Awaitable[None]], played: CombinedResult
 ) -> None:
     """Tell the generators their jobs, have them begin together, and take in what they say."""
     longest = max(job.warm_up_s + job.measure_s for _, job in pairs)
     measures = pairs[0][1].fill is None
     for generator, job in pairs:
-        await generator.give(json.dumps(job.to_json()))
+        await generator.send_line(json.dumps(job.to_json()))
     with trio.move_on_after(longest + GRACE_S) as scope:
         for generator, _ in pairs:
             await generator.wait("ready")
         for generator, _ in pairs:
-            await generator.give("go")
+            await generator.send_line("go")
         if measures:
             for generator, _ in pairs:
                 await generator.wait("measuring")
@@ -157,10 +158,10 @@ async def client_load(
     warm_up_s: float,
     measure_s: float,
     on_measuring: Callable[[], None],
-) -> Times:
+) -> LoadTimings:
     """Warm up, measure, and return the times. Raises `KvError` for what a client could not do."""
-    times = Times()
-    picked = draws(workload.choice, workload.keys, rng)
+    times = LoadTimings()
+    picked = draw_key_numbers(workload.choice, workload.keys, rng)
     is_get = [rng.random() < workload.reads for _ in picked]
     keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
     value = value_of(rng, workload.value_bytes)
@@ -198,8 +199,8 @@ FIND_S = 15.0
 
 
 @dataclass
-class Measured:
-    """What a generator measured: `gets` and `puts` are counts by bucket of a `figures.Histogram`; `cpu_s` is its own CPU
+class GeneratorResult:
+    """What a generator measured: `gets` and `puts` are counts by bucket of a `report.Histogram`; `cpu_s` is its own CPU
     time while it measured; `repeated` counts requests that were sent more than once."""
 
     gets: dict[int, int]
@@ -209,7 +210,7 @@ class Measured:
     repeated: int
 
 
-def tell(event: str, **fields: Any) -> None:
+def print_event(event: str, **fields: Any) -> None:
     """Write a line for whoever started us."""
     print(json.dumps({"event": event, **fields}), flush=True)
 
@@ -238,23 +239,23 @@ async def find_routes(controllers: tuple[str, ...]) -> Routes:
     raise LoadError(f"not every group has a leader after {FIND_S:.0f} s")
 
 
-def play(job: Job) -> Measured | None:
+def run_job(job: Job) -> GeneratorResult | None:
     """Do what the job says. Raises `LoadError`."""
     rng = Random(job.seed)
     cpu = 0.0
 
     def on_measuring() -> None:
         nonlocal cpu
-        tell("measuring")
+        print_event("measuring")
         cpu = time.process_time()
 
     routes = trio.run(find_routes, job.controllers)
-    tell("ready")
+    print_event("ready")
     sys.stdin.readline()
     # A collection in the middle would stop all sessions at once and be measured as the servers' latency.
     gc.collect()
     gc.freeze()
-    times: Times | None = None
+    times: LoadTimings | None = None
     if job.workload.driver == "client" and job.fill is None:
         times = trio.run(client_load, job.controllers, job.workload, rng, job.warm_up_s, job.measure_s, on_measuring)
     else:
@@ -270,20 +271,20 @@ def play(job: Job) -> Measured | None:
     if times is None:
         return None
     gets, puts = (Histogram.of(found).counts for found in (times.gets, times.puts))
-    return Measured(gets, puts, times.seconds, cpu, times.repeated)
+    return GeneratorResult(gets, puts, times.seconds, cpu, times.repeated)
 
 
 def main() -> int:
     """Run one job; return the exit code."""
-    end_with(os.getppid())
+    exit_with_parent(os.getppid())
     try:
-        measured = play(Job.read(json.loads(sys.stdin.readline())))
+        measured = run_job(Job.read(json.loads(sys.stdin.readline())))
     except (LoadError, KvError, NetworkError, BaseExceptionGroup) as error:
         if not isinstance(first := leaves(error)[0], LoadError | KvError | NetworkError):
             raise
-        tell("error", text=str(first))
+        print_event("error", text=str(first))
         return 1
-    tell("done", **(asdict(measured) if measured is not None else {}))
+    print_event("done", **(asdict(measured) if measured is not None else {}))
     return 0
 
 

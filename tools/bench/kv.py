@@ -23,9 +23,9 @@ from typing import Any
 
 import trio
 
-from shardkv.tools.bench.report import Report, Reporting, Tell, figure, median, over_rounds, spread_text
+from shardkv.tools.bench.report import Report, ReportBuilder, Tell, format_median, median, spread_text, summarize_rounds
 from shardkv.tools.bench.system import Sample, System, our_system
-from shardkv.tools.bench.workload import Plan, Point
+from shardkv.tools.bench.workload import LoadPoint, Plan
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.common.page import Bars, Chart, Grid
 
@@ -35,10 +35,10 @@ BUSY = 0.85
 
 
 @dataclass
-class Entry:
+class PointSamples:
     """One point on one system, and the rounds so far."""
 
-    point: Point
+    point: LoadPoint
     system: System
     samples: list[Sample] = field(default_factory=list)
 
@@ -53,7 +53,7 @@ class Entry:
             },
             "system": self.system.name,
             "interface": self.system.interface,
-            "figures": over_rounds([sample.figures() for sample in self.samples]),
+            "figures": summarize_rounds([sample.figures() for sample in self.samples]),
             "cpu_us": self._cpu_us(),
         }
 
@@ -73,26 +73,28 @@ async def run_kv(
     folder: Path, plan: Plan, tell: Tell, *, generators: int = 1, another: Another | None = None, seed: int = 1
 ) -> Report:
     """Measure all points of the plan under `folder`, which must be empty. Raises `BenchError`, `ClusterError`."""
-    reporting = Reporting("kv", folder)
+    reporting = ReportBuilder("kv", folder)
     reporting.probe()
-    async with _systems(folder, plan, generators, another) as (ours, other):
+    async with _start_systems(folder, plan, generators, another) as (ours, other):
         systems = [*ours.values(), *([other] if other is not None else [])]
-        entries = [Entry(point, ours[point.cluster]) for point in plan.points]
-        entries += [Entry(point, other) for point in plan.points if other is not None and _comparable(point, other)]
+        entries = [PointSamples(point, ours[point.cluster]) for point in plan.points]
+        entries += [
+            PointSamples(point, other) for point in plan.points if other is not None and _is_comparable(point, other)
+        ]
         entries.sort(key=lambda entry: plan.points.index(entry.point))
-        turns = Turns(systems)
+        turns = SystemSwitcher(systems)
         for system in systems:
-            await turns.give(system)
+            await turns.switch_to(system)
             tell(f"{system.name}: writing the keys")
             for workload in {
                 e.point.workload.value_bytes: e.point.workload for e in entries if e.system is system
             }.values():
                 await system.fill(workload)
         for number in range(plan.rounds):
-            turns.nobody()
+            turns.pause_all()
             await trio.to_thread.run_sync(reporting.probe)
             for entry in entries:
-                await turns.give(entry.system)
+                await turns.switch_to(entry.system)
                 sample = await entry.system.measure(
                     entry.point.workload, plan.warm_up_s, plan.measure_s, seed * 1000 + number
                 )
@@ -104,11 +106,11 @@ async def run_kv(
         ]
     reporting.report.results = _with_ratios(entries, other)
     reporting.probe()
-    reporting.report.warnings += doubts(reporting.report.results)
+    reporting.report.warnings += measurement_warnings(reporting.report.results)
     return reporting.end()
 
 
-def doubts(results: Sequence[dict[str, Any]]) -> list[str]:
+def measurement_warnings(results: Sequence[dict[str, Any]]) -> list[str]:
     """What was measured beside what should have been: load generators that had no time left, leaders that moved."""
     found = []
     for result in results:
@@ -123,14 +125,14 @@ def doubts(results: Sequence[dict[str, Any]]) -> list[str]:
     return found
 
 
-def _comparable(point: Point, other: System) -> bool:
+def _is_comparable(point: LoadPoint, other: System) -> bool:
     """Whether another system is put under the same load: it knows neither our groups and leases nor our clients."""
     workload = point.workload
     ours_only = point.cluster != (1, False) or workload.driver != "wire" or workload.connections != 1
     return not ours_only and workload.operation in other.operations
 
 
-def _with_ratios(entries: list[Entry], other: System | None) -> list[dict[str, Any]]:
+def _with_ratios(entries: list[PointSamples], other: System | None) -> list[dict[str, Any]]:
     results = [entry.result() for entry in entries]
     theirs = {
         entry.point.workload: result["figures"]["ops_per_s"]["median"]
@@ -143,34 +145,34 @@ def _with_ratios(entries: list[Entry], other: System | None) -> list[dict[str, A
     return results
 
 
-class Turns:
+class SystemSwitcher:
     """One system runs at a time: the others' processes are paused. Alone, a system is never paused."""
 
     def __init__(self, systems: list[System]) -> None:
         self._systems = systems
         self._running = list(systems)
 
-    def nobody(self) -> None:
+    def pause_all(self) -> None:
         """Pause them all."""
         if len(self._systems) > 1:
             for system in self._running:
                 system.pause()
             self._running = []
 
-    async def give(self, system: System) -> None:
+    async def switch_to(self, system: System) -> None:
         """Its turn: it serves on return."""
         if self._running != [system]:
-            self.nobody()
+            self.pause_all()
             if system not in self._running:
                 await system.resume()
                 self._running = [system]
 
 
 @asynccontextmanager
-async def _systems(
+async def _start_systems(
     folder: Path, plan: Plan, generators: int, another: Another | None
 ) -> AsyncIterator[tuple[dict[tuple[int, bool], System], System | None]]:
-    """Ours by kind (`Point.cluster`), and the other one; all of them run."""
+    """Ours by kind (`LoadPoint.cluster`), and the other one; all of them run."""
     async with AsyncExitStack() as stack:
         ours: dict[tuple[int, bool], System] = {}
         for groups, lease in sorted({point.cluster for point in plan.points}):
@@ -203,7 +205,7 @@ def kv_grids(report: Report) -> Sequence[Grid]:
     grid = Grid("Gets and puts", ["load", "system", titles[0], "+-%", *titles[1:], "ratio"], words=2)
     for result in report.results:
         figures = result["figures"]
-        cells = [figure(figures, name, form) for _, name, form in _FIGURES]
+        cells = [format_median(figures, name, form) for _, name, form in _FIGURES]
         ratio = f"{result['ratio']:.2f}" if "ratio" in result else ""
         system = f"{result['system']} ({result['interface']})"
         grid.add(result["point"], system, cells[0], spread_text(figures, "ops_per_s"), *cells[1:], ratio)
@@ -213,8 +215,8 @@ def kv_grids(report: Report) -> Sequence[Grid]:
 def kv_charts(report: Report) -> Sequence[Chart]:
     """Speed and median latency, a group of bars per point."""
     points = list(dict.fromkeys(result["point"] for result in report.results))
-    systems = tuple(dict.fromkeys(_kind(result) for result in report.results))
-    found = {(result["point"], _kind(result)): result["figures"] for result in report.results}
+    systems = tuple(dict.fromkeys(_system_label(result) for result in report.results))
+    found = {(result["point"], _system_label(result)): result["figures"] for result in report.results}
 
     def rows(name: str) -> tuple[tuple[str, tuple[float | None, ...]], ...]:
         return tuple(
@@ -228,6 +230,6 @@ def kv_charts(report: Report) -> Sequence[Chart]:
     ]
 
 
-def _kind(result: Mapping[str, Any]) -> str:
+def _system_label(result: Mapping[str, Any]) -> str:
     """Ours or the other one, whatever kind of cluster it is: a point's name says that."""
     return str(result["system"]).partition(" ")[0]

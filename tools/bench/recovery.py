@@ -42,13 +42,13 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import (
     Report,
-    Reporting,
+    ReportBuilder,
     Tell,
-    figure,
+    format_median,
     median,
-    over_rounds,
     quantile,
     spread_text,
+    summarize_rounds,
     usage,
     usages,
 )
@@ -120,7 +120,9 @@ def _memory_mb(system: OurSystem, names: Sequence[str]) -> float:
     return max((used.memory_bytes for used in found), default=0) / 1e6
 
 
-async def restarts(folder: Path, counts: Sequence[int], rounds: int, replicas: int, tell: Tell) -> list[dict[str, Any]]:
+async def measure_restarts(
+    folder: Path, counts: Sequence[int], rounds: int, replicas: int, tell: Tell
+) -> list[dict[str, Any]]:
     """Restart a group of so many peers with each number of keys, so often."""
     results = []
     layout = Layout(ctrl_peers=1, groups=1, replicas=replicas)
@@ -137,14 +139,14 @@ async def restarts(folder: Path, counts: Sequence[int], rounds: int, replicas: i
                 )
                 await trio.sleep(1.0)  # an election time-out, and the flush of what was replayed
             what = {"kind": "restart", "peers": replicas, "keys": count}
-            results.append({**what, "figures": over_rounds(found)})
+            results.append({**what, "figures": summarize_rounds(found)})
     return results
 
 
 # --- catching up -----------------------------------------------------------------------------------------------------
 
 
-async def catch_up(system: OurSystem, name: str) -> float:
+async def time_catch_up(system: OurSystem, name: str) -> float:
     """Start a follower, and wait until it has applied what its leader had committed at its start; the seconds from its
     `imported`. Raises `BenchError`."""
     cluster = system.cluster
@@ -163,7 +165,7 @@ async def catch_up(system: OurSystem, name: str) -> float:
     raise BenchError(f"{name} has not caught up after {CAUGHT_UP_S:.0f} s")
 
 
-async def catching_up(folder: Path, keys: int, rounds: int, tell: Tell) -> list[dict[str, Any]]:
+async def measure_catch_ups(folder: Path, keys: int, rounds: int, tell: Tell) -> list[dict[str, Any]]:
     """A follower that has nothing, one that is far behind, one that was away for a moment."""
     small = Workload("put", value_bytes=VALUE_BYTES)
     large = Workload("put", value_bytes=LARGE_BYTES)
@@ -183,13 +185,15 @@ async def catching_up(folder: Path, keys: int, rounds: int, tell: Tell) -> list[
                 await cluster.kill(victim)
                 for workload, count in missed:
                     await system.fill_keys(workload, 0, count)
-                seconds = await catch_up(system, victim)
+                seconds = await time_catch_up(system, victim)
                 status = await cluster.peer(victim)
                 assert status is not None, f"{victim} has caught up, and then does not answer"
                 by = "snapshot" if status["snapshots"] else "log"
                 found.append({"seconds": seconds, "mb_per_s": size / 1e6 / seconds})
                 tell(f"catch-up by {by}, {how}: {seconds:.2f} s")
-            results.append({"kind": "catch-up", "how": how, "by": by, "bytes": size, "figures": over_rounds(found)})
+            results.append(
+                {"kind": "catch-up", "how": how, "by": by, "bytes": size, "figures": summarize_rounds(found)}
+            )
     return results
 
 
@@ -200,7 +204,7 @@ TRIAL_S = 30.0
 WAYS = ("kill", "stop")
 
 
-class Puts:
+class PutLoop:
     """One client that puts without pause, and when its puts were answered."""
 
     def __init__(self, deadline_s: float = TRIAL_S) -> None:
@@ -228,11 +232,11 @@ class Puts:
         )
 
 
-async def trial(system: OurSystem, kv: shardkv.Client, way: str) -> float:
+async def failover_trial(system: OurSystem, kv: shardkv.Client, way: str) -> float:
     """One: the longest pause in seconds. Raises `BenchError`."""
     cluster = system.cluster
     leader = await cluster.leader(1)
-    puts = Puts()
+    puts = PutLoop()
     with trio.move_on_after(TRIAL_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(puts.run, kv)
@@ -249,13 +253,13 @@ async def trial(system: OurSystem, kv: shardkv.Client, way: str) -> float:
             nursery.cancel_scope.cancel()
         pause = puts.longest_pause(begin)
         await cluster.start(leader)
-        await _level(system)
+        await _wait_until_in_sync(system)
         await trio.sleep(RaftConfig().election_max_s)
         return pause
     raise BenchError(f"no end of a trial ({way} {leader}) after {TRIAL_S:.0f} s")
 
 
-async def _level(system: OurSystem) -> None:
+async def _wait_until_in_sync(system: OurSystem) -> None:
     """Wait until all peers of group 1 have applied the same."""
     cluster = system.cluster
     while True:
@@ -265,14 +269,14 @@ async def _level(system: OurSystem) -> None:
         await trio.sleep(0.02)
 
 
-async def failovers(folder: Path, trials: int, tell: Tell) -> list[dict[str, Any]]:
+async def measure_failovers(folder: Path, trials: int, tell: Tell) -> list[dict[str, Any]]:
     """So many trials of each way, in turn; the distribution of the pauses."""
     pauses: dict[str, list[float]] = {way: [] for way in WAYS}
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
         async with shardkv.connect(system.controllers) as kv:
             for number in range(trials):
                 for way in WAYS:
-                    pauses[way].append(await trial(system, kv, way))
+                    pauses[way].append(await failover_trial(system, kv, way))
                     tell(f"trial {number + 1} of {trials}, {way}: {1000 * pauses[way][-1]:.0f} ms")
     return [
         {
@@ -299,7 +303,7 @@ LOOK_S = 0.1
 
 
 @dataclass
-class Peak:
+class PeakMemory:
     """The most memory that any peer used, looked at now and then."""
 
     memory_bytes: int = 0
@@ -340,7 +344,7 @@ async def _put_all(system: OurSystem, keys: Sequence[bytes], value_bytes: int) -
                     raise BenchError(f"a shard could not be filled: {failed}")
 
 
-async def move(system: OurSystem, shard: int, gid: int) -> float:
+async def time_move(system: OurSystem, shard: int, gid: int) -> float:
     """Move a shard; the seconds until the configuration with it is in force and the old owner has let it go."""
     async with network(b"", find_token()) as rpc:
         began = time.monotonic()
@@ -348,7 +352,7 @@ async def move(system: OurSystem, shard: int, gid: int) -> float:
         return time.monotonic() - began
 
 
-async def moving(folder: Path, size: int, rounds: int, measure_s: float, tell: Tell) -> list[dict[str, Any]]:
+async def measure_moves(folder: Path, size: int, rounds: int, measure_s: float, tell: Tell) -> list[dict[str, Any]]:
     """Measure the moves of a shard of `size` bytes, and what the others feel."""
     layout = Layout(ctrl_peers=1, groups=2, replicas=3, shards=SHARDS)
     others = Workload("put", 64, 128)
@@ -367,8 +371,8 @@ async def moving(folder: Path, size: int, rounds: int, measure_s: float, tell: T
             turn[0] = 3 - turn[0]
             return turn[0]
 
-        found = [await _alone(system, shard, away, written) for _ in range(rounds)]
-        results.append({"kind": "move", "load": "none", "bytes": written, "figures": over_rounds(found)})
+        found = [await _move_while_idle(system, shard, away, written) for _ in range(rounds)]
+        results.append({"kind": "move", "load": "none", "bytes": written, "figures": summarize_rounds(found)})
         tell(f"moved alone: {found[-1]['mb_per_s']:.0f} MB/s")
         alone_s = median([one["seconds"] or 0.0 for one in found])
         best = await system.measure(others, WARM_UP_S, measure_s, 1)
@@ -377,12 +381,12 @@ async def moving(folder: Path, size: int, rounds: int, measure_s: float, tell: T
         for number in range(rounds):
             sample = await system.measure(half, WARM_UP_S, measure_s, 2 + number)
             calm.append({"share": sample.operations / sample.seconds / half.rate_per_s, **_latencies(sample.figures())})
-            found.append(await _beside(system, shard, away, written, half, alone_s))
+            found.append(await _move_under_load(system, shard, away, written, half, alone_s))
             share = 100 * (found[-1]["share"] or 0)
             tell(f"moved beside a load: {found[-1]['mb_per_s']:.0f} MB/s, the others keep {share:.0f} %")
         rate = {"rate_per_s": half.rate_per_s}
-        results.append({"kind": "move", "load": "half, no move", "bytes": 0, **rate, "figures": over_rounds(calm)})
-        results.append({"kind": "move", "load": "half", "bytes": written, **rate, "figures": over_rounds(found)})
+        results.append({"kind": "move", "load": "half, no move", "bytes": 0, **rate, "figures": summarize_rounds(calm)})
+        results.append({"kind": "move", "load": "half", "bytes": written, **rate, "figures": summarize_rounds(found)})
     return results
 
 
@@ -390,16 +394,18 @@ def _latencies(figures: dict[str, float | None]) -> dict[str, float | None]:
     return {name: figures[name] for name in ("p50_ms", "p99_ms", "p999_ms")}
 
 
-async def _alone(system: OurSystem, shard: int, away: Callable[[], int], size: int) -> dict[str, float | None]:
-    peak = Peak()
+async def _move_while_idle(
+    system: OurSystem, shard: int, away: Callable[[], int], size: int
+) -> dict[str, float | None]:
+    peak = PeakMemory()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peak.watch, system)
-        seconds = await move(system, shard, away())
+        seconds = await time_move(system, shard, away())
         nursery.cancel_scope.cancel()
     return {"seconds": seconds, "mb_per_s": size / 1e6 / seconds, "memory_mb": peak.memory_bytes / 1e6}
 
 
-async def _beside(
+async def _move_under_load(
     system: OurSystem, shard: int, away: Callable[[], int], size: int, load: Workload, alone_s: float
 ) -> dict[str, float | None]:
     """A move while the others are under a load that begins before it and is measured from the move's begin on, for as long as
@@ -410,7 +416,7 @@ async def _beside(
         nursery.start_soon(go)
 
     async def go() -> None:
-        moved.update(await _alone(system, shard, away, size))
+        moved.update(await _move_while_idle(system, shard, away, size))
 
     async with trio.open_nursery() as nursery:
         sample = await system.measure(load, WARM_UP_S, max(0.2, alone_s), time.time_ns(), on_begin=begin)
@@ -421,7 +427,7 @@ async def _beside(
     }
 
 
-async def pausing(folder: Path, sizes: Sequence[int], rounds: int, tell: Tell) -> list[dict[str, Any]]:
+async def measure_move_pauses(folder: Path, sizes: Sequence[int], rounds: int, tell: Tell) -> list[dict[str, Any]]:
     """Let the only shard of a cluster grow to each size, and measure the pause of a client while it moves."""
     results, written = [], 0
     async with our_system(folder, Layout(ctrl_peers=1, groups=2, replicas=3, shards=1), "shardkv x2") as system:
@@ -430,22 +436,22 @@ async def pausing(folder: Path, sizes: Sequence[int], rounds: int, tell: Tell) -
             await _put_all(system, [b"move-%08d" % number for number in range(written, count)], PAUSE_VALUE_BYTES)
             written, found = count, []
             for _ in range(rounds):
-                found.append({"pause_s": await _pause(system)})
+                found.append({"pause_s": await _pause_during_move(system)})
                 tell(f"a shard of {size / 1e6:.0f} MB moves: its client waits {found[-1]['pause_s']:.2f} s")
-            results.append({"kind": "pause", "bytes": size, "figures": over_rounds(found)})
+            results.append({"kind": "pause", "bytes": size, "figures": summarize_rounds(found)})
     return results
 
 
-async def _pause(system: OurSystem) -> float:
+async def _pause_during_move(system: OurSystem) -> float:
     """Move shard 0 to the other group; the longest pause of a client that puts into it."""
     async with network(b"", find_token()) as rpc:
         owner = (await controller_client(rpc, system.controllers).query()).shards[0]
-    puts = Puts(MOVE_S)
+    puts = PutLoop(MOVE_S)
     async with shardkv.connect(system.controllers) as kv, trio.open_nursery() as nursery:
         nursery.start_soon(puts.run, kv)
         await puts.next()
         begin = time.monotonic()
-        await move(system, 0, 3 - owner)
+        await time_move(system, 0, 3 - owner)
         await puts.next()
         nursery.cancel_scope.cancel()
     return puts.longest_pause(begin)
@@ -486,23 +492,23 @@ FULL = Plan(
 
 async def run_recovery(folder: Path, plan: Plan, tell: Tell) -> Report:
     """Do the plan's parts, one after another, each on a cluster of its own under `folder`."""
-    reporting = Reporting("recovery", folder)
+    reporting = ReportBuilder("recovery", folder)
     results = reporting.report.results
     reporting.probe()
     if "restart" in plan.parts:
         for replicas in plan.replicas:
             place = folder / f"restart-{replicas}"
-            results += await restarts(place, plan.keys, plan.rounds, replicas, tell)
+            results += await measure_restarts(place, plan.keys, plan.rounds, replicas, tell)
         reporting.probe()
     if "catch-up" in plan.parts:
-        results += await catching_up(folder / "catch-up", plan.absent_keys, plan.catch_up_rounds, tell)
+        results += await measure_catch_ups(folder / "catch-up", plan.absent_keys, plan.catch_up_rounds, tell)
         reporting.probe()
     if "move" in plan.parts:
-        results += await moving(folder / "move", plan.move_bytes, plan.move_rounds, plan.measure_s, tell)
-        results += await pausing(folder / "pause", plan.pause_bytes, plan.move_rounds, tell)
+        results += await measure_moves(folder / "move", plan.move_bytes, plan.move_rounds, plan.measure_s, tell)
+        results += await measure_move_pauses(folder / "pause", plan.pause_bytes, plan.move_rounds, tell)
         reporting.probe()
     if "fail-over" in plan.parts:
-        results += await failovers(folder / "fail-over", plan.trials, tell)
+        results += await measure_failovers(folder / "fail-over", plan.trials, tell)
     reporting.probe()
     return reporting.end()
 
@@ -523,26 +529,38 @@ def recovery_grids(report: Report) -> Sequence[Grid]:
         found = result["figures"]
         match result["kind"]:
             case "restart":
-                cells = [figure(found, "first_get_s"), spread_text(found, "first_get_s"), figure(found, "listening_s")]
-                restart.add(str(result["peers"]), f"{result['keys']:,}", *cells, figure(found, "memory_mb", ".0f"))
+                cells = [
+                    format_median(found, "first_get_s"),
+                    spread_text(found, "first_get_s"),
+                    format_median(found, "listening_s"),
+                ]
+                restart.add(
+                    str(result["peers"]), f"{result['keys']:,}", *cells, format_median(found, "memory_mb", ".0f")
+                )
             case "catch-up":
-                size, seconds = f"{result['bytes'] / 1e6:.1f}", figure(found, "seconds")
-                behind.add(result["how"], result["by"], size, seconds, figure(found, "mb_per_s", ".1f"))
+                size, seconds = f"{result['bytes'] / 1e6:.1f}", format_median(found, "seconds")
+                behind.add(result["how"], result["by"], size, seconds, format_median(found, "mb_per_s", ".1f"))
             case "move":
                 rate = f"{result['rate_per_s']:,.0f}" if "rate_per_s" in result else "-"
                 cells = [
-                    figure(found, "seconds"),
-                    figure(found, "mb_per_s", ".0f"),
+                    format_median(found, "seconds"),
+                    format_median(found, "mb_per_s", ".0f"),
                     rate,
-                    figure(found, "share", ".0%"),
+                    format_median(found, "share", ".0%"),
                 ]
-                cells += [figure(found, name) for name in ("p50_ms", "p99_ms", "p999_ms")]
-                move.add(result["load"], f"{result['bytes'] / 1e6:.0f}", *cells, figure(found, "memory_mb", ".0f"))
+                cells += [format_median(found, name) for name in ("p50_ms", "p99_ms", "p999_ms")]
+                move.add(
+                    result["load"], f"{result['bytes'] / 1e6:.0f}", *cells, format_median(found, "memory_mb", ".0f")
+                )
             case "pause":
-                pause.add(f"{result['bytes'] / 1e6:.0f}", figure(found, "pause_s"), spread_text(found, "pause_s"))
+                pause.add(
+                    f"{result['bytes'] / 1e6:.0f}", format_median(found, "pause_s"), spread_text(found, "pause_s")
+                )
             case "fail-over":
                 words = ("min_ms", "p50_ms", "p90_ms", "p99_ms", "max_ms")
-                failover.add(result["way"], str(result["trials"]), *(figure(found, word, ".0f") for word in words))
+                failover.add(
+                    result["way"], str(result["trials"]), *(format_median(found, word, ".0f") for word in words)
+                )
     return [grid for grid in (restart, behind, move, pause, failover) if grid.rows]
 
 

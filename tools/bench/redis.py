@@ -158,7 +158,7 @@ async def redis_system(folder: Path) -> AsyncIterator[RedisSystem]:
     with (folder / "redis.log").open("wb") as log:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     try:
-        await _ready(port, process)
+        await _wait_until_ready(port, process)
         yield RedisSystem(port, process)
     finally:
         process.kill()
@@ -166,7 +166,7 @@ async def redis_system(folder: Path) -> AsyncIterator[RedisSystem]:
             await trio.to_thread.run_sync(partial(process.wait, timeout=10))
 
 
-async def _ready(port: int, process: subprocess.Popen[bytes]) -> None:
+async def _wait_until_ready(port: int, process: subprocess.Popen[bytes]) -> None:
     with trio.move_on_after(READY_S):
         while process.poll() is None:
             try:

@@ -122,10 +122,10 @@ def usage(pid: int) -> Usage | None:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
         return None
-    return parsed(stat, status)
+    return parse_usage(stat, status)
 
 
-def parsed(stat: str, status: str) -> Usage:
+def parse_usage(stat: str, status: str) -> Usage:
     """From the texts of /proc/<pid>/stat, whose second field may hold anything, and of its status."""
     fields = stat.rpartition(")")[2].split()
     ticks = int(fields[11]) + int(fields[12])
@@ -141,10 +141,10 @@ def usages(pids: Mapping[str, int]) -> dict[str, Usage]:
 
 def cpu_between(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> dict[str, float]:
     """CPU seconds by name between two looks, of those who are in both."""
-    return {name: after[name].cpu_s - before[name].cpu_s for name in _both(before, after)}
+    return {name: after[name].cpu_s - before[name].cpu_s for name in _common_names(before, after)}
 
 
-def _both(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> Iterable[str]:
+def _common_names(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> Iterable[str]:
     return (name for name in before if name in after)
 
 
@@ -205,7 +205,7 @@ def _timed_commits(folder: Path) -> list[float]:
         engine.close()
 
 
-def facts(folder: Path) -> dict[str, object]:
+def machine_facts(folder: Path) -> dict[str, object]:
     """The machine: processor, cores, memory, kernel, file system under `folder`, versions, what else runs."""
     load, _, _ = os.getloadavg()
     return {
@@ -220,7 +220,7 @@ def facts(folder: Path) -> dict[str, object]:
     }
 
 
-def warnings(facts: dict[str, object]) -> list[str]:
+def machine_warnings(facts: dict[str, object]) -> list[str]:
     """What makes figures of such a machine worth little."""
     found = []
     if facts["file_system"] in MEMORY_FILES:
@@ -274,17 +274,17 @@ class Report:
 
     def as_json(self) -> dict[str, Any]:
         """With numbers that are not longer than they are exact."""
-        rounded: dict[str, Any] = tidy(asdict(self))
+        rounded: dict[str, Any] = round_for_json(asdict(self))
         return rounded
 
-    def probed(self) -> DiskProbe:
+    def probe_medians(self) -> DiskProbe:
         """The medians of all probes."""
         names = ("fdatasync_p50_ms", "fdatasync_p99_ms", "commit_p50_ms", "commit_p99_ms")
         return DiskProbe(*(median([probe[name] for probe in self.probes]) for name in names))
 
     def probe_text(self) -> str:
         """The probes in a line, with the range of what varies by the hour."""
-        found = self.probed()
+        found = self.probe_medians()
         commits = [probe["commit_p50_ms"] for probe in self.probes]
         return (
             f"disk: fdatasync p50 {found.fdatasync_p50_ms:.2f} ms, p99 {found.fdatasync_p99_ms:.2f}; synced commit p50 "
@@ -300,12 +300,12 @@ class Report:
         )
 
 
-class Reporting:
+class ReportBuilder:
     """A report in the making: its clock runs, and every `probe` is one more look at the disk under `folder`."""
 
     def __init__(self, command: str, folder: Path) -> None:
-        found = facts(folder)
-        self.report = Report(command, version_text(), found, warnings(found))
+        found = machine_facts(folder)
+        self.report = Report(command, version_text(), found, machine_warnings(found))
         self._folder = folder
         self._began = time.monotonic()
 
@@ -319,7 +319,7 @@ class Reporting:
         return self.report
 
 
-def over_rounds(rounds: Sequence[Mapping[str, float | None]]) -> dict[str, dict[str, Any]]:
+def summarize_rounds(rounds: Sequence[Mapping[str, float | None]]) -> dict[str, dict[str, Any]]:
     """Per figure its median, its spread (greatest less least, as a share of the median) and the rounds' values. A figure
     that a round has not is left out."""
     found: dict[str, dict[str, Any]] = {}
@@ -330,20 +330,20 @@ def over_rounds(rounds: Sequence[Mapping[str, float | None]]) -> dict[str, dict[
     return found
 
 
-def tidy(value: Any) -> Any:
+def round_for_json(value: Any) -> Any:
     """Floats to five significant digits; not-a-number as None, for JSON has none."""
     match value:
         case float():
             return None if value != value else float(f"{value:.5g}")
         case Mapping():
-            return {key: tidy(inner) for key, inner in value.items()}
+            return {key: round_for_json(inner) for key, inner in value.items()}
         case list() | tuple():
-            return [tidy(inner) for inner in value]
+            return [round_for_json(inner) for inner in value]
     return value
 
 
-def figure(figures: Mapping[str, Mapping[str, Any]], name: str, form: str = ".2f", scale: float = 1.0) -> str:
-    """The median of a figure of `over_rounds` as text; "-" if there is none."""
+def format_median(figures: Mapping[str, Mapping[str, Any]], name: str, form: str = ".2f", scale: float = 1.0) -> str:
+    """The median of a figure of `summarize_rounds` as text; "-" if there is none."""
     value = figures.get(name, {}).get("median")
     return "-" if value is None or math.isnan(value) else format(scale * value, form)
 

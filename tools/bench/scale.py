@@ -23,9 +23,17 @@ import trio
 
 from shardkv.tools.bench.kv import run_kv
 from shardkv.tools.bench.recovery import restart_group
-from shardkv.tools.bench.report import Report, Reporting, Tell, cpu_between, figure, over_rounds, spread_text
+from shardkv.tools.bench.report import (
+    Report,
+    ReportBuilder,
+    Tell,
+    cpu_between,
+    format_median,
+    spread_text,
+    summarize_rounds,
+)
 from shardkv.tools.bench.system import BARRIERS, OurSystem, our_system
-from shardkv.tools.bench.workload import BASE, Point, Workload
+from shardkv.tools.bench.workload import BASE, LoadPoint, Workload
 from shardkv.tools.bench.workload import Plan as KvPlan
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.common.page import Bars, Chart, Grid, Lines
@@ -69,30 +77,30 @@ FULL = Plan(
 
 async def run_scale(folder: Path, plan: Plan, tell: Tell) -> Report:
     """Do the plan's parts, one after another, under `folder`."""
-    reporting = Reporting("scale", folder)
+    reporting = ReportBuilder("scale", folder)
     results = reporting.report.results
     reporting.probe()
     if "groups" in plan.parts:
-        results += await _groups(folder / "groups", plan, tell)
+        results += await _measure_groups(folder / "groups", plan, tell)
         reporting.probe()
     if "idle" in plan.parts:
         for groups in plan.idle_groups:
-            results.append(await _idle(folder / f"idle-{groups}", groups, plan, tell))
+            results.append(await _measure_idle(folder / f"idle-{groups}", groups, plan, tell))
         reporting.probe()
     if "growth" in plan.parts:
-        results += await _growth(folder / "keys", "keys", plan, plan.keys, tell)
-        results += await _growth(folder / "overwrites", "overwrites", plan, plan.overwrites, tell)
+        results += await _measure_growth(folder / "keys", "keys", plan, plan.keys, tell)
+        results += await _measure_growth(folder / "overwrites", "overwrites", plan, plan.overwrites, tell)
     reporting.probe()
     return reporting.end()
 
 
-async def _groups(folder: Path, plan: Plan, tell: Tell) -> list[dict[str, Any]]:
+async def _measure_groups(folder: Path, plan: Plan, tell: Tell) -> list[dict[str, Any]]:
     """Speed by the number of groups, each with the same number of clients. One cluster at a time: idle peers of another
     would cost some of it."""
     found = []
     for groups in plan.groups:
         clients = groups * BASE.clients
-        points = tuple(Point(replace(BASE, operation=one, clients=clients), groups) for one in ("put", "get"))
+        points = tuple(LoadPoint(replace(BASE, operation=one, clients=clients), groups) for one in ("put", "get"))
         place = folder / str(groups)
         place.mkdir(parents=True)
         report = await run_kv(place, KvPlan(points, plan.rounds, plan.warm_up_s, plan.measure_s), tell)
@@ -103,17 +111,17 @@ async def _groups(folder: Path, plan: Plan, tell: Tell) -> list[dict[str, Any]]:
     return found
 
 
-async def _idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> dict[str, Any]:
+async def _measure_idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> dict[str, Any]:
     """What groups cost that nobody uses."""
     rounds: list[dict[str, float | None]] = []
     async with our_system(folder, Layout(ctrl_peers=1, groups=groups, replicas=3), "shardkv") as system:
         await trio.sleep(plan.settle_s)
         peers = [name for name in system.cluster.addresses() if name not in system.cluster.addresses(0)]
         for _ in range(plan.idle_rounds):
-            before = await system.look()
+            before = await system.snapshot_usage()
             began = trio.current_time()
             await trio.sleep(plan.idle_s)
-            after = await system.look()
+            after = await system.snapshot_usage()
             seconds = trio.current_time() - began
             cpu = cpu_between(before.used, after.used)
             messages, commits = (
@@ -129,31 +137,31 @@ async def _idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> dict[str, 
                 }
             )
         tell(f"{groups} idle groups: {rounds[-1]['messages_per_s']:.0f} messages/s each")
-    return {"kind": "idle", "groups": groups, "figures": over_rounds(rounds)}
+    return {"kind": "idle", "groups": groups, "figures": summarize_rounds(rounds)}
 
 
-async def _growth(folder: Path, by: str, plan: Plan, counts: Sequence[int], tell: Tell) -> list[dict[str, Any]]:
+async def _measure_growth(folder: Path, by: str, plan: Plan, counts: Sequence[int], tell: Tell) -> list[dict[str, Any]]:
     """Sizes and speeds after so many puts of new keys, or of the same ones again and again."""
     workload = Workload("put")
     found = []
     async with our_system(folder, Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
         written = 0
-        found.append(await _grown(system, by, 0, plan))
+        found.append(await _measure_at_size(system, by, 0, plan))
         for count in counts:
             while written < count:
                 first = written if by == "keys" else 0
                 end = count if by == "keys" else min(FIXED_KEYS, count - written)
                 await system.fill_keys(workload, first, end)
                 written += end - first
-            found.append(await _grown(system, by, count, plan))
+            found.append(await _measure_at_size(system, by, count, plan))
             tell(f"after {count:,} {by}: {found[-1]['figures']['memory_mb']['median']:.0f} MB")
     return found
 
 
-async def _grown(system: OurSystem, by: str, count: int, plan: Plan) -> dict[str, Any]:
+async def _measure_at_size(system: OurSystem, by: str, count: int, plan: Plan) -> dict[str, Any]:
     """How large the peers of group 1 are, after a pause; then how fast, and how fast back, if there are keys."""
     await trio.sleep(plan.settle_s)
-    figures: dict[str, float | None] = {**await sizes(system)}
+    figures: dict[str, float | None] = {**await peer_sizes(system)}
     if count:
         for operation in ("put", "get"):
             load = replace(BASE, operation=operation, keys_max=count if by == "keys" else min(count, FIXED_KEYS))
@@ -161,23 +169,23 @@ async def _grown(system: OurSystem, by: str, count: int, plan: Plan) -> dict[str
             figures[f"{operation}_per_s"] = found["ops_per_s"]
             figures[f"{operation}_cpu_us"] = (found["leader_cpu_us"] or 0.0) + (found["follower_cpu_us"] or 0.0)
         figures["restart_s"] = (await restart_group(system, count))["first_get_s"]
-    return {"kind": "growth", "by": by, "count": count, "figures": over_rounds([figures])}
+    return {"kind": "growth", "by": by, "count": count, "figures": summarize_rounds([figures])}
 
 
-async def sizes(system: OurSystem) -> dict[str, float]:
+async def peer_sizes(system: OurSystem) -> dict[str, float]:
     """How large the peers of group 1 are: of each size that of the peer that has the most."""
     names = list(system.cluster.addresses(1))
-    look = await system.look()
+    look = await system.snapshot_usage()
     statuses = [look.statuses[name] for name in names]
     return {
         "memory_mb": max(look.used[name].memory_bytes for name in names) / 1e6,
         "state_mb": max(status["map_used_bytes"] for status in statuses) / 1e6,
         "log_mb": max(status["log_bytes"] for status in statuses) / 1e6,
-        "files_mb": max(_on_disk(system.cluster.folder / name) for name in names) / 1e6,
+        "files_mb": max(_disk_bytes(system.cluster.folder / name) for name in names) / 1e6,
     }
 
 
-def _on_disk(folder: Path) -> int:
+def _disk_bytes(folder: Path) -> int:
     """The bytes that the files under a directory take on the disk."""
     return sum(512 * path.stat().st_blocks for path in folder.rglob("*") if path.is_file())
 
@@ -201,26 +209,26 @@ def scale_grids(report: Report) -> Sequence[Grid]:
                 speeds = [
                     text
                     for name in ("put_per_s", "get_per_s")
-                    for text in (figure(found, name, ",.0f"), spread_text(found, name))
+                    for text in (format_median(found, name, ",.0f"), spread_text(found, name))
                 ]
-                used = [figure(found, f"{operation}_leader_cpu_us", ".1f") for operation in ("put", "get")]
+                used = [format_median(found, f"{operation}_leader_cpu_us", ".1f") for operation in ("put", "get")]
                 groups.add(str(result["groups"]), *speeds, *used)
             case "idle":
-                cells = [figure(found, name, ".1f") for name in ("messages_per_s", "syncs_per_s")]
-                shares = [figure(found, "cpu_share", ".2%"), figure(found, "memory_mb", ".0f")]
+                cells = [format_median(found, name, ".1f") for name in ("messages_per_s", "syncs_per_s")]
+                shares = [format_median(found, "cpu_share", ".2%"), format_median(found, "memory_mb", ".0f")]
                 idle.add(str(result["groups"]), *cells, *shares)
             case "growth":
                 what = "new keys" if result["by"] == "keys" else "the same keys"
-                cells = [figure(found, name, ".1f") for name in _SIZES]
-                cells += [figure(found, f"{operation}_per_s", ",.0f") for operation in ("put", "get")]
-                cells += [figure(found, f"{operation}_cpu_us", ".1f") for operation in ("put", "get")]
-                growth.add(what, f"{result['count']:,}", *cells, figure(found, "restart_s"))
+                cells = [format_median(found, name, ".1f") for name in _SIZES]
+                cells += [format_median(found, f"{operation}_per_s", ",.0f") for operation in ("put", "get")]
+                cells += [format_median(found, f"{operation}_cpu_us", ".1f") for operation in ("put", "get")]
+                growth.add(what, f"{result['count']:,}", *cells, format_median(found, "restart_s"))
     if growth.rows:
-        growth.title += _taken(report)
+        growth.title += _footprint_text(report)
     return [grid for grid in (groups, idle, growth) if grid.rows]
 
 
-def _taken(report: Report) -> str:
+def _footprint_text(report: Report) -> str:
     """What the most keys that were measured take, beside a peer without keys."""
     grown = [r for r in report.results if r["kind"] == "growth" and r["by"] == "keys"]
     if len(grown) < 2:

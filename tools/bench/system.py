@@ -17,7 +17,7 @@ import trio
 from shardkv.compiled import version_text
 from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.tools.bench.generator import BenchError, Play, play_jobs
+from shardkv.tools.bench.generator import BenchError, CombinedResult, run_jobs
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
 from shardkv.tools.bench.workload import OPERATIONS, Job, Workload
 from shardkv.tools.cluster.files.settings import share_token
@@ -123,13 +123,13 @@ BARRIERS = 2
 
 
 @dataclass
-class Look:
+class UsageSnapshot:
     """What the processes have used and counted so far."""
 
     used: dict[str, Usage]
     statuses: dict[str, PeerStatus]
 
-    def counted(self, key: Literal["requests_sent", "messages_sent", "commits"]) -> int:
+    def counter_total(self, key: Literal["requests_sent", "messages_sent", "commits"]) -> int:
         """The sum of a counter over all peers."""
         return sum(status[key] for status in self.statuses.values())
 
@@ -163,13 +163,13 @@ class OurSystem:
             "load_generators": self._generators,
         }
 
-    async def look(self) -> Look:
+    async def snapshot_usage(self) -> UsageSnapshot:
         """What the peers have used and counted so far."""
         processes = {name: self.cluster.process(name).pid() for name in self.cluster.addresses()}
         statuses = await peer_statuses(self._rpc, self.cluster.addresses(), STATUS_S)
-        return Look(usages({name: pid for name, pid in processes.items() if pid is not None}), statuses)
+        return UsageSnapshot(usages({name: pid for name, pid in processes.items() if pid is not None}), statuses)
 
-    def _jobs(self, job: Job) -> list[Job]:
+    def _split_job(self, job: Job) -> list[Job]:
         clients = job.workload.clients
         count = min(self._generators, clients)
         shares = [clients // count + (number < clients % count) for number in range(count)]
@@ -191,7 +191,7 @@ class OurSystem:
         """Put the keys with these numbers once."""
         filling = replace(workload, operation="put", clients=FILL_CLIENTS, connections=1)
         limit_s = 60.0 + (end - first) / FILL_LEAST_PER_S
-        await play_jobs([Job(self.controllers, filling, 0.0, limit_s, 1, fill=(first, end))], trio.lowlevel.checkpoint)
+        await run_jobs([Job(self.controllers, filling, 0.0, limit_s, 1, fill=(first, end))], trio.lowlevel.checkpoint)
 
     async def measure(
         self,
@@ -203,16 +203,16 @@ class OurSystem:
         on_begin: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> Sample:
         """See `System.measure`. `on_begin` is awaited when the warm-up is over."""
-        before = Look({}, {})
+        before = UsageSnapshot({}, {})
 
         async def on_measuring() -> None:
             nonlocal before
-            before = await self.look()
+            before = await self.snapshot_usage()
             await on_begin()
 
-        jobs = self._jobs(Job(self.controllers, workload, warm_up_s, measure_s, seed))
-        played = await play_jobs(jobs, on_measuring)
-        return _sample(played, before, await self.look())
+        jobs = self._split_job(Job(self.controllers, workload, warm_up_s, measure_s, seed))
+        played = await run_jobs(jobs, on_measuring)
+        return _sample(played, before, await self.snapshot_usage())
 
     def pause(self) -> None:
         """See `System.pause`."""
@@ -232,7 +232,7 @@ class OurSystem:
         raise BenchError(f"{self.name}: not every group has a leader {LEADERS_S:.0f} s after a pause")
 
 
-def _sample(played: Play, before: Look, after: Look) -> Sample:
+def _sample(played: CombinedResult, before: UsageSnapshot, after: UsageSnapshot) -> Sample:
     cpu_s = cpu_between(before.used, after.used)
     roles = {
         name: "leader" if status.get("role") == "leader" else "follower"
@@ -245,9 +245,9 @@ def _sample(played: Play, before: Look, after: Look) -> Sample:
         played.seconds,
         {**cpu_s, LOAD: played.cpu_s},
         roles,
-        after.counted("requests_sent") - before.counted("requests_sent"),
-        after.counted("messages_sent") - before.counted("messages_sent"),
-        BARRIERS * (after.counted("commits") - before.counted("commits")),
+        after.counter_total("requests_sent") - before.counter_total("requests_sent"),
+        after.counter_total("messages_sent") - before.counter_total("messages_sent"),
+        BARRIERS * (after.counter_total("commits") - before.counter_total("commits")),
         played.repeated,
     )
 

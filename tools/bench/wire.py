@@ -29,8 +29,8 @@ from shardkv.raftlog.net.frames import (
     decode_welcome,
     encode_batch,
 )
-from shardkv.raftlog.net.tcp_link import Meeting
-from shardkv.tools.bench.workload import Workload, draws, key_of, value_of
+from shardkv.raftlog.net.tcp_link import ClientHandshake
+from shardkv.tools.bench.workload import Workload, draw_key_numbers, key_of, value_of
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
 
@@ -47,7 +47,7 @@ class LoadError(Exception):
 
 
 @dataclass
-class Times:
+class LoadTimings:
     """What a generator measured: latencies in seconds of what ended while it measured, how long that was, and how many
     requests had to be repeated (a leader moved)."""
 
@@ -66,7 +66,7 @@ class Routes:
     servers: Mapping[int, Sequence[str]]
 
 
-class _Line:
+class _Connection:
     """A connection; never blocks after its handshake. What is queued leaves at `flush`, as much as the socket takes."""
 
     def __init__(self, address: str, gid: int, selector: selectors.BaseSelector) -> None:
@@ -77,12 +77,12 @@ class _Line:
         self._selector = selector
         try:
             self.socket = socket.create_connection(parse_address(address), timeout=CONNECT_S)
-            meeting = Meeting(Hello(Kind.CLIENT, gid=gid), find_token())
+            meeting = ClientHandshake(Hello(Kind.CLIENT, gid=gid), find_token())
             self.socket.sendall(meeting.hello)
-            welcome = self._answer()
+            welcome = self._read_handshake_reply()
             if (proof := meeting.answer_to(welcome)) is not None:
                 self.socket.sendall(proof)
-                welcome = self._answer()
+                welcome = self._read_handshake_reply()
         except OSError as error:
             raise LoadError(f"{address}: {error}") from error
         if welcome.answer is not Answer.WELCOME:
@@ -91,7 +91,7 @@ class _Line:
         self.socket.setblocking(False)
         selector.register(self.socket, selectors.EVENT_READ, self)
 
-    def _answer(self) -> Welcome:
+    def _read_handshake_reply(self) -> Welcome:
         """The server's next answer in the handshake."""
         while data := self.socket.recv(RECEIVE_BYTES):
             if frames := self._deframer.feed(data):
@@ -155,10 +155,10 @@ class WireLoad:
         self._routes = routes
         self._selector = selectors.DefaultSelector()
         self._servers = {gid: list(servers) for gid, servers in routes.servers.items()}
-        self._lines: dict[tuple[int, int], _Line] = {}
-        self._changed: set[_Line] = set()
+        self._lines: dict[tuple[int, int], _Connection] = {}
+        self._changed: set[_Connection] = set()
         self._later: list[tuple[float, _Session]] = []
-        self._times = Times()
+        self._times = LoadTimings()
         self._measuring = False
         self._left: Iterator[int] | None = None
         self._pace = 1 / workload.rate_per_s if workload.rate_per_s else 0.0
@@ -168,7 +168,7 @@ class WireLoad:
         self._keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
         self._shards = [routes.shard_of(key) for key in self._keys]
         self._puts = [encode_command(Put(key, value, None)) for key in self._keys] if workload.reads < 1 else []
-        picked = draws(workload.choice, workload.keys, rng)
+        picked = draw_key_numbers(workload.choice, workload.keys, rng)
         self._draws = [number for number in picked if self._shards[number] != workload.without_shard]
         self._is_get = [rng.random() < workload.reads for _ in self._draws]
         lanes = workload.connections or workload.clients
@@ -184,15 +184,15 @@ class WireLoad:
             line.socket.close()
         self._selector.close()
 
-    def run(self, warm_up_s: float, measure_s: float, on_measuring: Callable[[], None]) -> Times:
+    def run(self, warm_up_s: float, measure_s: float, on_measuring: Callable[[], None]) -> LoadTimings:
         """Warm up, measure, and return the times. Raises `LoadError`."""
         begin = perf_counter() + warm_up_s
         self._start()
-        self._turn_until(begin)
+        self._poll_until(begin)
         on_measuring()
         begin = perf_counter()
         self._measuring = True
-        self._turn_until(begin + measure_s)
+        self._poll_until(begin + measure_s)
         self._times.seconds = perf_counter() - begin
         return self._times
 
@@ -201,16 +201,16 @@ class WireLoad:
         self._left = iter(range(first, end))
         self._start()
         while any(session.request for session in self._sessions):
-            self._turn_until(perf_counter() + 0.05)
+            self._poll_until(perf_counter() + 0.05)
 
     def _start(self) -> None:
         now = perf_counter()
         self._heard = self._due = now
         for session in self._sessions:
-            self._free(session, now)
+            self._on_session_idle(session, now)
         self._flush()
 
-    def _turn_until(self, end: float) -> None:
+    def _poll_until(self, end: float) -> None:
         while (now := perf_counter()) < end:
             wait = min(0.05, end - now)
             if self._idle:
@@ -224,7 +224,7 @@ class WireLoad:
             if self._idle:
                 self._begin_due(perf_counter())
             if self._later:
-                self._repeat_due(perf_counter())
+                self._retry_due(perf_counter())
             self._flush()
             if now - self._heard > STUCK_S:
                 raise LoadError(f"no reply for {STUCK_S:.0f} s")
@@ -234,7 +234,7 @@ class WireLoad:
             line.flush()
         self._changed.clear()
 
-    def _receive(self, line: _Line) -> None:
+    def _receive(self, line: _Connection) -> None:
         replies = line.receive()
         now = perf_counter()
         if replies:
@@ -243,9 +243,9 @@ class WireLoad:
         for call, body in replies:
             session = sessions[call % len(sessions)]
             if session.call == call and session.request:
-                self._answered(session, body, now, line)
+                self._on_reply(session, body, now, line)
 
-    def _answered(self, session: _Session, body: Any, now: float, line: _Line) -> None:
+    def _on_reply(self, session: _Session, body: Any, now: float, line: _Connection) -> None:
         if type(body) is bytes:
             body = loads(body)
         code = body[0]
@@ -254,24 +254,24 @@ class WireLoad:
             if put:
                 shard = session.shards[session.shard]
                 shard.leave(session)
-                shard.seen(body[-1])
+                shard.record_tick(body[-1])
             if self._measuring:
                 (self._times.puts if put else self._times.gets).append(now - session.began)
-            self._free(session, now)
+            self._on_session_idle(session, now)
         elif code in (Code.NOT_LEADER, Code.MAYBE):
-            self._moved(session, line, body[2] if code == Code.NOT_LEADER else None, now)
+            self._on_not_leader(session, line, body[2] if code == Code.NOT_LEADER else None, now)
         elif code == Code.LATER:
             self._times.repeated += 1
             self._later.append((now + AGAIN_S, session))
         elif code == Code.SESSION_EXPIRED:
             self._times.repeated += 1
-            session.shards[session.shard].seen(body[-1])  # a new session has to be of now: others were evicted
-            self._stamp(session)
+            session.shards[session.shard].record_tick(body[-1])  # a new session has to be of now: others were evicted
+            self._set_session_header(session)
             self._send(session)
         else:
             raise LoadError(f"{line.address} answered {Code(code).name} {body[1:]!r:.80}")
 
-    def _moved(self, session: _Session, line: _Line, hint: Any, now: float) -> None:
+    def _on_not_leader(self, session: _Session, line: _Connection, hint: Any, now: float) -> None:
         """The server does not lead: ask whom it names at once, or the next one after a pause."""
         self._times.repeated += 1
         servers = self._servers[session.gid]
@@ -284,13 +284,13 @@ class WireLoad:
             self._servers[session.gid] = [*servers[1:], servers[0]]
         self._later.append((now + AGAIN_S, session))
 
-    def _repeat_due(self, now: float) -> None:
+    def _retry_due(self, now: float) -> None:
         due = [session for at, session in self._later if at <= now]
         self._later = [(at, session) for at, session in self._later if at > now]
         for session in due:
             self._send(session)
 
-    def _free(self, session: _Session, now: float) -> None:
+    def _on_session_idle(self, session: _Session, now: float) -> None:
         """A session has no request on its way: it begins its next one, at once or when it is due."""
         session.request = []
         if self._left is not None:
@@ -330,7 +330,7 @@ class WireLoad:
     def _put(self, session: _Session, shard: int, command: bytes, now: float) -> None:
         self._begin(session, shard, now)
         session.request = [session.call, int(Method.WRITE), [0, 0, 0, 0, command]]
-        self._stamp(session)
+        self._set_session_header(session)
         self._send(session)
 
     def _begin(self, session: _Session, shard: int, now: float) -> None:
@@ -339,7 +339,7 @@ class WireLoad:
         session.call += len(self._sessions)
         session.began = now
 
-    def _stamp(self, session: _Session) -> None:
+    def _set_session_header(self, session: _Session) -> None:
         shard = session.shards.get(session.shard)
         if shard is None:
             shard = session.shards[session.shard] = ShardSession(session.client)
@@ -350,7 +350,7 @@ class WireLoad:
         address = self._servers[session.gid][0]
         line = self._lines.get((session.gid, session.lane))
         if line is None or line.address != address:
-            line = self._lines[session.gid, session.lane] = _Line(address, session.gid, self._selector)
+            line = self._lines[session.gid, session.lane] = _Connection(address, session.gid, self._selector)
         try:
             line.queue.append(dumps(session.request))
         except CodecError as error:

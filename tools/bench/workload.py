@@ -75,7 +75,7 @@ def value_of(rng: Random, size: int) -> bytes:
     return rng.randbytes(size)
 
 
-def draws(choice: str, keys: int, rng: Random, count: int = DRAWS) -> list[int]:
+def draw_key_numbers(choice: str, keys: int, rng: Random, count: int = DRAWS) -> list[int]:
     """Numbers of keys as `choice` picks them. Which keys are the popular ones is shuffled: not neighbours in the store."""
     if choice == "uniform":
         return [rng.randrange(keys) for _ in range(count)]
@@ -120,7 +120,7 @@ SEVERAL = 2
 
 
 @dataclass(frozen=True)
-class Point:
+class LoadPoint:
     """A load, how many groups serve it, and whether their leaders answer gets under a lease."""
 
     workload: Workload
@@ -142,7 +142,7 @@ class Point:
 class Plan:
     """The points, played in turn for so many rounds. Times in seconds, per point and round."""
 
-    points: tuple[Point, ...]
+    points: tuple[LoadPoint, ...]
     rounds: int = 3
     warm_up_s: float = 1.0
     measure_s: float = 3.0
@@ -154,19 +154,19 @@ class Plan:
         return self.rounds * (played * (self.warm_up_s + self.measure_s + 0.6) + 1.5 * turns)
 
 
-def _points(workloads: Sequence[Workload], groups: int = 1) -> list[Point]:
-    return [Point(workload, groups) for workload in workloads]
+def _points(workloads: Sequence[Workload], groups: int = 1) -> list[LoadPoint]:
+    return [LoadPoint(workload, groups) for workload in workloads]
 
 
-def quick() -> Plan:
+def quick_plan() -> Plan:
     """Two minutes: puts and gets by clients, the mixes, a lease read."""
     loads = [replace(BASE, operation=o, clients=c) for o, c in product(("put", "get"), (1, 64, 512))]
     loads += [replace(BASE, operation=operation) for operation in ("95/5", "50/50")]
-    lease = Point(replace(BASE, operation="get", clients=1), lease_reads=True)
+    lease = LoadPoint(replace(BASE, operation="get", clients=1), lease_reads=True)
     return Plan((*_points(loads), lease), rounds=3, warm_up_s=0.5, measure_s=2.0)
 
 
-def standard() -> Plan:
+def standard_plan() -> Plan:
     """Ten minutes: one factor varied at a time around 64 clients, 128 B, uniform keys, one group."""
     both = ("put", "get")
     loads = [replace(BASE, operation=operation) for operation in (*both, "95/5", "50/50")]
@@ -176,11 +176,11 @@ def standard() -> Plan:
     loads += [replace(BASE, operation=o, connections=0) for o in both]
     loads += [replace(BASE, operation=o, driver="client", clients=c) for o, c in product(both, (1, 64))]
     several = [replace(BASE, operation=operation) for operation in both]
-    lease = [Point(replace(BASE, operation="get", clients=clients), lease_reads=True) for clients in (1, 64)]
+    lease = [LoadPoint(replace(BASE, operation="get", clients=clients), lease_reads=True) for clients in (1, 64)]
     return Plan((*_points(loads), *_points(several, SEVERAL), *lease), rounds=3, warm_up_s=0.7, measure_s=2.3)
 
 
-def full() -> Plan:
+def full_plan() -> Plan:
     """An hour or two: every operation with every number of clients and every size; the rest around the base."""
     loads = [
         replace(BASE, operation=o, clients=c, value_bytes=v)
@@ -190,14 +190,14 @@ def full() -> Plan:
     loads += [replace(BASE, operation=o, clients=c, connections=0) for o, c in product(("put", "get"), (64, 512))]
     loads += [replace(BASE, operation=o, clients=c, driver="client") for o, c in product(("put", "get"), CLIENTS)]
     several = [
-        Point(replace(BASE, operation=o, clients=c), groups)
+        LoadPoint(replace(BASE, operation=o, clients=c), groups)
         for o, c, groups in product(("put", "get"), (64, 512), (2, 4))
     ]
-    lease = [Point(replace(BASE, operation="get", clients=clients), lease_reads=True) for clients in CLIENTS]
+    lease = [LoadPoint(replace(BASE, operation="get", clients=clients), lease_reads=True) for clients in CLIENTS]
     return Plan((*_points(loads), *several, *lease), rounds=5, warm_up_s=1.0, measure_s=5.0)
 
 
-def chosen(
+def custom_plan(
     plan: Plan,
     *,
     operations: Sequence[str] = (),
@@ -221,4 +221,4 @@ def chosen(
         connections or (BASE.connections,),
     )
     workloads = [Workload(*load) for load in loads]
-    return replace(plan, points=tuple(Point(w, g, lease_reads) for g, w in product(groups or (1,), workloads)))
+    return replace(plan, points=tuple(LoadPoint(w, g, lease_reads) for g, w in product(groups or (1,), workloads)))

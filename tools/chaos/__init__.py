@@ -4,13 +4,13 @@
     run          a whole run
     outcome      its plan, its verdict and its numbers
     load         what the clients do
-    faults       all faults, from the four modules `*_faults`; `fault` is their type, and `nemesis` decides when they happen
+    faults       all faults, from the modules `*_faults`; `fault` is their type, and `nemesis` schedules them
     arena        the running system, and what faults can do to it
     system       what a run must know about the servers: the class `System`, for users to extend
     servers      runs the members of a user's `System`
     cluster      shardkv itself as the system
     machine      clusters that run somebody's own state machine
-    places       the disks of the servers: normal ones, small ones, and ones that can forget (`forgetful`, `forgetful_mount`)
+    places       the disks: normal, small, or losing unsynced writes (`power_loss_files`, `forgetful_mount`)
     clocked_peer a peer whose wall clock can be changed
     page         the report as a page
 """

@@ -28,7 +28,7 @@ STOPPED_S = 15.0
 ASK_S = 0.05
 
 
-class NotStruck(Exception):
+class FaultSkipped(Exception):
     """The fault could not happen. It does not count."""
 
 
@@ -36,7 +36,7 @@ class NotConverged(Exception):
     """The system did not recover from a fault."""
 
 
-def is_unexpected(member: Member, expected: bool) -> bool:
+def is_unexpected_exit(member: Member, expected: bool) -> bool:
     """Whether it is a finding that a member has ended. `expected`: a fault may have killed it."""
     return not expected
 
@@ -50,8 +50,8 @@ class Arena:
     proxy: Proxy
     rng: Random
     places: Mapping[str, Place]
-    is_finding: Callable[[Member, bool], bool] = is_unexpected
-    """See `is_unexpected`."""
+    is_finding: Callable[[Member, bool], bool] = is_unexpected_exit
+    """See `is_unexpected_exit`."""
     tell: Callable[[str], None] = lambda line: None
     findings: list[str] = field(default_factory=list)
     dead: set[str] = field(default_factory=set)
@@ -153,7 +153,7 @@ class Arena:
     async def start_dead(self) -> None:
         """Start all members that are down. If no fault has killed one, that is a finding."""
         down = [name for name in self.names() if not self.process(name).is_running()]
-        self._look_at(down)
+        self._report_unexpected_exits(down)
         for name in down:
             if isinstance(place := self.places.get(name), SmallDisk):
                 place.empty()
@@ -162,9 +162,9 @@ class Arena:
     def look_at_the_ended(self) -> None:
         """After the end of the system: record a finding for each member that ended in another way than it should."""
         asked = (None, 0, -signal.SIGTERM, -signal.SIGKILL)
-        self._look_at([name for name in self.names() if self.process(name).exit_code() not in asked])
+        self._report_unexpected_exits([name for name in self.names() if self.process(name).exit_code() not in asked])
 
-    def _look_at(self, down: Sequence[str]) -> None:
+    def _report_unexpected_exits(self, down: Sequence[str]) -> None:
         for name in down:
             process = self.process(name)
             if self.is_finding(self.member(name), name in self.dead):
@@ -189,14 +189,14 @@ class Arena:
         with trio.move_on_after(limit_s):
             while True:
                 await self.start_dead()
-                waits_for = await self._waits_for()
+                waits_for = await self._why_not_ready()
                 if not waits_for:
                     self.dead.clear()
                     return trio.current_time() - begun
                 await trio.sleep(ASK_S)
         raise NotConverged(f"not as it was {limit_s:.0f} s after the faults ended: {waits_for}")
 
-    async def _waits_for(self) -> str:
+    async def _why_not_ready(self) -> str:
         try:
             return "" if await call(self.system.ready) else "it is not ready"
         except Exception as error:  # noqa: BLE001  # tidy: a user's method may raise anything while members are down

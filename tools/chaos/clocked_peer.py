@@ -24,7 +24,7 @@ from pathlib import Path
 SEEN_S = 0.1
 
 
-class Clock:
+class OffsetClock:
     """A wall clock with an offset to the machine's."""
 
     def __init__(self, file: Path) -> None:
@@ -50,7 +50,7 @@ class Clock:
 def main(words: list[str]) -> int:
     """Run the program, and return its exit code."""
     file, module, *rest = words
-    clock = Clock(Path(file))
+    clock = OffsetClock(Path(file))
     time.time_ns, time.time = clock.time_ns, clock.time
     run: Callable[[list[str]], int] = import_module(module).main
     return run(rest)

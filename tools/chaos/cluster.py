@@ -19,7 +19,7 @@ from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.rollback import FORKED
 from shardkv.tools.chaos.arena import Arena, NotConverged
-from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
+from shardkv.tools.chaos.places import Place, PowerLossDisk, SmallDisk
 from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.cluster.files.settings import Manifest, share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
@@ -45,14 +45,14 @@ class ChaosCluster(LocalCluster):
         self.places: dict[str, Place] = {}
         self._place_of = place_of
 
-    def sizes(self, layout: Layout) -> dict[int, int]:
+    def group_sizes(self, layout: Layout) -> dict[int, int]:
         """How many peers each group will have."""
         return {0: layout.ctrl_peers, **dict.fromkeys(range(1, layout.groups + 1), layout.replicas)}
 
     async def mount(self, layout: Layout) -> None:
         """Prepare the place of each peer."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        for gid, size in self.sizes(layout).items():
+        for gid, size in self.group_sizes(layout).items():
             for peer in range(size):
                 name = peer_name(gid, peer)
                 place = self.places[name] = self._place_of(name, peer, size)
@@ -133,7 +133,7 @@ class ShardkvSystem(System):
 
     # --- what only some faults need ----------------------------------------------------------------------------------
 
-    async def arm(self, name: str, *specs: str) -> bool:
+    async def set_failpoints(self, name: str, *specs: str) -> bool:
         """Set failpoints of a peer. Returns whether it accepted them."""
         try:
             await peer_calls.failpoints(self.rpc, self.cluster.address(name), specs)
@@ -141,7 +141,7 @@ class ShardkvSystem(System):
             return False
         return True
 
-    async def reached(self, name: str, place: str, timeout_s: float = 2.0) -> bool:
+    async def has_reached_failpoint(self, name: str, place: str, timeout_s: float = 2.0) -> bool:
         """Whether a peer has reached a failpoint. True if it does not answer."""
         try:
             rows = await peer_calls.failpoints(self.rpc, self.cluster.address(name), [], timeout_s)
@@ -150,20 +150,20 @@ class ShardkvSystem(System):
         return any(row[0] == place and row[3] > 0 for row in rows)
 
 
-def own(arena: Arena) -> ShardkvSystem:
+def as_shardkv_system(arena: Arena) -> ShardkvSystem:
     """The cluster in an arena whose system is shardkv."""
     assert isinstance(arena.system, ShardkvSystem), "the fault is for shardkv only"
     return arena.system
 
 
-async def disarm(arena: Arena, name: str, *places: str) -> None:
+async def clear_failpoints(arena: Arena, name: str, *places: str) -> None:
     """Remove failpoints of a peer. If it does not confirm that, it is killed: they could take effect much later."""
     off = [f"{place}=off" for place in places]
-    if arena.process(name).is_running() and not await own(arena).arm(name, *off):
+    if arena.process(name).is_running() and not await as_shardkv_system(arena).set_failpoints(name, *off):
         await arena.kill([name])
 
 
-Make = Callable[[Path, Callable[[str, int, int], Place]], ChaosCluster]
+MakeCluster = Callable[[Path, Callable[[str, int, int], Place]], ChaosCluster]
 
 
 @asynccontextmanager
@@ -171,7 +171,7 @@ async def open_cluster(
     folder: Path,
     layout: Layout,
     rng: Random,
-    make: Make = ChaosCluster,
+    make: MakeCluster = ChaosCluster,
     make_system: type[ShardkvSystem] = ShardkvSystem,
     disks: tuple[type[Place], ...] | None = None,
 ) -> AsyncIterator[Arena]:
@@ -179,7 +179,7 @@ async def open_cluster(
     `disks` in turn; the default is normal, small and forgetful ones. At the end of the block the processes are
     killed, and all places become normal directories."""
     offset = rng.randrange(3)
-    here: list[type[Place]] = [Place, *(kind for kind in (SmallDisk, ForgetfulDisk) if not kind.missing())]
+    here: list[type[Place]] = [Place, *(kind for kind in (SmallDisk, PowerLossDisk) if not kind.missing())]
 
     def place_of(name: str, peer: int, size: int) -> Place:
         kinds = disks or (here if size > 1 else [Place])
@@ -195,7 +195,7 @@ async def open_cluster(
             _prepare_environments(cluster)
             try:
                 await cluster.up(layout)
-                yield _arena(make_system(cluster, rpc), proxy, rng)
+                yield _new_arena(make_system(cluster, rpc), proxy, rng)
             finally:
                 with trio.CancelScope(shield=True):
                     await cluster.kill_all()
@@ -204,7 +204,7 @@ async def open_cluster(
             await cluster.unmount()
 
 
-def _arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
+def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
         if code == STORAGE and StorageStalled.WORDS in member.process.last_words():
@@ -226,7 +226,7 @@ def _prepare_environments(cluster: ChaosCluster) -> None:
         process.program = ("-m", "shardkv.tools.chaos.clocked_peer", clock, *process.program[1:])
 
 
-def is_first(name: str) -> bool:
+def is_first_peer(name: str) -> bool:
     """Whether this is the first peer of its group."""
     numbers = split_name(name)
     return numbers is not None and numbers[1] == 0
@@ -256,12 +256,12 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
         for place, findings in run_checks.findings(directories).items()
         for finding in findings
     ]
-    wrong += [f"{place.name} saw its group contradict its own history" for place in directories if saw_fork(place)]
+    wrong += [f"{place.name} saw its group contradict its own history" for place in directories if saw_log_fork(place)]
     entries = 0
     for gid in manifest.groups:
         members = [str(cluster.folder / name) for name in manifest.names(gid)]
         if len(members) > 1:
-            found, text = _compared(gid, members)
+            found, text = _compare_logs(gid, members)
             entries += found
             wrong += text
     return (
@@ -270,14 +270,14 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
     )
 
 
-def saw_fork(directory: Path) -> bool:
+def saw_log_fork(directory: Path) -> bool:
     """Whether the peer's journal says so. A peer does not end because of it, and a later snapshot hides it from the logs."""
     with suppress(reader_client.Unreadable):  # `inspect verify` reports that
         return any(row["name"] == FORKED for row in read_trace(directory).journal)
     return False
 
 
-def _compared(gid: int, members: list[str]) -> tuple[int, list[str]]:
+def _compare_logs(gid: int, members: list[str]) -> tuple[int, list[str]]:
     """Compare the logs of one group with `inspect diff`. Returns the number of entries, and what is wrong."""
     command = [
         sys.executable,

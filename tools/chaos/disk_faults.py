@@ -15,10 +15,10 @@ import trio
 
 from shardkv.places import RUN_FOLDER
 from shardkv.tools.chaos.arena import Arena
-from shardkv.tools.chaos.arena import NotStruck as NotStruck
-from shardkv.tools.chaos.cluster import STORAGE, disarm, own
-from shardkv.tools.chaos.fault import Fault, Kind
-from shardkv.tools.chaos.places import ForgetfulDisk, SmallDisk
+from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
+from shardkv.tools.chaos.cluster import STORAGE, as_shardkv_system, clear_failpoints
+from shardkv.tools.chaos.fault import ChaosFault, FaultKind
+from shardkv.tools.chaos.places import PowerLossDisk, SmallDisk
 
 STRUCK_S = 4.0
 """How long a fault waits until a peer reaches its next system call or step."""
@@ -32,7 +32,7 @@ STEPS = ("save.begin", "save.commit", "save.done", "flush.begin", "flush.commit"
 async def disk_full(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Fill a small disk. Either little room is left, so that the peer refuses writes, or none, so that a commit may
     fail and end the peer. Then free the room again."""
-    name = _drawn(rng, arena.placed(SmallDisk))
+    name = _choose_peer(rng, arena.placed(SmallDisk))
     place = arena.places[name]
     assert isinstance(place, SmallDisk)
     left = rng.choice((0, 0, 1 << 20, 32 << 20))
@@ -47,17 +47,17 @@ async def disk_full(arena: Arena, rng: Random) -> AsyncIterator[str]:
 @asynccontextmanager
 async def lost_writes(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """A power cut: kill peers, and let their disks lose writes that were not synced, all of them or a random half."""
-    names = arena.placed(ForgetfulDisk)
+    names = arena.placed(PowerLossDisk)
     if not names:
-        raise NotStruck("no peer is on a disk that forgets")
+        raise FaultSkipped("no peer is on a disk that forgets")
     names = sorted(rng.sample(names, rng.randint(1, len(names))))
     share = rng.choice((1.0, 0.5))
     await arena.kill(names)
     lost = 0
     for name in names:
         place = arena.places[name]
-        assert isinstance(place, ForgetfulDisk)
-        lost += await trio.to_thread.run_sync(place.forget, share, rng)
+        assert isinstance(place, PowerLossDisk)
+        lost += await trio.to_thread.run_sync(place.lose_unsynced, share, rng)
     arena.measured("blocks lost with unsynced writes", lost)
     yield f"{', '.join(names)}: {lost} blocks lost"
 
@@ -69,16 +69,16 @@ async def hung_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
     gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 2] or arena.gids)
     name = await arena.some_leader(gid)
     arena.dead.add(name)
-    if not await own(arena).arm(name, "save.commit=sleep:30"):
-        await disarm(arena, name, "save.commit")
-        raise NotStruck(f"{name} could not be armed")
-    hang = _Hang(arena, name)
-    await hang.succeeded(gid)
+    if not await as_shardkv_system(arena).set_failpoints(name, "save.commit=sleep:30"):
+        await clear_failpoints(arena, name, "save.commit")
+        raise FaultSkipped(f"{name} could not be armed")
+    hang = _HungPeer(arena, name)
+    await hang.measure_failover(gid)
     yield name
-    await hang.ended()
+    await hang.measure_exit()
 
 
-class _Hang:
+class _HungPeer:
     """A peer that hangs at its next save. In an idle group that may take a while, so all times are measured from that
     save."""
 
@@ -90,41 +90,41 @@ class _Hang:
         """The last time at which it was known not to hang yet."""
         self._hangs = False
 
-    async def _look(self, timeout_s: float) -> None:
+    async def _poll_hang(self, timeout_s: float) -> None:
         """Ask the peer whether it hangs. A hanging peer may not answer."""
         asked = trio.current_time()
-        self._hangs = await own(self._arena).reached(self._name, "save.commit", timeout_s)
+        self._hangs = await as_shardkv_system(self._arena).has_reached_failpoint(self._name, "save.commit", timeout_s)
         if not self._hangs:
             self._begun = asked
 
-    async def _watch(self) -> None:
+    async def _wait_until_hung(self) -> None:
         while not self._hangs:
-            await self._look(0.1)
+            await self._poll_hang(0.1)
             await trio.sleep(0.02)
 
-    async def succeeded(self, gid: int) -> None:
+    async def measure_failover(self, gid: int) -> None:
         """Measure how long it takes until another peer leads."""
         with trio.move_on_after(STRUCK_S):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._watch)
+                nursery.start_soon(self._wait_until_hung)
                 while await self._arena.leader(gid, but=self._name) is None:
                     await trio.sleep(0.02)
                 took_s = trio.current_time() - self._begun
                 self._arena.measured("another leader after the disk of the first hung", took_s)
                 nursery.cancel_scope.cancel()
 
-    async def ended(self) -> None:
+    async def measure_exit(self) -> None:
         """Measure how long it takes until the peer has ended itself. If it does not, that is a finding."""
         arena, name = self._arena, self._name
         while not await arena.wait_dead(name, 0.2):
-            await self._look(1.0)
+            await self._poll_hang(1.0)
             waited_s = trio.current_time() - self._begun
             if self._hangs and waited_s > GONE_S:
                 arena.findings.append(f"{name}: its disk hangs, and it is still there after {waited_s:.1f} s")
                 await arena.kill([name])
             elif not self._hangs and trio.current_time() - self._armed > GONE_S + STRUCK_S:
-                await disarm(arena, name, "save.commit")
-                raise NotStruck(f"{name} had nothing to save")
+                await clear_failpoints(arena, name, "save.commit")
+                raise FaultSkipped(f"{name} had nothing to save")
         if arena.process(name).exit_code() == STORAGE:  # it ended by itself, not because of another fault
             arena.measured("a peer whose disk hung is gone", trio.current_time() - self._begun)
 
@@ -132,64 +132,66 @@ class _Hang:
 @asynccontextmanager
 async def slow_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Make each commit of a peer slower."""
-    name = _drawn(rng, arena.busy())
+    name = _choose_peer(rng, arena.busy())
     slower = rng.choice((0.01, 0.05, 0.2))
     arena.dead.add(name)
     try:
-        if not await own(arena).arm(name, f"save.commit=sleep:{slower}", f"flush.commit=sleep:{slower}"):
-            raise NotStruck(f"{name} could not be armed")
+        if not await as_shardkv_system(arena).set_failpoints(
+            name, f"save.commit=sleep:{slower}", f"flush.commit=sleep:{slower}"
+        ):
+            raise FaultSkipped(f"{name} could not be armed")
         yield f"{name}, {slower * 1000:.0f} ms"
     finally:
-        await disarm(arena, name, "save.commit", "flush.commit")
+        await clear_failpoints(arena, name, "save.commit", "flush.commit")
 
 
 @asynccontextmanager
-async def kill_at_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def kill_at_failpoint(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """End a peer at a certain step: by SIGKILL, by its own exit, or by a failed commit."""
-    name = _drawn(rng, arena.busy())
+    name = _choose_peer(rng, arena.busy())
     step = rng.choice(STEPS)
     action = rng.choice(("kill", "exit", "error") if step != "reply" else ("kill", "exit"))
     nth = rng.randint(1, 5) if step.startswith("save") else 1
     if step == "reply":
         name = await arena.some_leader(rng.choice(arena.gids[1:] or arena.gids))
     arena.dead.add(name)
-    armed = await own(arena).arm(name, f"{step}={action}@{nth}")
+    armed = await as_shardkv_system(arena).set_failpoints(name, f"{step}={action}@{nth}")
     if not await arena.wait_dead(name, STRUCK_S if armed else 0.0):
-        await disarm(arena, name, step)
-        raise NotStruck(f"{name} did not come to {step}")
+        await clear_failpoints(arena, name, step)
+        raise FaultSkipped(f"{name} did not come to {step}")
     yield f"{name} at {step}, {action}"
 
 
 @asynccontextmanager
-async def kill_at_call(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def kill_at_syscall(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill a peer in its N-th system call of a certain kind."""
-    name, call, nth = _drawn(rng, arena.busy()), rng.choice(CALLS), rng.randint(1, 20)
-    async with _traced(arena, name, call, f"signal=KILL:when={nth}"):
+    name, call, nth = _choose_peer(rng, arena.busy()), rng.choice(CALLS), rng.randint(1, 20)
+    async with _inject_with_strace(arena, name, call, f"signal=KILL:when={nth}"):
         if not await arena.wait_dead(name, STRUCK_S):
-            raise NotStruck(f"{name} made fewer than {nth} calls of {call}")
+            raise FaultSkipped(f"{name} made fewer than {nth} calls of {call}")
         yield f"{name} at {call} {nth}"
 
 
 @asynccontextmanager
 async def disk_error(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Let a system call of a peer on its disk fail with EIO or ENOSPC. The peer must end, and must not try again."""
-    name, call = _drawn(rng, arena.busy()), rng.choice(("fdatasync", "pwrite64"))
+    name, call = _choose_peer(rng, arena.busy()), rng.choice(("fdatasync", "pwrite64"))
     error, nth = rng.choice(("EIO", "ENOSPC")), rng.randint(1, 10)
-    async with _traced(arena, name, call, f"error={error}:when={nth}") as trace:
+    async with _inject_with_strace(arena, name, call, f"error={error}:when={nth}") as trace:
         if not await arena.wait_dead(name, STRUCK_S):
             if "(INJECTED)" in trace.read_text(encoding="utf-8", errors="replace"):
                 arena.findings.append(f"{name}: {error} from {call}, and it is still there after {STRUCK_S:.0f} s")
-            raise NotStruck(f"{name} made fewer than {nth} calls of {call}")
+            raise FaultSkipped(f"{name} made fewer than {nth} calls of {call}")
         yield f"{name}: {error} from {call} {nth}"
 
 
 @asynccontextmanager
-async def _traced(arena: Arena, name: str, call: str, how: str) -> AsyncIterator[Path]:
+async def _inject_with_strace(arena: Arena, name: str, call: str, how: str) -> AsyncIterator[Path]:
     """Attach strace to a peer, and let it change one of the peer's calls. The file lists the calls that strace has
     seen."""
     pid = arena.process(name).pid()
     if pid is None:
-        raise NotStruck(f"{name} does not run")
+        raise FaultSkipped(f"{name} does not run")
     arena.dead.add(name)
     trace = arena.folder / RUN_FOLDER / f"{name}.strace"
     trace.parent.mkdir(exist_ok=True)
@@ -205,13 +207,13 @@ async def _traced(arena: Arena, name: str, call: str, how: str) -> AsyncIterator
             await trio.to_thread.run_sync(tracer.wait)
 
 
-def _drawn(rng: Random, names: list[str]) -> str:
+def _choose_peer(rng: Random, names: list[str]) -> str:
     if not names:
-        raise NotStruck("no such peer runs")
+        raise FaultSkipped("no such peer runs")
     return rng.choice(names)
 
 
-def _missing_strace() -> str:
+def _why_no_strace() -> str:
     if not shutil.which("strace"):
         return "needs the Debian package strace"
     guard = Path("/proc/sys/kernel/yama/ptrace_scope")
@@ -220,9 +222,9 @@ def _missing_strace() -> str:
 
 
 DISK_FAULTS = [
-    Fault(
+    ChaosFault(
         "disk-full",
-        Kind.DISK,
+        FaultKind.DISK,
         "a small disk is filled, then emptied",
         disk_full,
         needs="root (tmpfs)",
@@ -230,33 +232,33 @@ DISK_FAULTS = [
         place=SmallDisk,
         last_s=(1.0, 2.0),
     ),
-    Fault(
+    ChaosFault(
         "disk-error",
-        Kind.DISK,
+        FaultKind.DISK,
         "EIO or ENOSPC from a peer's N-th write or sync",
         disk_error,
         needs="strace",
-        missing=_missing_strace,
+        missing=_why_no_strace,
         own=True,
     ),
-    Fault(
+    ChaosFault(
         "lost-writes",
-        Kind.DISK,
+        FaultKind.DISK,
         "kill -9, and what was not synced is lost",
         lost_writes,
         needs="fuse3, mfusepy",
-        missing=ForgetfulDisk.missing,
-        place=ForgetfulDisk,
+        missing=PowerLossDisk.missing,
+        place=PowerLossDisk,
     ),
-    Fault("hung-disk", Kind.DISK, "a leader's commits do not return", hung_disk, last_s=(0.0, 0.1), own=True),
-    Fault("slow-disk", Kind.DISK, "a peer's commits take 10 to 200 ms longer", slow_disk, own=True),
-    Fault("kill-at-step", Kind.KILL, "a peer dies at a durable step", kill_at_step, own=True),
-    Fault(
+    ChaosFault("hung-disk", FaultKind.DISK, "a leader's commits do not return", hung_disk, last_s=(0.0, 0.1), own=True),
+    ChaosFault("slow-disk", FaultKind.DISK, "a peer's commits take 10 to 200 ms longer", slow_disk, own=True),
+    ChaosFault("kill-at-step", FaultKind.KILL, "a peer dies at a durable step", kill_at_failpoint, own=True),
+    ChaosFault(
         "kill-at-call",
-        Kind.KILL,
+        FaultKind.KILL,
         "kill -9 at a peer's N-th system call",
-        kill_at_call,
+        kill_at_syscall,
         needs="strace",
-        missing=_missing_strace,
+        missing=_why_no_strace,
     ),
 ]

@@ -13,11 +13,11 @@ from enum import Enum
 from random import Random
 
 from shardkv.tools.chaos.arena import Arena
-from shardkv.tools.chaos.arena import NotStruck as NotStruck
+from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
 from shardkv.tools.chaos.places import Place
 
 
-class Kind(Enum):
+class FaultKind(Enum):
     """The kinds of faults. Two faults of different kinds may happen together if both kinds are in `PAIRED`."""
 
     KILL = "kill"
@@ -30,22 +30,22 @@ class Kind(Enum):
     RESTART = "restart"
 
 
-PAIRED = (Kind.KILL, Kind.PARTITION, Kind.DISK)
+PAIRED = (FaultKind.KILL, FaultKind.PARTITION, FaultKind.DISK)
 
-Strike = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
+InjectFault = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
 """Starts a fault. The context manager gives a text that says whom it has hit, and how."""
 
 
 @dataclass(frozen=True)
-class Fault:
+class ChaosFault:
     """A fault. `missing` says why it is not possible on this machine, or "". It lasts for a random time from
     `last_s`, in seconds. `sharded` faults need controllers and shard groups, `bulk` faults need large writes, and `own`
     faults something else that only peers of shardkv have. `place` is where the data of a member must be."""
 
     name: str
-    kind: Kind
+    kind: FaultKind
     what: str
-    strike: Strike
+    strike: InjectFault
     needs: str = "nothing"
     missing: Callable[[], str] = lambda: ""
     last_s: tuple[float, float] = (0.3, 1.0)

@@ -6,11 +6,11 @@ and there are changes of the configuration in which controllers are killed.
 
 from __future__ import annotations
 
-from shardkv.tools.chaos.arena import NotStruck as NotStruck
+from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
 from shardkv.tools.chaos.disk_faults import (
     DISK_FAULTS,
 )
-from shardkv.tools.chaos.fault import Fault, Kind
+from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.network_faults import NETWORK_FAULTS
 from shardkv.tools.chaos.process_faults import (
     PROCESS_FAULTS,
@@ -18,11 +18,11 @@ from shardkv.tools.chaos.process_faults import (
 from shardkv.tools.chaos.reconfig_faults import (
     CHANGE_FAULTS,
 )
-from shardkv.tools.common.fault_names import name_in
+from shardkv.tools.common.fault_names import resolve_alias
 from shardkv.tools.legacy import names as old_names
 
 
-def every_fault() -> list[Fault]:
+def all_faults() -> list[ChaosFault]:
     """All faults, by kind."""
 
     return [*PROCESS_FAULTS, *NETWORK_FAULTS, *DISK_FAULTS, *CHANGE_FAULTS]
@@ -32,17 +32,17 @@ class UnknownFault(ValueError):
     """There is no fault with this name. The text lists all names."""
 
 
-def chosen_faults(text: str | None) -> list[Fault]:
+def parse_fault_names(text: str | None) -> list[ChaosFault]:
     """The faults in a list of names or kinds, separated by commas. None means all. Raises `UnknownFault`."""
-    every = every_fault()
+    every = all_faults()
     if text is None:
         return every
-    found: list[Fault] = []
+    found: list[ChaosFault] = []
     for word in (word.strip() for word in text.split(",")):
-        name = name_in(old_names.FAULTS.get(word, word), [fault.name for fault in every])
+        name = resolve_alias(old_names.FAULTS.get(word, word), [fault.name for fault in every])
         matching = [fault for fault in every if name in (fault.name, fault.kind.value)]
         if not matching:
-            names = ", ".join([*(kind.value for kind in Kind), *(fault.name for fault in every)])
+            names = ", ".join([*(kind.value for kind in FaultKind), *(fault.name for fault in every)])
             raise UnknownFault(f"there is no fault {word!r}: there are {names}")
         found += [fault for fault in matching if fault not in found]
     return found

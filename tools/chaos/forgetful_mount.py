@@ -1,4 +1,4 @@
-"""Mount a file system that can forget: `python -m shardkv.tools.chaos.forgetful_mount MOUNT STORE`. It runs until it
+"""Mount the power-loss file system: `python -m shardkv.tools.chaos.forgetful_mount MOUNT STORE`. It runs until it
 is unmounted.
 
 To make it forget, first kill the programs that have its files open. Then set the attribute `user.forget` of the
@@ -20,37 +20,37 @@ from typing import Any
 
 import mfusepy
 
-from shardkv.tools.chaos.power_loss_files import ForgetfulFiles
+from shardkv.tools.chaos.power_loss_files import PowerLossFiles
 
 
-class Served(mfusepy.Operations):  # type: ignore[misc]  # it has no types
+class FuseOperations(mfusepy.Operations):  # type: ignore[misc]  # it has no types
     """The operations that libfuse calls. An exception becomes the error number for the program."""
 
     use_ns = True
 
-    def __init__(self, files: ForgetfulFiles) -> None:
+    def __init__(self, files: PowerLossFiles) -> None:
         self.files = files
 
     def getattr(self, path: str, fh: int | None = None) -> dict[str, Any]:
         """See stat(2)."""
-        found = self.files.at(path).lstat()
+        found = self.files.live_path(path).lstat()
         names = ("st_mode", "st_nlink", "st_size", "st_uid", "st_gid", "st_blocks")
         times = {f"st_{kind}time": getattr(found, f"st_{kind}time_ns") for kind in "amc"}
         return {**{name: getattr(found, name) for name in names}, **times}
 
     def readdir(self, path: str, fh: int) -> list[str]:
         """The names in a directory."""
-        return [".", "..", *os.listdir(self.files.at(path))]  # noqa: PTH208
+        return [".", "..", *os.listdir(self.files.live_path(path))]  # noqa: PTH208
 
     def open(self, path: str, flags: int) -> int:
         """Open a file, always for reading and writing."""
         truncates = bool(flags & os.O_TRUNC)
         if truncates:
             self.files.truncate(path, 0)
-        return os.open(self.files.at(path), os.O_RDWR | os.O_CLOEXEC)
+        return os.open(self.files.live_path(path), os.O_RDWR | os.O_CLOEXEC)
 
     def create(self, path: str, mode: int, fi: Any = None) -> int:
-        """See `ForgetfulFiles.create`."""
+        """See `PowerLossFiles.create`."""
         return self.files.create(path, stat.S_IMODE(mode))
 
     def read(self, path: str, size: int, offset: int, fh: int) -> bytes:
@@ -58,16 +58,16 @@ class Served(mfusepy.Operations):  # type: ignore[misc]  # it has no types
         return os.pread(fh, size, offset)
 
     def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
-        """See `ForgetfulFiles.write`."""
+        """See `PowerLossFiles.write`."""
         return self.files.write(path, data, offset, fh)
 
     def truncate(self, path: str, length: int, fh: int | None = None) -> int:
-        """See `ForgetfulFiles.truncate`."""
+        """See `PowerLossFiles.truncate`."""
         self.files.truncate(path, length)
         return 0
 
     def fsync(self, path: str, datasync: int, fh: int) -> int:
-        """See `ForgetfulFiles.sync`."""
+        """See `PowerLossFiles.sync`."""
         self.files.sync(path)
         return 0
 
@@ -81,28 +81,28 @@ class Served(mfusepy.Operations):  # type: ignore[misc]  # it has no types
         return 0
 
     def mkdir(self, path: str, mode: int) -> int:
-        """See `ForgetfulFiles.mkdir`."""
+        """See `PowerLossFiles.mkdir`."""
         self.files.mkdir(path, stat.S_IMODE(mode))
         return 0
 
     def unlink(self, path: str) -> int:
-        """See `ForgetfulFiles.unlink`."""
+        """See `PowerLossFiles.unlink`."""
         self.files.unlink(path)
         return 0
 
     def rmdir(self, path: str) -> int:
-        """See `ForgetfulFiles.rmdir`."""
+        """See `PowerLossFiles.rmdir`."""
         self.files.rmdir(path)
         return 0
 
     def rename(self, old: str, new: str) -> int:
-        """See `ForgetfulFiles.rename`."""
+        """See `PowerLossFiles.rename`."""
         self.files.rename(old, new)
         return 0
 
     def chmod(self, path: str, mode: int) -> int:
         """Change the mode of a file."""
-        self.files.at(path).chmod(stat.S_IMODE(mode))
+        self.files.live_path(path).chmod(stat.S_IMODE(mode))
         return 0
 
     def statfs(self, path: str) -> dict[str, int]:
@@ -121,13 +121,13 @@ class Served(mfusepy.Operations):  # type: ignore[misc]  # it has no types
         if name != "user.forget":
             raise mfusepy.FuseOSError(errno.ENOTSUP)
         share, _, seed = bytes(value).decode().partition(":")
-        self.files.forget(float(share), Random(int(seed)))
+        self.files.lose_unsynced(float(share), Random(int(seed)))
         return 0
 
 
 def main(target: str, store: str) -> None:
     """Serve the files in `store` at `target`. The kernel may not cache anything, or it would not see the losses."""
-    served = Served(ForgetfulFiles(Path(store)))
+    served = FuseOperations(PowerLossFiles(Path(store)))
     mfusepy.FUSE(served, target, foreground=True, nothreads=True, attr_timeout=0, entry_timeout=0)
 
 

@@ -9,15 +9,15 @@ from random import Random
 
 import shardkv
 from shardkv.errors import KvError
-from shardkv.tools.chaos.arena import CLIENT, CONVERGED_S, Arena, NotStruck
-from shardkv.tools.chaos.cluster import own
+from shardkv.tools.chaos.arena import CLIENT, CONVERGED_S, Arena, FaultSkipped
+from shardkv.tools.chaos.cluster import as_shardkv_system
 from shardkv.tools.proxy import Conditions
 
 KEY = b"{silence}key"
 
 
 @asynccontextmanager
-async def _everywhere(arena: Arena, conditions: Conditions, text: str = "") -> AsyncIterator[str]:
+async def _degrade_all_links(arena: Arena, conditions: Conditions, text: str = "") -> AsyncIterator[str]:
     shortest, longest = conditions.delay_s
     arena.proxy.mend(conditions)
     try:
@@ -29,31 +29,31 @@ async def _everywhere(arena: Arena, conditions: Conditions, text: str = "") -> A
 def slow_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
     """Delay all messages."""
     shortest = rng.uniform(0.0, 0.05)
-    return _everywhere(arena, Conditions(delay_s=(shortest, shortest + rng.uniform(0.0, 0.15))))
+    return _degrade_all_links(arena, Conditions(delay_s=(shortest, shortest + rng.uniform(0.0, 0.15))))
 
 
 def lossy_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
     """Lose some messages, and let others overtake."""
     loss = rng.uniform(0.05, 0.3)
-    return _everywhere(arena, Conditions(loss=loss, delay_s=(0.0, rng.uniform(0.0, 0.03)), reordered=True))
+    return _degrade_all_links(arena, Conditions(loss=loss, delay_s=(0.0, rng.uniform(0.0, 0.03)), reordered=True))
 
 
-def narrow_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
+def throttled_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
     """Give all links little bandwidth."""
     mbit = rng.choice((2, 5, 10))
-    return _everywhere(arena, Conditions(bytes_per_s=mbit * 125_000), f"{mbit} Mbit/s")
+    return _degrade_all_links(arena, Conditions(bytes_per_s=mbit * 125_000), f"{mbit} Mbit/s")
 
 
 @asynccontextmanager
-async def silent_links(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def blackholed_links(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Let all open connections swallow their bytes, or those to or from a leader. A client that has such a connection must
     still read, for which the peers need new ones, too. Then the proxy closes the rest, or later faults would meet them."""
-    proxy, controllers = arena.proxy, list(own(arena).cluster.addresses(0).values())
+    proxy, controllers = arena.proxy, list(as_shardkv_system(arena).cluster.addresses(0).values())
     async with shardkv.connect(controllers, routes=await proxy.join(CLIENT), deadline_s=CONVERGED_S) as kv:
         try:
             await kv.get(KEY, default=None)
         except KvError as error:
-            raise NotStruck(f"the client could not begin: {error}") from error
+            raise FaultSkipped(f"the client could not begin: {error}") from error
         leader, end = await arena.some_leader(kv._router.owner(KEY)), rng.choice((None, 0, 1))
         text = "all connections" if end is None else f"{('from', 'to')[end]} {leader}"
         proxy._swallow(link for link in permutations(proxy.hosts, 2) if end is None or link[end] == leader)

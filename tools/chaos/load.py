@@ -3,10 +3,10 @@
 A `Workload` says what the clients do, and judges the result. There are four of our own:
 
 * `KvWorkload`: gets, puts and deletes on a few keys. The checker judges whether the answers are linearizable.
-* `ObjectWorkload`: the operations of a `System` that is not a key/value store, such as a counter or a queue.
-* `WatchesAndLocks`: a watcher that keeps a copy, and holders of a lock, beside the clients of `KvWorkload`.
-* `Bulk`: a steady stream of large writes beside the other clients. It makes the peers compact their logs, so that a
-  follower that was away needs a snapshot.
+* `ModelWorkload`: the operations of a `System` that is not a key/value store, such as a counter or a queue.
+* `WatchLockWorkload`: a watcher that keeps a copy, and holders of a lock, beside the clients of `KvWorkload`.
+* `BulkWriteWorkload`: a steady stream of large writes beside the other clients. It makes the peers compact their logs,
+  so that a follower that was away needs a snapshot.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.search import Model, Verdict
 from shardkv.tools.testkit.history.watch_and_lock_checks import (
     PREFIX,
-    Holders,
+    LockHolders,
+    MirroringWatcher,
     RecipeBroken,
-    Watcher,
-    flood,
-    replace_item,
+    overflow_watch_history,
+    replace_watched_key,
 )
 from shardkv.tools.testkit.state_machines.client import CommandClient
 
@@ -205,7 +205,7 @@ READS = 0.3
 
 
 @dataclass(frozen=True)
-class KvShape:
+class KvWorkloadOptions:
     """How the clients of `KvWorkload` behave. Times in seconds."""
 
     keys: int = 16
@@ -217,7 +217,7 @@ class KvShape:
 
 
 @dataclass(frozen=True)
-class _Asked:
+class _Operation:
     """One operation. `call` returns the value, or None for a write, and the version."""
 
     op: str
@@ -227,11 +227,13 @@ class _Asked:
     version: int | None = None
 
 
-class JudgedWorkload(Workload):
+class HistoryWorkload(Workload):
     """Records all operations, and has the whole history judged at the end. `file` gets a line for each operation."""
 
-    def __init__(self, shape: KvShape | None = None, file: TextIO | None = None, model: Model | None = None) -> None:
-        self.shape = shape or KvShape()
+    def __init__(
+        self, shape: KvWorkloadOptions | None = None, file: TextIO | None = None, model: Model | None = None
+    ) -> None:
+        self.shape = shape or KvWorkloadOptions()
         self.verdict: Verdict | None = None
         """The checker's, after `judge`."""
         self._verdict_lines: list[str] = []
@@ -245,18 +247,18 @@ class JudgedWorkload(Workload):
         """See `Workload`."""
         return self._recorder.ops
 
-    async def _think(self, client: LoadClient, keys: int) -> bytes:
+    async def _pause_and_choose_key(self, client: LoadClient, keys: int) -> bytes:
         """Wait a moment, and choose the key of the next operation. After some time all clients change to new keys."""
         await trio.sleep(client.rng.expovariate(1 / self.shape.think_s))
         generation = int(client.meter.now() / self.shape.generation_s) if keys > 1 else 0
         return b"g%d-k%d" % (generation, client.rng.randrange(keys))
 
-    def _end(self, number: int, now: float, result: str, **more: Any) -> None:
+    def _record_end(self, number: int, now: float, result: str, **more: Any) -> None:
         self._recorder.end(number, now, result, **more)
         if self._file is not None:
             print(to_line(self._recorder[number]), file=self._file)
 
-    def _write_open(self) -> None:
+    def _write_unfinished_ops(self) -> None:
         """Write the operations that were running when the clients ended."""
         if self._file is not None:
             for op in self._recorder.ops:
@@ -276,7 +278,7 @@ class JudgedWorkload(Workload):
         return wrong
 
 
-class KvWorkload(JudgedWorkload):
+class KvWorkload(HistoryWorkload):
     """Gets, puts and deletes on a few keys. Some writes name a version, and no value is written twice. At the end
     every key is read once more. A `System` gets only gets and puts, without versions."""
 
@@ -288,8 +290,8 @@ class KvWorkload(JudgedWorkload):
         seen: Versions = {}
         async with self._connect(client, shape.deadline_s) as kv:
             while True:
-                key = await self._think(client, shape.keys)
-                await self._operate(client, kv, self._drawn(client, kv, key, seen), seen)
+                key = await self._pause_and_choose_key(client, shape.keys)
+                await self._run_operation(client, kv, self._draw_operation(client, kv, key, seen), seen)
 
     @staticmethod
     def _connect(client: LoadClient, deadline_s: float) -> AbstractAsyncContextManager[Kv]:
@@ -297,19 +299,19 @@ class KvWorkload(JudgedWorkload):
             return nullcontext(client.connect_system(deadline_s, stay=client.is_reader))
         return client.connect(deadline_s=deadline_s)
 
-    def _drawn(self, client: LoadClient, kv: Kv, key: bytes, seen: Versions) -> _Asked:
+    def _draw_operation(self, client: LoadClient, kv: Kv, key: bytes, seen: Versions) -> _Operation:
         what = client.rng.random()
         has_versions = not isinstance(kv, SystemClient)
         version = seen.get(key, 0) if has_versions and client.rng.random() < 0.5 else None
         if client.is_reader or what < READS:
-            return _read(kv, key)
+            return _get_operation(kv, key)
         if isinstance(kv, SystemClient) or what < 0.92:
             self._values += 1
             value = b"%s:%d" % (client.name.encode(), self._values)
-            return _Asked("put", key, lambda: _written(kv.put(key, value, version)), value, version)
-        return _Asked("delete", key, lambda: _written(kv.delete(key, version)), None, version)
+            return _Operation("put", key, lambda: _write_result(kv.put(key, value, version)), value, version)
+        return _Operation("delete", key, lambda: _write_result(kv.delete(key, version)), None, version)
 
-    async def _operate(self, client: LoadClient, kv: Kv, asked: _Asked, seen: Versions) -> str:
+    async def _run_operation(self, client: LoadClient, kv: Kv, asked: _Operation, seen: Versions) -> str:
         """Do it and record it; how it came out, in the words of the history."""
         begun = client.meter.begin(client.name)
         number = self._recorder.begin(client.name, asked.op, asked.key, begun, value=asked.value, version=asked.version)
@@ -332,33 +334,33 @@ class KvWorkload(JudgedWorkload):
         now = client.meter.end(client.name, write=asked.op != "get" and result == "ok", answered=answered)
         if isinstance(kv, SystemClient):
             self._answered_by[client.name, begun] = kv._member
-        self._end(number, now, result, value=found, version=version)
+        self._record_end(number, now, result, value=found, version=version)
         return result
 
     async def judge(self, client: LoadClient) -> list[str]:
         """Read every key, then ask the checker."""
-        self._write_open()
+        self._write_unfinished_ops()
         wrong: list[str] = []
         async with self._connect(client, FINAL_S) as kv:
             for key in sorted({op.key for op in self._recorder.ops}):
-                if await self._operate(client, kv, _read(kv, key), {}) not in ("ok", "no key"):
+                if await self._run_operation(client, kv, _get_operation(kv, key), {}) not in ("ok", "no key"):
                     wrong.append(f"key {key.decode()} cannot be read at the end")
         return await self._judge_history() + wrong
 
 
-def _read(kv: Kv, key: bytes) -> _Asked:
-    return _Asked("get", key, lambda: _found(kv.get(key)))
+def _get_operation(kv: Kv, key: bytes) -> _Operation:
+    return _Operation("get", key, lambda: _read_result(kv.get(key)))
 
 
-async def _found(call: Awaitable[tuple[bytes, int | None]]) -> tuple[bytes | None, int | None]:
+async def _read_result(call: Awaitable[tuple[bytes, int | None]]) -> tuple[bytes | None, int | None]:
     return await call
 
 
-async def _written(call: Awaitable[int | None]) -> tuple[bytes | None, int | None]:
+async def _write_result(call: Awaitable[int | None]) -> tuple[bytes | None, int | None]:
     return None, await call
 
 
-class ObjectWorkload(JudgedWorkload):
+class ModelWorkload(HistoryWorkload):
     """Calls the operations of a `System` that has a `model`, with random values."""
 
     def __init__(self, system: type[System], file: TextIO | None = None) -> None:
@@ -371,10 +373,10 @@ class ObjectWorkload(JudgedWorkload):
         server = client.connect_system(stay=only_reads)
         names = self._reads if only_reads else list(server.system.operations)
         while True:
-            key = await self._think(client, server.system.objects)
-            await self._operate(client, server, key, client.rng.choice(names))
+            key = await self._pause_and_choose_key(client, server.system.objects)
+            await self._run_operation(client, server, key, client.rng.choice(names))
 
-    async def _operate(self, client: LoadClient, server: SystemClient, key: bytes, name: str) -> None:
+    async def _run_operation(self, client: LoadClient, server: SystemClient, key: bytes, name: str) -> None:
         """Call an operation once, and record it."""
         choice = server.system.operations[name]
         values = [client.rng.choice(choice)] if choice else []
@@ -392,33 +394,35 @@ class ObjectWorkload(JudgedWorkload):
         now = client.meter.end(client.name, write=name not in self._reads, answered=result == "ok")
         self._answered_by[client.name, begun] = server._member
         # Many clients return nothing from an operation that writes a value.
-        self._end(number, now, result, answer=NOT_TOLD if result != "ok" or (values and answer is None) else answer)
+        self._record_end(
+            number, now, result, answer=NOT_TOLD if result != "ok" or (values and answer is None) else answer
+        )
 
     async def judge(self, client: LoadClient) -> list[str]:
         """Do each operation without a value once more on every key, then ask the checker."""
-        self._write_open()
+        self._write_unfinished_ops()
         server = client.connect_system()
         for key in sorted({op.key for op in self._recorder.ops}):
             for name in (name for name, values in server.system.operations.items() if not values):
-                await self._operate(client, server, key, name)
+                await self._run_operation(client, server, key, name)
         return await self._judge_history()
 
 
-def usual_workload(system: type[System] | None, file: TextIO | None = None) -> JudgedWorkload:
+def default_workload(system: type[System] | None, file: TextIO | None = None) -> HistoryWorkload:
     """What the clients do if the user has no workload."""
-    return KvWorkload(file=file) if system is None or system.model is None else ObjectWorkload(system, file)
+    return KvWorkload(file=file) if system is None or system.model is None else ModelWorkload(system, file)
 
 
 FLOOD_EVERY_S = 10.0
 """The mean time between two floods of writes that nobody watches."""
 
 
-class WatchesAndLocks:
+class WatchLockWorkload:
     """A watcher that keeps a copy of some keys, writers of these and of other keys, and holders of a lock."""
 
     def __init__(self) -> None:
-        self.watcher = Watcher()
-        self._holders = Holders(clocks_agree=False)
+        self.watcher = MirroringWatcher()
+        self._holders = LockHolders(clocks_agree=False)
         self._wrong: list[str] = []
 
     async def work(self, client: LoadClient) -> None:
@@ -435,8 +439,8 @@ class WatchesAndLocks:
             async with client.connect() as kv, client.connect() as other, trio.open_nursery() as nursery:
                 self.watcher.connect(other)
                 nursery.start_soon(self.watcher.follow, rng)
-                nursery.start_soon(again_and_again, 0.2, lambda: replace_item(kv, rng))
-                nursery.start_soon(again_and_again, FLOOD_EVERY_S, lambda: flood(kv))
+                nursery.start_soon(again_and_again, 0.2, lambda: replace_watched_key(kv, rng))
+                nursery.start_soon(again_and_again, FLOOD_EVERY_S, lambda: overflow_watch_history(kv))
                 shared, own = (one.lock(PREFIX + b"lock", ttl=3) for one in (kv, other))
                 for lock in (shared, shared, own):
                     nursery.start_soon(again_and_again, 0.5, partial(self._holders.hold, kv, lock, 0.1))
@@ -466,7 +470,7 @@ READ_S = 30.0
 """How long a read of each value may take at the end."""
 
 
-class Bulk:
+class BulkWriteWorkload:
     """Writes so many bytes per second, or as many as the cluster can take."""
 
     def __init__(self, bytes_per_s: float) -> None:

@@ -13,18 +13,18 @@ from shardkv.raftlog.machine import StateMachine
 from shardkv.tools.chaos.cluster import ChaosCluster, ShardkvSystem
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.testkit.state_machines.machine_cluster import RunsMachine, equal_states
+from shardkv.tools.testkit.state_machines.machine_cluster import LocalMachineCluster, compare_state_hashes
 
 
-class MachineCluster(RunsMachine, ChaosCluster):
+class MachineCluster(LocalMachineCluster, ChaosCluster):
     """One group, whose peers run `machine`."""
 
     def __init__(self, folder: Path, place_of: Callable[[str, int, int], Place], machine: type[StateMachine]) -> None:
         super().__init__(folder, place_of)
         self.machine = machine
 
-    def sizes(self, layout: Layout) -> dict[int, int]:
-        """See `ChaosCluster.sizes`."""
+    def group_sizes(self, layout: Layout) -> dict[int, int]:
+        """See `ChaosCluster.group_sizes`."""
         return {0: layout.ctrl_peers}
 
 
@@ -34,7 +34,7 @@ class MachineSystem(ShardkvSystem):
     async def check(self) -> list[str]:
         """Wait until all peers have applied the same commands, and compare their state hashes. Then end them."""
         wrong = await self.cluster.damage()
-        if differ := await equal_states(self.rpc, self.cluster.addresses()):
+        if differ := await compare_state_hashes(self.rpc, self.cluster.addresses()):
             wrong.append(differ)
         else:
             self.checked = f"the states of {len(self.members)} peers compared"

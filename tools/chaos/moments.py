@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from shardkv.tools.chaos.nemesis import Band
+from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.testkit.history.history import FOREVER
-from shardkv.tools.testkit.history.search import EXPLAINED, Verdict, headline
+from shardkv.tools.testkit.history.search import EXPLAINED, Verdict, format_headline
 
 STEPS_SHOWN = 5
 
@@ -22,12 +22,12 @@ class Moment:
     to_s: float
     answered_by: tuple[str, ...] = ()
 
-    def steps(self, bands: Sequence[Band]) -> list[Band]:
+    def steps(self, bands: Sequence[FaultInterval]) -> list[FaultInterval]:
         """The steps of that time, with their recovery. If there was none, the last one before it."""
         before = [band for band in bands if band.begun <= self.to_s and (band.text or not band.missed)]
         return [band for band in before if band.back >= self.from_s] or before[-1:]
 
-    def as_json(self, bands: Sequence[Band]) -> dict[str, Any]:
+    def as_json(self, bands: Sequence[FaultInterval]) -> dict[str, Any]:
         """An item of `where` in the report."""
         steps = self.steps(bands)
         return {
@@ -39,7 +39,7 @@ class Moment:
             "answered_by": list(self.answered_by),
         }
 
-    def lines(self, bands: Sequence[Band]) -> Iterator[str]:
+    def lines(self, bands: Sequence[FaultInterval]) -> Iterator[str]:
         """The same in words."""
         by = f", answered by {', '.join(self.answered_by)}" if self.answered_by else ""
         yield f"where to look, from {self.from_s:.2f} to {self.to_s:.2f} s{by}: {self.what}"
@@ -55,10 +55,10 @@ class Moment:
             yield f"  {last}{band.begun:.2f} to {band.back:.2f} s: {' + '.join(band.faults)}: {whom}"
 
 
-def moments_of(verdict: Verdict, answered_by: Mapping[tuple[str, float], str]) -> Iterator[Moment]:
+def locate_violations(verdict: Verdict, answered_by: Mapping[tuple[str, float], str]) -> Iterator[Moment]:
     """One for each of the first wrong keys. `answered_by` has the member of an operation, by its client and start."""
     for key in [key for key in verdict.failed if key.verdict == "illegal"][:EXPLAINED]:
         if ops := key.conflict or (*key.order[-1:], *key.stuck):
             members = {answered_by.get((op.client, op.start), "") for op in ops} - {""}
             end_s = max(op.start if op.end == FOREVER else op.end for op in ops)
-            yield Moment(headline(key), min(op.start for op in ops), end_s, tuple(sorted(members)))
+            yield Moment(format_headline(key), min(op.start for op in ops), end_s, tuple(sorted(members)))

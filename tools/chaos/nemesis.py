@@ -19,8 +19,8 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.tools.chaos.arena import Arena, NotConverged
-from shardkv.tools.chaos.fault import PAIRED, Fault, Kind
-from shardkv.tools.chaos.faults import NotStruck
+from shardkv.tools.chaos.fault import PAIRED, ChaosFault, FaultKind
+from shardkv.tools.chaos.faults import FaultSkipped
 
 PAUSE_S = (0.05, 0.3)
 """The pause between two steps, in seconds."""
@@ -29,11 +29,11 @@ SYSTEM_PAUSE_S = (0.3, 1.0)
 
 MISSES = 5
 
-Card = tuple[Fault, ...] | tuple[Kind, Kind]
+Card = tuple[ChaosFault, ...] | tuple[FaultKind, FaultKind]
 
 
 @dataclass
-class Band:
+class FaultInterval:
     """One step: its faults, whom they hit, and when it began, when the faults ended, and when the cluster had
     recovered, in seconds since the run began. `missed` says why the fault could not happen, or ""."""
 
@@ -57,7 +57,7 @@ class Tally:
     missed: Counter[str] = field(default_factory=Counter)
 
 
-def schedule(faults: Sequence[Fault], seed: int) -> Iterator[tuple[int, tuple[Fault, ...]]]:
+def fault_schedule(faults: Sequence[ChaosFault], seed: int) -> Iterator[tuple[int, tuple[ChaosFault, ...]]]:
     """The steps, without end: a number, and the faults of the step. There must be at least one fault."""
     kinds = {kind: [fault for fault in faults if fault.kind is kind] for kind in PAIRED}
     deck: list[Card] = [(fault,) for fault in faults]
@@ -67,27 +67,27 @@ def schedule(faults: Sequence[Fault], seed: int) -> Iterator[tuple[int, tuple[Fa
         rng = Random(f"{seed} deck {turn}")
         rng.shuffle(deck)
         for card in deck:
-            drawn = [rng.choice(kinds[each]) if isinstance(each, Kind) else each for each in card]
+            drawn = [rng.choice(kinds[each]) if isinstance(each, FaultKind) else each for each in card]
             rng.shuffle(drawn)
             # A killed peer has no disk that could fail, so kills come last.
-            yield next(numbers), tuple(sorted(drawn, key=lambda fault: fault.kind is Kind.KILL))
+            yield next(numbers), tuple(sorted(drawn, key=lambda fault: fault.kind is FaultKind.KILL))
 
 
-class Nemesis:
+class ChaosNemesis:
     """Plays the steps on an arena. `now` returns the seconds since the run began. `on_band` is called after each
     step."""
 
     def __init__(
         self,
         arena: Arena,
-        faults: Sequence[Fault],
+        faults: Sequence[ChaosFault],
         seed: int,
         now: Callable[[], float],
-        on_band: Callable[[Band], None] = lambda band: None,
+        on_band: Callable[[FaultInterval], None] = lambda band: None,
         pause_s: tuple[float, float] = PAUSE_S,
     ) -> None:
         self.arena = arena
-        self.bands: list[Band] = []
+        self.bands: list[FaultInterval] = []
         self.tally = Tally()
         self._seed = seed
         self._faults = list(faults)
@@ -95,7 +95,7 @@ class Nemesis:
         self._on_band = on_band
         self._pause_s = pause_s
 
-    def has_struck(self, cycles: int) -> bool:
+    def has_completed_cycles(self, cycles: int) -> bool:
         """Whether each fault and each pair of kinds has happened so often. Faults that could not happen much more
         often than that are given up."""
         tally = self.tally
@@ -104,25 +104,25 @@ class Nemesis:
         pairs = ["+".join(sorted((one.value, other.value))) for one, other in self._possible_pairs()]
         return faults and (all(tally.pairs[pair] >= cycles for pair in pairs) or bool(given_up))
 
-    def _possible_pairs(self) -> list[tuple[Kind, Kind]]:
+    def _possible_pairs(self) -> list[tuple[FaultKind, FaultKind]]:
         kinds = {fault.kind for fault in self._faults}
         return [pair for pair in combinations(PAIRED, 2) if kinds.issuperset(pair)]
 
     async def run(self, goes_on: Callable[[], bool]) -> None:
         """Play one step after another while `goes_on()` is true. Raises `NotConverged`."""
-        for number, faults in schedule(self._faults, self._seed):
+        for number, faults in fault_schedule(self._faults, self._seed):
             if not goes_on():
                 return
-            await self._step(faults, Random(f"{self._seed} step {number}"))
+            await self._run_step(faults, Random(f"{self._seed} step {number}"))
 
-    async def _step(self, faults: tuple[Fault, ...], rng: Random) -> None:
-        band = Band(tuple(fault.name for fault in faults), "", self._now())
+    async def _run_step(self, faults: tuple[ChaosFault, ...], rng: Random) -> None:
+        band = FaultInterval(tuple(fault.name for fault in faults), "", self._now())
         self.arena._hit.clear()
         error = None
         try:
             try:
-                await self._strike(band, faults, rng)
-            except* NotStruck as group:
+                await self._inject(band, faults, rng)
+            except* FaultSkipped as group:
                 band.missed = str(leaves(group)[0])
             band.ended = self._now()
             await self.arena.converge()
@@ -133,12 +133,12 @@ class Nemesis:
             band.ended = band.ended or band.back
             named = {*re.findall(r"[\w.-]*\w", band.text), *self.arena._hit}
             band._members = tuple(name for name in self.arena.names() if name in named)
-            self._count(band, faults)
+            self._record_step(band, faults)
         if error is not None:
             raise NotConverged(f"{' and '.join(band.faults)} ({band.text}): {error}") from error
         await trio.sleep(rng.uniform(*self._pause_s))
 
-    async def _strike(self, band: Band, faults: tuple[Fault, ...], rng: Random) -> None:
+    async def _inject(self, band: FaultInterval, faults: tuple[ChaosFault, ...], rng: Random) -> None:
         async with AsyncExitStack() as stack:
             texts = []
             for fault in faults:
@@ -146,7 +146,7 @@ class Nemesis:
                 band.text = "; ".join(texts)
             await trio.sleep(max(rng.uniform(*fault.last_s) for fault in faults))
 
-    def _count(self, band: Band, faults: tuple[Fault, ...]) -> None:
+    def _record_step(self, band: FaultInterval, faults: tuple[ChaosFault, ...]) -> None:
         if band.missed:
             self.tally.missed.update(band.faults)
         else:
@@ -155,3 +155,7 @@ class Nemesis:
                 self.tally.pairs["+".join(sorted(fault.kind.value for fault in faults))] += 1
         self.bands.append(band)
         self._on_band(band)
+
+
+Band = FaultInterval
+"""The name in outcomes that 0.10.0 has pickled."""

@@ -7,18 +7,18 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from shardkv.tools.chaos.arena import CLIENT, Arena
-from shardkv.tools.chaos.arena import NotStruck as NotStruck
-from shardkv.tools.chaos.fault import Fault, Kind, Strike
-from shardkv.tools.chaos.link_faults import lossy_links, narrow_links, silent_links, slow_links
+from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
+from shardkv.tools.chaos.fault import ChaosFault, FaultKind, InjectFault
+from shardkv.tools.chaos.link_faults import blackholed_links, lossy_links, slow_links, throttled_links
 from shardkv.tools.common.cuts import CUTS, Cut, Hosts, Link, between, describe
 from shardkv.tools.proxy import CUT
 
 
 @asynccontextmanager
-async def _cut(arena: Arena, links: set[Link]) -> AsyncIterator[str]:
+async def _cut_links(arena: Arena, links: set[Link]) -> AsyncIterator[str]:
     """Cut these links. Afterwards all links are open."""
     if not links:
-        raise NotStruck("there is nothing to cut: the group has one peer")
+        raise FaultSkipped("there is nothing to cut: the group has one peer")
     arena.proxy.set_all(links, CUT)
     try:
         yield describe(links)
@@ -26,7 +26,7 @@ async def _cut(arena: Arena, links: set[Link]) -> AsyncIterator[str]:
         arena.proxy.mend()
 
 
-def _partition(cut: Cut) -> Strike:
+def _partition_fault(cut: Cut) -> InjectFault:
     """A fault that cuts the network like this. Half of the time it is about a leader."""
 
     @asynccontextmanager
@@ -34,7 +34,7 @@ def _partition(cut: Cut) -> Strike:
         gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 1] or arena.gids)
         names = arena.names(gid)
         peer = await arena.some_leader(gid) if rng.random() < 0.5 else rng.choice(names)
-        async with _cut(arena, cut.draw(Hosts(arena.proxy.hosts, [CLIENT], names, peer), rng)) as text:
+        async with _cut_links(arena, cut.draw(Hosts(arena.proxy.hosts, [CLIENT], names, peer), rng)) as text:
             yield text
 
     return strike
@@ -46,7 +46,7 @@ async def partition_controllers(arena: Arena, rng: Random) -> AsyncIterator[str]
     gid = rng.choice([*(gid for gid in arena.gids if gid), None])
     others = arena.proxy.hosts if gid is None else arena.names(gid)
     controllers = arena.names(0)
-    async with _cut(arena, between(controllers, [name for name in others if name not in controllers])) as text:
+    async with _cut_links(arena, between(controllers, [name for name in others if name not in controllers])) as text:
         yield text
 
 
@@ -54,19 +54,30 @@ LAST_S = (0.5, 1.5)
 
 NETWORK_FAULTS = [
     *(
-        Fault(f"partition-{name}", Kind.PARTITION, cut.what, _partition(cut), last_s=LAST_S)
+        ChaosFault(f"partition-{name}", FaultKind.PARTITION, cut.what, _partition_fault(cut), last_s=LAST_S)
         for name, cut in CUTS.items()
     ),
-    Fault(
+    ChaosFault(
         "partition-controllers",
-        Kind.PARTITION,
+        FaultKind.PARTITION,
         "the controllers are cut off from a group, or from everybody",
         partition_controllers,
         last_s=LAST_S,
         sharded=True,
     ),
-    Fault("slow-links", Kind.LINK, "every message takes up to 0.2 s", slow_links, last_s=LAST_S),
-    Fault("lossy-links", Kind.LINK, "5 to 30 % of all messages lost, others overtake", lossy_links, last_s=LAST_S),
-    Fault("narrow-links", Kind.LINK, "each link carries only 2 to 10 Mbit/s", narrow_links, last_s=(1, 3), own=True),
-    Fault("silent-links", Kind.LINK, "connections stay open, and pass nothing on", silent_links, sharded=True),
+    ChaosFault("slow-links", FaultKind.LINK, "every message takes up to 0.2 s", slow_links, last_s=LAST_S),
+    ChaosFault(
+        "lossy-links", FaultKind.LINK, "5 to 30 % of all messages lost, others overtake", lossy_links, last_s=LAST_S
+    ),
+    ChaosFault(
+        "narrow-links",
+        FaultKind.LINK,
+        "each link carries only 2 to 10 Mbit/s",
+        throttled_links,
+        last_s=(1, 3),
+        own=True,
+    ),
+    ChaosFault(
+        "silent-links", FaultKind.LINK, "connections stay open, and pass nothing on", blackholed_links, sharded=True
+    ),
 ]

@@ -13,7 +13,7 @@ from typing import Any
 from shardkv.raftlog.machine import StateMachine
 from shardkv.tools.chaos.load import Meter
 from shardkv.tools.chaos.moments import Moment
-from shardkv.tools.chaos.nemesis import Band, Tally
+from shardkv.tools.chaos.nemesis import FaultInterval, Tally
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import System
 from shardkv.tools.cluster.local import Layout
@@ -61,7 +61,7 @@ class ChaosOutcome:
     skipped: dict[str, str] = field(default_factory=dict)
     """The faults that are not possible here, and why."""
     tally: Tally = field(default_factory=Tally)
-    bands: list[Band] = field(default_factory=list)
+    bands: list[FaultInterval] = field(default_factory=list)
     metrics: dict[str, list[float]] = field(default_factory=dict)
     meter: Meter | None = None
     moves: int = 0
@@ -75,7 +75,7 @@ class ChaosOutcome:
     _moments: list[Moment] = field(default_factory=list, init=False)
 
 
-def where_to_look(outcome: ChaosOutcome) -> list[str]:
+def format_debug_hints(outcome: ChaosOutcome) -> list[str]:
     """The lines that follow the findings."""
     return [line for moment in outcome._moments for line in moment.lines(outcome.bands)]
 
@@ -88,7 +88,7 @@ def summary(outcome: ChaosOutcome) -> dict[str, Any]:
     return {
         "verdict": outcome.verdict,
         "seed": plan.seed,
-        "system": subject(plan),
+        "system": describe_system(plan),
         "lasted_s": round(outcome.lasted_s, 1),
         "controllers": plan.layout.ctrl_peers,
         "groups": plan.layout.groups,
@@ -106,14 +106,14 @@ def summary(outcome: ChaosOutcome) -> dict[str, Any]:
         "moves": outcome.moves,
         "bulk_mb": round(outcome.bulk_bytes / 1e6, 1),
         "snapshots": outcome.snapshots,
-        "latency_s": figures(latencies),
+        "latency_s": summary_statistics(latencies),
         "seconds_without_a_write": sum(second.writes == 0 for second in seconds),
-        "measured": {what: figures(sorted(values)) for what, values in sorted(outcome.metrics.items())},
+        "measured": {what: summary_statistics(sorted(values)) for what, values in sorted(outcome.metrics.items())},
         "judged": outcome.judged,
     }
 
 
-def subject(plan: ChaosPlan) -> str:
+def describe_system(plan: ChaosPlan) -> str:
     """What the faults hit, in words."""
     if plan.system is not None:
         return f"{plan.system.__name__}, {plan.system.size} {'members' if plan.system.size > 1 else 'member'}"
@@ -123,7 +123,7 @@ def subject(plan: ChaosPlan) -> str:
     return f"{layout.ctrl_peers} controllers, {layout.groups} groups of {layout.replicas} peers"
 
 
-def figures(values: list[float]) -> dict[str, float]:
+def summary_statistics(values: list[float]) -> dict[str, float]:
     """Count, sum, median, 99th percentile and maximum of a sorted list."""
     if not values:
         return {"count": 0}
@@ -139,7 +139,7 @@ class NoReport(Exception):
 SUMMED = ("lasted_s", "acknowledged_writes", "answered_reads", "failed", "moves", "seconds_without_a_write")
 
 
-def totals(reports: Sequence[Path]) -> dict[str, Any]:
+def sum_reports(reports: Sequence[Path]) -> dict[str, Any]:
     """Add up the reports in these directories. The verdict is "passed" if all runs have passed. Raises `NoReport`."""
     sums: Counter[str] = Counter()
     counts: dict[str, Counter[str]] = {name: Counter() for name in ("cycles", "pairs", "missed", "verdicts")}
@@ -147,7 +147,7 @@ def totals(reports: Sequence[Path]) -> dict[str, Any]:
     measured: dict[str, dict[str, float]] = {}
     findings: list[str] = []
     for folder in reports:
-        found = _read(folder)
+        found = _read_report(folder)
         sums.update({name: found[name] for name in SUMMED})
         counts["verdicts"][f"{found['verdict']}, {found['controllers']} controllers"] += 1
         for name in ("cycles", "pairs", "missed"):
@@ -171,7 +171,7 @@ def totals(reports: Sequence[Path]) -> dict[str, Any]:
     }
 
 
-def _read(folder: Path) -> dict[str, Any]:
+def _read_report(folder: Path) -> dict[str, Any]:
     try:
         found = json.loads(read_text(folder / "report.json", 64 << 20))
     except (OSError, ValueError, RecursionError) as error:

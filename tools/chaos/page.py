@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from typing import Any
 
-from shardkv.tools.chaos.faults import every_fault
+from shardkv.tools.chaos.faults import all_faults
 from shardkv.tools.chaos.load import Second
-from shardkv.tools.chaos.nemesis import Band
-from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, summary, where_to_look
-from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Kind, Lane, Lanes, Lines, Page, Span
+from shardkv.tools.chaos.nemesis import FaultInterval
+from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, format_debug_hints, summary
+from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Lane, Lanes, Lines, Page, Span, SpanKind
 
 POINTS_MAX = 600
 """The most points of a curve."""
@@ -19,15 +19,15 @@ FAULTS_MAX = 200
 STALL_S = 2
 """So many seconds without an answer are an incident."""
 KINDS = (
-    Kind("writes", "writes that were acknowledged", colour=2),
-    Kind("reads", "reads that were answered", colour=1),
-    Kind("failed", "calls without an answer", colour=BAD),
-    Kind("median", "the median latency", colour=5),
-    Kind("slow", "99 % of the calls were faster than this", colour=3),
-    Kind("waiting", "clients that had waited for more than half a second", colour=4),
-    Kind("fault", "a fault", colour=7, told=True),
-    Kind("recovery", "the fault is over, but peers or leaders are still missing", "faint", 7, told=True),
-    Kind("missed", "a fault that was not possible at that moment", "half", QUIET),
+    SpanKind("writes", "writes that were acknowledged", colour=2),
+    SpanKind("reads", "reads that were answered", colour=1),
+    SpanKind("failed", "calls without an answer", colour=BAD),
+    SpanKind("median", "the median latency", colour=5),
+    SpanKind("slow", "99 % of the calls were faster than this", colour=3),
+    SpanKind("waiting", "clients that had waited for more than half a second", colour=4),
+    SpanKind("fault", "a fault", colour=7, told=True),
+    SpanKind("recovery", "the fault is over, but peers or leaders are still missing", "faint", 7, told=True),
+    SpanKind("missed", "a fault that was not possible at that moment", "half", QUIET),
 )
 
 
@@ -39,22 +39,22 @@ def page(outcome: ChaosOutcome) -> str:
         f"{found['acknowledged_writes']} writes acknowledged, {found['answered_reads']} reads answered, "
         f"{found['failed']} calls without an answer, {found['moves']} moves of shards. {found['judged']}"
     )
-    lanes = [*_charts(outcome.meter.seconds if outcome.meter else []), *_faults(outcome.bands)]
+    lanes = [*_charts(outcome.meter.seconds if outcome.meter else []), *_fault_lanes(outcome.bands)]
     axis = Axis(0.0, max(outcome.lasted_s, 1.0), unit="s")
     blocks: list[Block] = [
         Lanes("What happened", lanes, KINDS, axis, timed=True),
-        _steps(outcome.bands),
-        *_tables(found),
+        _steps_table(outcome.bands),
+        *_summary_tables(found),
     ]
     title = f"shardkv chaos, seed {outcome.plan.seed}"
-    notes = [*outcome.findings, *where_to_look(outcome)]
-    faults = [_card(band) for band in outcome.bands if not band.missed]
-    where = [("Look at", line) for line in where_to_look(outcome)]
+    notes = [*outcome.findings, *format_debug_hints(outcome)]
+    faults = [_fault_card(band) for band in outcome.bands if not band.missed]
+    where = [("Look at", line) for line in format_debug_hints(outcome)]
     wrong = [
         Card(outcome.verdict.capitalize(), line, tone="bad", details=[("Finding", line), *where])
         for line in outcome.findings
     ]
-    stalls = _stalls(outcome.meter.seconds if outcome.meter else [], outcome.bands)
+    stalls = _client_stalls(outcome.meter.seconds if outcome.meter else [], outcome.bands)
     result = f"{outcome.verdict.capitalize()} after {len(faults)} fault{'s' * (len(faults) != 1)}."
     return Page(
         title,
@@ -70,13 +70,13 @@ def page(outcome: ChaosOutcome) -> str:
     ).html()
 
 
-def _card(band: Band) -> Card:
+def _fault_card(band: FaultInterval) -> Card:
     times = [("Lasted", f"{band.ended - band.begun:.1f} s"), ("Recovery", f"{band.back - band.ended:.1f} s")]
     title, details = " and ".join(band.faults), [("Where", band.text), *times]
     return Card(title, when=f"{band.begun:.1f} s", during=(band.begun, band.back), lanes=band.faults, details=details)
 
 
-def _stalls(seconds: Sequence[Second], bands: Sequence[Band]) -> list[Card]:
+def _client_stalls(seconds: Sequence[Second], bands: Sequence[FaultInterval]) -> list[Card]:
     """The times in which clients waited or failed, and none got an answer. The longest come first."""
     stalled = [bool(one.blocked or one.failed) and not (one.writes or one.reads) for one in seconds]
     runs = (list(run) for is_stalled, run in groupby(range(len(seconds)), stalled.__getitem__) if is_stalled)
@@ -120,9 +120,9 @@ def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
     yield Lane("waiting clients", chart=Lines("", "", "", waiting, filled=True, height=60))
 
 
-def _faults(bands: Sequence[Band]) -> Iterator[Lane]:
+def _fault_lanes(bands: Sequence[FaultInterval]) -> Iterator[Lane]:
     """A lane for each fault that was tried."""
-    for fault in every_fault():
+    for fault in all_faults():
         spans = []
         for band in (band for band in bands if fault.name in band.faults):
             text = f"{band.missed or band.text} ({band.begun:.1f} to {band.ended:.1f} s, {' and '.join(band.faults)})"
@@ -134,9 +134,9 @@ def _faults(bands: Sequence[Band]) -> Iterator[Lane]:
             yield Lane(fault.name, spans)
 
 
-def _tables(found: dict[str, Any]) -> Iterator[Grid]:
+def _summary_tables(found: dict[str, Any]) -> Iterator[Grid]:
     faults = Grid("How often", ["fault", "what it does", "times", "missed"], 2)
-    for fault in every_fault():
+    for fault in all_faults():
         times, missed = found["cycles"].get(fault.name, 0), found["missed"].get(fault.name, 0)
         why = found["skipped"].get(fault.name, "")
         if times or missed or why:
@@ -150,7 +150,7 @@ def _tables(found: dict[str, Any]) -> Iterator[Grid]:
     yield from (grid for grid in (faults, measured) if grid.rows)
 
 
-def _steps(bands: Sequence[Band]) -> Grid:
+def _steps_table(bands: Sequence[FaultInterval]) -> Grid:
     grid = Grid("Step by step", ["begin", "lasted", "recovery", "faults", "where", "missed because"], 6)
     for band in bands:
         times = (band.begun, band.ended - band.begun, band.back - band.ended)

@@ -1,4 +1,4 @@
-"""Where the peers have their data: normal directories, small disks that can be filled, and disks that can forget.
+"""Where the peers have their data: normal directories, small disks that can be filled, and power-loss disks.
 
 A place is mounted before the peer's data is created in it. At the end it becomes a normal directory with the same
 content. `missing` says why a kind of place is not possible on this machine. Then a normal directory takes its place.
@@ -59,30 +59,32 @@ class SmallDisk(Place):
         if not shutil.which("mount"):
             return "needs the program mount"
         with tempfile.TemporaryDirectory(prefix="shardkv-chaos-") as folder:
-            return _tried(SmallDisk(Path(folder) / "disk"), "needs the right to mount a tmpfs")
+            return _probe_mount(SmallDisk(Path(folder) / "disk"), "needs the right to mount a tmpfs")
 
     async def mount(self) -> None:
         """See `Place`. Raises `OSError` if it is not allowed."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        await _run("mount", "-t", "tmpfs", "-o", f"size={SMALL_BYTES},mode=755", "shardkv-chaos", str(self.directory))
+        await _run_command(
+            "mount", "-t", "tmpfs", "-o", f"size={SMALL_BYTES},mode=755", "shardkv-chaos", str(self.directory)
+        )
 
     async def unmount(self) -> None:
         """See `Place`."""
         if self.directory.is_mount():
             beside = self.directory.with_name(f"{self.directory.name}.copy")
             await trio.to_thread.run_sync(shutil.copytree, self.directory, beside)
-            await _run("umount", str(self.directory))
+            await _run_command("umount", str(self.directory))
             self.directory.rmdir()
             beside.rename(self.directory)
 
     @property
-    def _filler(self) -> Path:
+    def _filler_file(self) -> Path:
         return self.directory / "filler"
 
     def fill(self, left_bytes: int) -> None:
         """Fill the disk, and leave so many bytes free."""
         size = max(shutil.disk_usage(self.directory).free - left_bytes, 0)
-        handle = os.open(self._filler, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        handle = os.open(self._filler_file, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             with suppress(OSError):  # others may have written meanwhile: then it is full enough
                 os.posix_fallocate(handle, 0, max(size, 1))  # type: ignore[attr-defined, unused-ignore]
@@ -91,11 +93,11 @@ class SmallDisk(Place):
 
     def empty(self) -> None:
         """Free the room again."""
-        self._filler.unlink(missing_ok=True)
+        self._filler_file.unlink(missing_ok=True)
 
 
-class ForgetfulDisk(Place):
-    """A file system that can lose what was not synced; see `forgetful`. Its files are in `NAME.store` beside it."""
+class PowerLossDisk(Place):
+    """A file system that can lose unsynced writes; see `power_loss_files`. Its files are in `NAME.store` beside it."""
 
     kind = "forgetful"
 
@@ -115,7 +117,7 @@ class ForgetfulDisk(Place):
         if not os.access("/dev/fuse", os.R_OK | os.W_OK):
             return "needs /dev/fuse"
         with tempfile.TemporaryDirectory(prefix="shardkv-chaos-") as folder:
-            return _tried(ForgetfulDisk(Path(folder) / "disk"), "needs the right to mount a FUSE file system")
+            return _probe_mount(PowerLossDisk(Path(folder) / "disk"), "needs the right to mount a FUSE file system")
 
     async def mount(self) -> None:
         """See `Place`. Raises `OSError` if it cannot be mounted."""
@@ -147,7 +149,7 @@ class ForgetfulDisk(Place):
         if self._process is None:
             return
         if self.directory.is_mount():
-            await _run("fusermount3", "-u", "-z", str(self.directory))
+            await _run_command("fusermount3", "-u", "-z", str(self.directory))
             with trio.move_on_after(MOUNTED_S):
                 while self._process.poll() is None:
                     await trio.sleep(0.02)
@@ -159,18 +161,18 @@ class ForgetfulDisk(Place):
             (self.store / "live").rename(self.directory)
             shutil.rmtree(self.store)
 
-    def forget(self, share: float, rng: Random) -> int:
+    def lose_unsynced(self, share: float, rng: Random) -> int:
         """Lose each block that was not synced with probability `share`. Returns how many were lost. The peer must be
         dead."""
-        before = self._lost()
+        before = self._lost_block_count()
         os.setxattr(self.directory, "user.forget", f"{share}:{rng.getrandbits(32)}".encode())  # type: ignore[attr-defined, unused-ignore]
-        return self._lost() - before
+        return self._lost_block_count() - before
 
-    def _lost(self) -> int:
+    def _lost_block_count(self) -> int:
         return int(os.getxattr(self.directory, "user.lost"))  # type: ignore[attr-defined, unused-ignore]
 
 
-def _tried(place: Place, otherwise: str) -> str:
+def _probe_mount(place: Place, otherwise: str) -> str:
     """Mount a place and unmount it, in a thread with an event loop of its own. Returns `otherwise` if that does not
     work."""
 
@@ -187,7 +189,11 @@ def _tried(place: Place, otherwise: str) -> str:
         return thread.submit(trio.run, once).result()
 
 
-async def _run(*command: str) -> None:
+async def _run_command(*command: str) -> None:
     done = await trio.run_process(list(command), check=False, capture_stdout=True, capture_stderr=True)
     if done.returncode:
         raise OSError(f"{command[0]}: {done.stderr.decode(errors='replace').strip() or done.returncode}")
+
+
+ForgetfulDisk = PowerLossDisk
+"""The name in plans that 0.10.0 has pickled."""

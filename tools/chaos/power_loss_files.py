@@ -1,4 +1,4 @@
-"""The files of a file system that can forget what was not synced. `forgetful_mount` makes it visible to programs.
+"""The files of a file system that loses unsynced writes, as in a power loss. `forgetful_mount` mounts it.
 
     STORE/live       what programs see
     STORE/durable    what a power cut would leave
@@ -18,7 +18,7 @@ from random import Random
 BLOCK = 4096
 
 
-class ForgetfulFiles:
+class PowerLossFiles:
     """The files. Paths are those inside the file system, like "/f"."""
 
     def __init__(self, store: Path) -> None:
@@ -29,39 +29,39 @@ class ForgetfulFiles:
         for root in (self.live, self.durable):
             root.mkdir(parents=True, exist_ok=True)
 
-    def at(self, path: str) -> Path:
+    def live_path(self, path: str) -> Path:
         """The path of the live file."""
         return self.live / path.lstrip("/")
 
-    def _both(self, path: str) -> tuple[Path, Path]:
-        return self.at(path), self.durable / path.lstrip("/")
+    def _live_and_durable_paths(self, path: str) -> tuple[Path, Path]:
+        return self.live_path(path), self.durable / path.lstrip("/")
 
     def create(self, path: str, mode: int) -> int:
         """Create a file and open it. Its name is durable."""
-        live, durable = self._both(path)
+        live, durable = self._live_and_durable_paths(path)
         os.close(os.open(durable, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode))
         self._dirty[path] = set()
         return os.open(live, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
 
     def mkdir(self, path: str, mode: int) -> None:
         """Create a directory. It is durable."""
-        for each in self._both(path):
+        for each in self._live_and_durable_paths(path):
             each.mkdir(mode)
 
     def unlink(self, path: str) -> None:
         """Remove a file, durably."""
-        for each in self._both(path):
+        for each in self._live_and_durable_paths(path):
             each.unlink(missing_ok=True)
         self._dirty.pop(path, None)
 
     def rmdir(self, path: str) -> None:
         """Remove a directory, durably."""
-        for each in self._both(path):
+        for each in self._live_and_durable_paths(path):
             each.rmdir()
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file, durably. Content that was not synced stays so."""
-        for before, after in zip(self._both(old), self._both(new), strict=True):
+        for before, after in zip(self._live_and_durable_paths(old), self._live_and_durable_paths(new), strict=True):
             before.rename(after)
         moved = {path: blocks for path, blocks in self._dirty.items() if path == old or path.startswith(f"{old}/")}
         for path, blocks in moved.items():
@@ -71,16 +71,16 @@ class ForgetfulFiles:
     def write(self, path: str, data: bytes, offset: int, handle: int) -> int:
         """Write to a file. The data is not durable yet."""
         done = os.pwrite(handle, data, offset)
-        self._touch(path, offset, done)
+        self._mark_dirty(path, offset, done)
         return done
 
     def truncate(self, path: str, length: int) -> None:
         """Change the length of a file. This is not durable yet."""
-        before = self.at(path).stat().st_size
-        os.truncate(self.at(path), length)
-        self._touch(path, min(before, length), abs(before - length))
+        before = self.live_path(path).stat().st_size
+        os.truncate(self.live_path(path), length)
+        self._mark_dirty(path, min(before, length), abs(before - length))
 
-    def _touch(self, path: str, offset: int, length: int) -> None:
+    def _mark_dirty(self, path: str, offset: int, length: int) -> None:
         if length:
             blocks = range(offset // BLOCK, (offset + length - 1) // BLOCK + 1)
             self._dirty.setdefault(path, set()).update(blocks)
@@ -89,22 +89,22 @@ class ForgetfulFiles:
         """Make the content of a file durable."""
         blocks = self._dirty.pop(path, None)
         if blocks:
-            live, durable = self._both(path)
-            _copy(live, durable, blocks)
+            live, durable = self._live_and_durable_paths(path)
+            _copy_blocks(live, durable, blocks)
             os.truncate(durable, live.stat().st_size)
 
-    def forget(self, share: float, rng: Random) -> int:
+    def lose_unsynced(self, share: float, rng: Random) -> int:
         """Lose each block that is not durable with probability `share`. Returns how many were lost. The others become
         durable."""
         lost = 0
         for path, blocks in sorted(self._dirty.items()):
-            live, durable = self._both(path)
+            live, durable = self._live_and_durable_paths(path)
             if not live.exists():
                 continue
             gone = {block for block in sorted(blocks) if rng.random() < share}
-            _copy(live, durable, blocks - gone)
+            _copy_blocks(live, durable, blocks - gone)
             os.truncate(durable, max(durable.stat().st_size, live.stat().st_size if share < 1 else 0))
-            _copy(durable, live, gone)
+            _copy_blocks(durable, live, gone)
             os.truncate(live, durable.stat().st_size)
             lost += len(gone)
         self._dirty.clear()
@@ -112,7 +112,7 @@ class ForgetfulFiles:
         return lost
 
 
-def _copy(source: Path, target: Path, blocks: set[int]) -> None:
+def _copy_blocks(source: Path, target: Path, blocks: set[int]) -> None:
     """Copy these blocks from one file to another. Blocks after the end of the source become zeros."""
     if not blocks:
         return

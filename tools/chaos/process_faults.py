@@ -21,13 +21,13 @@ from shardkv.peer.status import WAS_OLD, PeerStatus
 from shardkv.places import RUN_FOLDER
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.tools.chaos.arena import Arena
-from shardkv.tools.chaos.arena import NotStruck as NotStruck
+from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
 from shardkv.tools.chaos.clocked_peer import SEEN_S
-from shardkv.tools.chaos.cluster import is_first, own, set_clock
-from shardkv.tools.chaos.fault import Fault, Kind
+from shardkv.tools.chaos.cluster import as_shardkv_system, is_first_peer, set_clock
+from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.reconfig_faults import (
     CHANGED_S,
-    client_of,
+    direct_controller_client,
 )
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cluster.remote import peer_calls
@@ -60,7 +60,7 @@ async def kill_minority(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill the largest minority of each group. All groups must continue."""
     names = [name for gid in arena.gids for name in rng.sample(arena.names(gid), (len(arena.names(gid)) - 1) // 2)]
     if not names:
-        raise NotStruck("each group has fewer than three members")
+        raise FaultSkipped("each group has fewer than three members")
     await arena.kill(names)
     yield ", ".join(names)
 
@@ -93,35 +93,37 @@ async def kill_all(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def leave_behind(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def lag_past_compaction(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill a follower, and wait until the others have compacted entries that it needs."""
     gid = rng.choice([gid for gid in arena.gids if gid])
     leader = await arena.some_leader(gid)
     name = rng.choice([name for name in arena.names(gid) if name != leader])
-    before = await own(arena).cluster.peer(name)
+    before = await as_shardkv_system(arena).cluster.peer(name)
     if before is None:
-        raise NotStruck(f"{name} does not answer")
+        raise FaultSkipped(f"{name} does not answer")
     await arena.kill([name])
-    others = {other: address for other, address in own(arena).cluster.addresses(gid).items() if other != name}
+    others = {
+        other: address for other, address in as_shardkv_system(arena).cluster.addresses(gid).items() if other != name
+    }
     left_behind = False
     with trio.move_on_after(LEFT_BEHIND_S):
         while not left_behind:
             await trio.sleep(0.5)
-            statuses = (await peer_calls.peer_statuses(own(arena).rpc, others)).values()
+            statuses = (await peer_calls.peer_statuses(as_shardkv_system(arena).rpc, others)).values()
             leading = [status for status in statuses if status["role"] == "leader"]
             left_behind = any(status["log_from"] > before["last"][1] + 1 for status in leading)
     if not left_behind:
-        raise NotStruck(f"in {LEFT_BEHIND_S:.0f} s nothing was dropped that {name} needs")
+        raise FaultSkipped(f"in {LEFT_BEHIND_S:.0f} s nothing was dropped that {name} needs")
     yield name
 
 
 @asynccontextmanager
-async def old_copy(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Put a follower back to a copy of its databases, while all other peers stay up. If its leader stays too, the follower
     must find that out, and be filled again."""
     gid = rng.choice([gid for gid in arena.gids if gid] or arena.gids)
     if len(arena.names(gid)) < 3:
-        raise NotStruck("the group has fewer than three members")
+        raise FaultSkipped("the group has fewer than three members")
     leader = await arena.some_leader(gid)
     name = rng.choice([name for name in arena.names(gid) if name != leader])
     files = [arena.folder / name / part / "data.mdb" for part in ("log", "state")]
@@ -129,32 +131,32 @@ async def old_copy(arena: Arena, rng: Random) -> AsyncIterator[str]:
         copies = [Path(folder) / file.parent.name for file in files]
         await arena.kill([name])
         await trio.to_thread.run_sync(_copy_synced, files, copies)
-        before = await _status_when(arena, leader, lambda status: status["role"] == "leader")
+        before = await _wait_for_status(arena, leader, lambda status: status["role"] == "leader")
         await arena.start([name])
-        first = await _status_when(arena, name, lambda status: status["commit"] > before["last"][1])
-        await _status_when(arena, name, lambda status: status["commit"] > first["last"][1])
+        first = await _wait_for_status(arena, name, lambda status: status["commit"] > before["last"][1])
+        await _wait_for_status(arena, name, lambda status: status["commit"] > first["last"][1])
         await trio.sleep(ACKNOWLEDGED_S)
         await arena.kill([name])
         # The others must have all that it had: if they elect another leader now, nobody has the proof.
-        now = await _status_when(arena, leader, lambda status: status["role"] == "leader")
-        await _status_when(arena, leader, lambda status: status["commit"] > now["last"][1])
+        now = await _wait_for_status(arena, leader, lambda status: status["role"] == "leader")
+        await _wait_for_status(arena, leader, lambda status: status["commit"] > now["last"][1])
         await trio.to_thread.run_sync(_copy_synced, copies, files)
     await arena.start([name])
     try:
-        await _status_when(arena, name, lambda status: WAS_OLD in status["repaired"] and status["health"] == "ok")
-    except NotStruck:
-        await _status_when(arena, leader, lambda status: status["term"] == before["term"])
+        await _wait_for_status(arena, name, lambda status: WAS_OLD in status["repaired"] and status["health"] == "ok")
+    except FaultSkipped:
+        await _wait_for_status(arena, leader, lambda status: status["term"] == before["term"])
         arena.findings.append(f"{name} was put back to an old copy, and was not filled again in {FILLED_S:.0f} s")
     yield name
 
 
-async def _status_when(arena: Arena, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
-    """The first status of a peer for which this holds. Raises `NotStruck` after `FILLED_S`."""
+async def _wait_for_status(arena: Arena, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
+    """The first status of a peer for which this holds. Raises `FaultSkipped` after `FILLED_S`."""
     with trio.move_on_after(FILLED_S):
-        while (status := await own(arena).cluster.peer(name)) is None or not holds(status):
+        while (status := await as_shardkv_system(arena).cluster.peer(name)) is None or not holds(status):
             await trio.sleep(0.05)
         return status
-    raise NotStruck(f"{name} had no writes in {FILLED_S:.0f} s, or its group has another leader")
+    raise FaultSkipped(f"{name} had no writes in {FILLED_S:.0f} s, or its group has another leader")
 
 
 def _copy_synced(sources: list[Path], targets: list[Path]) -> None:
@@ -194,7 +196,7 @@ async def pause_some(arena: Arena, rng: Random) -> AsyncIterator[str]:
 @asynccontextmanager
 async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Change the wall clocks of some peers, at most one of each group, and change them back."""
-    names = [name for name in arena.names() if is_first(name)]
+    names = [name for name in arena.names() if is_first_peer(name)]
     names = sorted(rng.sample(names, rng.randint(1, len(names))))
     step = rng.choice(CLOCK_STEPS_S)
     for name in names:
@@ -208,13 +210,15 @@ async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def _keys_expire_on_time(arena: Arena) -> AsyncIterator[None]:
+async def _check_expiry_across_outage(arena: Arena) -> AsyncIterator[None]:
     """The block takes all shard groups away for `AWAY_S`. One key must then have the right time left, and another one must
     be gone."""
-    controllers, brief, long = client_of(arena), b"{time}brief", b"{time}long"
+    controllers, brief, long = direct_controller_client(arena), b"{time}brief", b"{time}long"
     error = None
     try:
-        async with shardkv.connect(list(own(arena).cluster.addresses(0).values()), deadline_s=CHANGED_S) as kv:
+        async with shardkv.connect(
+            list(as_shardkv_system(arena).cluster.addresses(0).values()), deadline_s=CHANGED_S
+        ) as kv:
             before, began = await controllers.query(deadline_s=CHANGED_S), trio.current_time()
             await kv.put(long, b"", ttl=LONG_S)
             await kv.put(brief, b"", ttl=BRIEF_S)
@@ -226,7 +230,7 @@ async def _keys_expire_on_time(arena: Arena) -> AsyncIterator[None]:
     except* KvError as group:
         error = leaves(group)[0]
     if error is not None:
-        raise NotStruck(f"keys that expire were not checked: {error}") from error
+        raise FaultSkipped(f"keys that expire were not checked: {error}") from error
     if not left_s or left_s < LONG_S - 1.1 * passed_s - 1:
         arena.findings.append(f"a key for {LONG_S:g} s has {left_s or 0:.0f} s left after {passed_s:.0f} s")
     # The time does not count for which the last step of a move waits in the socket of a paused peer.
@@ -241,11 +245,11 @@ def _shard_peers(arena: Arena) -> list[str]:
 
 
 @asynccontextmanager
-async def clock_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Set the wall clocks of all shard groups, and then kill and start their peers. The step is no downtime."""
     names, step = _shard_peers(arena), rng.choice((-3_600, 3_600, 86_400))
     try:
-        async with _keys_expire_on_time(arena):
+        async with _check_expiry_across_outage(arena):
             for name in names:
                 set_clock(arena.folder, name, step)
             await trio.sleep(NOTICED_S)
@@ -262,7 +266,7 @@ async def clock_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
 @asynccontextmanager
 async def suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause all shard groups at once. Their clocks go on, as the one that a peer uses does during a suspend."""
-    async with _keys_expire_on_time(arena), _paused(arena, _shard_peers(arena)):
+    async with _check_expiry_across_outage(arena), _paused(arena, _shard_peers(arena)):
         await trio.sleep(AWAY_S)
     yield "all shard groups"
 
@@ -271,13 +275,13 @@ async def suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
 async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of the
     client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
-    controllers, key, given = client_of(arena), b"{outage}key", await arena.some_leader(0)
-    async with shardkv.connect(own(arena).cluster.address(given), deadline_s=ELECTED_S) as kv:
+    controllers, key, given = direct_controller_client(arena), b"{outage}key", await arena.some_leader(0)
+    async with shardkv.connect(as_shardkv_system(arena).cluster.address(given), deadline_s=ELECTED_S) as kv:
         try:
             before = await controllers.query(deadline_s=CHANGED_S)
             await kv.put(key, b"before")
         except KvError as error:
-            raise NotStruck(f"the client could not begin: {error}") from error
+            raise FaultSkipped(f"the client could not begin: {error}") from error
         await arena.kill([given])
         with trio.move_on_after(ELECTED_S) as asking:
             if len(arena.names(0)) > 2:
@@ -288,7 +292,7 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
         await arena.kill([leader, *(name for name in arena.names(0) if name != given)])
         async with trio.open_nursery() as nursery:
             nursery.start_soon(arena.start, [leader])
-            failure = await _failure_of_calls(kv, key)
+            failure = await _why_calls_fail(kv, key)
     if failure:
         await arena.start(arena.names(0))
         after = await controllers.routing(deadline_s=CHANGED_S)
@@ -297,7 +301,7 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
     yield f"all controllers, and {leader}"
 
 
-async def _failure_of_calls(kv: shardkv.Client, key: bytes) -> str:
+async def _why_calls_fail(kv: shardkv.Client, key: bytes) -> str:
     """Why a lock, a put, a get or a watch has failed, or "" if none has."""
     with trio.move_on_after(2 * ELECTED_S):
         try:
@@ -312,11 +316,11 @@ async def _failure_of_calls(kv: shardkv.Client, key: bytes) -> str:
 
 
 @asynccontextmanager
-async def aged_shard(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def overflow_sessions(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """More clients write to a shard than it remembers. Then its peers are paused, so that a new client sends its first
     requests twice. Its write must not end in `Maybe`."""
     key = b"{aged}key"
-    async with shardkv.connect(list(own(arena).cluster.addresses(0).values())) as kv:
+    async with shardkv.connect(list(as_shardkv_system(arena).cluster.addresses(0).values())) as kv:
         visitors = [shardkv.Client(kv._router, deadline_s=CHANGED_S) for _ in range(SESSIONS_MAX + 2)]
 
         async def first_write() -> None:
@@ -342,33 +346,51 @@ async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
         try:
             await arena.stop(name)
         except ProcessError as error:
-            raise NotStruck(str(error)) from error  # it has ended by itself, which is looked into later
+            raise FaultSkipped(str(error)) from error  # it has ended by itself, which is looked into later
         await arena.start([name])
         await arena.some_leader(gid)
     yield f"group {gid}"
 
 
 PROCESS_FAULTS = [
-    Fault("kill-one", Kind.KILL, "kill -9 of one peer", kill_one),
-    Fault("kill-minority", Kind.KILL, "kill -9 of a minority of every group at once", kill_minority),
-    Fault("kill-leader", Kind.KILL, "kill -9 of a group's leader", kill_leader),
-    Fault("kill-all", Kind.KILL, "kill -9 of a whole group, or of everything", kill_all),
-    Fault("leave-behind", Kind.RESTART, "kill -9 of a follower until it needs a snapshot", leave_behind, bulk=True),
-    Fault("old-copy", Kind.RESTART, "a follower is put back to a copy of its databases", old_copy, own=True),
-    Fault("pause-leader", Kind.PAUSE, "SIGSTOP of a leader, then SIGCONT", pause_leader, last_s=(0.2, 1.5)),
-    Fault("pause-some", Kind.PAUSE, "SIGSTOP of some or all peers of a group", pause_some, last_s=(0.2, 1.5)),
-    Fault("clock-step", Kind.CLOCK, "wall clocks jump by seconds, an hour or a day, and back", clock_step, own=True),
-    Fault(
-        "clock-restart", Kind.CLOCK, "wall clocks are set, then all shard groups restart", clock_restart, sharded=True
+    ChaosFault("kill-one", FaultKind.KILL, "kill -9 of one peer", kill_one),
+    ChaosFault("kill-minority", FaultKind.KILL, "kill -9 of a minority of every group at once", kill_minority),
+    ChaosFault("kill-leader", FaultKind.KILL, "kill -9 of a group's leader", kill_leader),
+    ChaosFault("kill-all", FaultKind.KILL, "kill -9 of a whole group, or of everything", kill_all),
+    ChaosFault(
+        "leave-behind",
+        FaultKind.RESTART,
+        "kill -9 of a follower until it needs a snapshot",
+        lag_past_compaction,
+        bulk=True,
     ),
-    Fault("suspend", Kind.PAUSE, "SIGSTOP of all shard groups while a key expires", suspend, sharded=True),
-    Fault(
+    ChaosFault(
+        "old-copy", FaultKind.RESTART, "a follower is put back to a copy of its databases", roll_back_follower, own=True
+    ),
+    ChaosFault("pause-leader", FaultKind.PAUSE, "SIGSTOP of a leader, then SIGCONT", pause_leader, last_s=(0.2, 1.5)),
+    ChaosFault("pause-some", FaultKind.PAUSE, "SIGSTOP of some or all peers of a group", pause_some, last_s=(0.2, 1.5)),
+    ChaosFault(
+        "clock-step", FaultKind.CLOCK, "wall clocks jump by seconds, an hour or a day, and back", clock_step, own=True
+    ),
+    ChaosFault(
+        "clock-restart",
+        FaultKind.CLOCK,
+        "wall clocks are set, then all shard groups restart",
+        clock_step_and_restart,
+        sharded=True,
+    ),
+    ChaosFault("suspend", FaultKind.PAUSE, "SIGSTOP of all shard groups while a key expires", suspend, sharded=True),
+    ChaosFault(
         "controllers-down",
-        Kind.RESTART,
+        FaultKind.RESTART,
         "kill -9 of all controllers and a group's leader",
         controllers_down,
         sharded=True,
     ),
-    Fault("aged-shard", Kind.PAUSE, "SIGSTOP of a group that has forgotten sessions", aged_shard, sharded=True),
-    Fault("rolling-restart", Kind.RESTART, "a graceful stop and a start of each peer of a group", rolling_restart),
+    ChaosFault(
+        "aged-shard", FaultKind.PAUSE, "SIGSTOP of a group that has forgotten sessions", overflow_sessions, sharded=True
+    ),
+    ChaosFault(
+        "rolling-restart", FaultKind.RESTART, "a graceful stop and a start of each peer of a group", rolling_restart
+    ),
 ]

@@ -12,9 +12,9 @@ import trio
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.tools.chaos.arena import Arena, NotConverged
-from shardkv.tools.chaos.arena import NotStruck as NotStruck
-from shardkv.tools.chaos.cluster import disarm, own
-from shardkv.tools.chaos.fault import Fault, Kind
+from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
+from shardkv.tools.chaos.cluster import as_shardkv_system, clear_failpoints
+from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.cluster.remote.peer_calls import controller_client
 from shardkv.tools.common.cuts import between
 from shardkv.tools.inspect.cluster import reader_client
@@ -30,21 +30,21 @@ KILLED = "kills of a controller peer"
 IN_CHANGE = "kills of a controller peer in the middle of a change"
 
 
-def client_of(arena: Arena) -> ControllerClient:
+def direct_controller_client(arena: Arena) -> ControllerClient:
     """A client of the controllers that does not go through the proxy."""
-    return controller_client(own(arena).rpc, list(own(arena).cluster.addresses(0).values()))
+    return controller_client(as_shardkv_system(arena).rpc, list(as_shardkv_system(arena).cluster.addresses(0).values()))
 
 
 async def random_move(arena: Arena, rng: Random) -> str:
-    """Move a shard to another group, and wait until that is done. Raises `NotStruck` if there is only one group, and
+    """Move a shard to another group, and wait until that is done. Raises `FaultSkipped` if there is only one group, and
     `NotConverged` if it takes too long."""
-    client = client_of(arena)
+    client = direct_controller_client(arena)
     try:
         config = await client.query(deadline_s=CHANGED_S)
         shard = rng.randrange(len(config.shards))
         others = sorted(set(config.groups) - {config.shards[shard]})
         if not others:
-            raise NotStruck("there is one group only")
+            raise FaultSkipped("there is one group only")
         target = rng.choice(others)
         await client.move(shard, target, deadline_s=CHANGED_S)
     except Refused as refused:
@@ -63,12 +63,12 @@ async def move(arena: Arena, rng: Random) -> AsyncIterator[str]:
 @asynccontextmanager
 async def leave_join(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Let a group leave, so that all its shards move, and join again."""
-    client = client_of(arena)
-    groups = own(arena).cluster.manifest.groups
+    client = direct_controller_client(arena)
+    groups = as_shardkv_system(arena).cluster.manifest.groups
     try:
         config = await client.query(deadline_s=CHANGED_S)
         if len(config.groups) < 2:
-            raise NotStruck("there is one group only")
+            raise FaultSkipped("there is one group only")
         gid = rng.choice(sorted(config.groups))
         await client.leave([gid], deadline_s=CHANGED_S)
         try:
@@ -77,7 +77,7 @@ async def leave_join(arena: Arena, rng: Random) -> AsyncIterator[str]:
             with trio.CancelScope(shield=True):
                 await client.join({gid: groups[gid].addresses}, deadline_s=CHANGED_S)
     except Refused as refused:
-        raise NotStruck(f"refused: {refused}") from refused  # another change was first
+        raise FaultSkipped(f"refused: {refused}") from refused  # another change was first
     except (Maybe, Unavailable) as error:
         raise NotConverged(f"a change was not done in {CHANGED_S:.0f} s: {error}") from error
 
@@ -97,28 +97,30 @@ async def kill_in_change(arena: Arena, rng: Random) -> AsyncIterator[str]:
         nursery.start_soon(random_move, arena, rng)
         arena.proxy.set_all(between(names, groups), Conditions(delay_s=(slowness, 2 * slowness)))
         try:
-            victims = await _kill_some(arena, rng, names)
+            victims = await _kill_controllers(arena, rng, names)
         finally:
             arena.proxy.set_all(between(names, groups), PERFECT)
-        wanted = await _on_disks(arena, victims)
+        wanted = await _inspect_disks(arena, victims)
         await arena.start(victims)
         for name, info in wanted.items():
-            _recovered(arena, name, info)
-    text = ", ".join(f"{name}{' in a change' if _in_change(info) else ''}" for name, info in wanted.items())
+            _compare_recovery_with_disk(arena, name, info)
+    text = ", ".join(f"{name}{' in a change' if _has_pending_change(info) else ''}" for name, info in wanted.items())
     yield text
 
 
-async def _kill_some(arena: Arena, rng: Random, names: list[str]) -> list[str]:
+async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list[str]:
     leader = await arena.some_leader(0)
     way = rng.randrange(6)
     if way == 0:
         where = f"{rng.choice(IN_MOVES)}.{rng.choice(('begin', 'done'))}"
         arena.dead.add(leader)
-        if await own(arena).arm(leader, f"{where}=kill") and await arena.wait_dead(leader, 3.0):
+        if await as_shardkv_system(arena).set_failpoints(leader, f"{where}=kill") and await arena.wait_dead(
+            leader, 3.0
+        ):
             return [leader]
-        await disarm(arena, leader, where)
-    if not await _wait_change(arena, leader):
-        raise NotStruck("no change came about")
+        await clear_failpoints(arena, leader, where)
+    if not await _wait_for_change(arena, leader):
+        raise FaultSkipped("no change came about")
     # A peer writes its state a little later than its log. After a second the state on its disk shows the change.
     await trio.sleep(rng.choice((rng.uniform(0.0, 1.0), *4 * [rng.uniform(1.05, 1.4)])))
     majority = len(names) // 2
@@ -127,9 +129,9 @@ async def _kill_some(arena: Arena, rng: Random, names: list[str]) -> list[str]:
     return list(victims)
 
 
-async def _wait_change(arena: Arena, leader: str) -> bool:
+async def _wait_for_change(arena: Arena, leader: str) -> bool:
     """Wait until a change is running."""
-    client = client_of(arena)
+    client = direct_controller_client(arena)
     with trio.move_on_after(5.0):
         while (await client.routing(deadline_s=None)).next is None:
             await trio.sleep(0.02)
@@ -137,7 +139,7 @@ async def _wait_change(arena: Arena, leader: str) -> bool:
     return False
 
 
-async def _on_disks(arena: Arena, names: list[str]) -> dict[str, dict[str, Any]]:
+async def _inspect_disks(arena: Arena, names: list[str]) -> dict[str, dict[str, Any]]:
     """What `inspect info` says about the directories of these peers."""
     found: dict[str, dict[str, Any]] = {}
 
@@ -154,36 +156,36 @@ async def _on_disks(arena: Arena, names: list[str]) -> dict[str, dict[str, Any]]
     return dict(sorted(found.items()))
 
 
-def _in_change(info: dict[str, Any]) -> bool:
+def _has_pending_change(info: dict[str, Any]) -> bool:
     """Whether a change was running, according to the committed log in the directory."""
     config = info["config_committed"] or info["config"]
     return config is not None and config["next"] is not None and config["next"] > config["num"]
 
 
-def _recovered(arena: Arena, name: str, info: dict[str, Any]) -> None:
+def _compare_recovery_with_disk(arena: Arena, name: str, info: dict[str, Any]) -> None:
     """Compare what a peer reported after its start with what was in its directory."""
     arena.measured(KILLED, 1)
-    if _in_change(info):
+    if _has_pending_change(info):
         arena.measured(IN_CHANGE, 1)
-    said = own(arena).cluster.process(name).event("recovered")
+    said = as_shardkv_system(arena).cluster.process(name).event("recovered")
     told = None if said is None else said.get("config")
     if told != info["config"]:
         arena.findings.append(f"{name} recovered configuration {told!r}; its directory had {info['config']!r}")
 
 
 CHANGE_FAULTS = [
-    Fault("move", Kind.CHANGE, "shards move between groups", move, last_s=(0.0, 0.2), sharded=True),
-    Fault(
+    ChaosFault("move", FaultKind.CHANGE, "shards move between groups", move, last_s=(0.0, 0.2), sharded=True),
+    ChaosFault(
         "leave-join",
-        Kind.CHANGE,
+        FaultKind.CHANGE,
         "a group leaves with all its shards and joins again",
         leave_join,
         last_s=(0.0, 0.3),
         sharded=True,
     ),
-    Fault(
+    ChaosFault(
         "kill-in-change",
-        Kind.CHANGE,
+        FaultKind.CHANGE,
         "controllers killed in the middle of a change",
         kill_in_change,
         last_s=(0.0, 0.1),

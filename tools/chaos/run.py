@@ -19,21 +19,21 @@ import trio
 from shardkv.errors import leaves
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
-from shardkv.tools.chaos.fault import Fault, Kind
-from shardkv.tools.chaos.faults import NotStruck, chosen_faults
+from shardkv.tools.chaos.fault import ChaosFault, FaultKind
+from shardkv.tools.chaos.faults import FaultSkipped, parse_fault_names
 from shardkv.tools.chaos.load import (
-    Bulk,
-    JudgedWorkload,
+    BulkWriteWorkload,
+    HistoryWorkload,
     KvWorkload,
     LoadClient,
     Meter,
-    WatchesAndLocks,
+    WatchLockWorkload,
     Workload,
-    usual_workload,
+    default_workload,
 )
 from shardkv.tools.chaos.machine import MachineCluster, MachineSystem
-from shardkv.tools.chaos.moments import Moment, moments_of
-from shardkv.tools.chaos.nemesis import PAUSE_S, SYSTEM_PAUSE_S, Band, Nemesis
+from shardkv.tools.chaos.moments import Moment, locate_violations
+from shardkv.tools.chaos.nemesis import PAUSE_S, SYSTEM_PAUSE_S, ChaosNemesis, FaultInterval
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import Place
@@ -41,7 +41,7 @@ from shardkv.tools.chaos.reconfig_faults import random_move
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import call
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.common.fault_names import name_in
+from shardkv.tools.common.fault_names import resolve_alias
 from shardkv.user_files import write_private
 
 FIRST_WRITES_S = 1.0
@@ -51,15 +51,15 @@ MOVE_EVERY_S = 2.0
 
 
 @dataclass
-class _Run:
+class _ChaosRun:
     plan: ChaosPlan
     arena: Arena
     outcome: ChaosOutcome
     workload: Workload
     meter: Meter
     tell: Callable[[str], None]
-    bulk: Bulk | None = None
-    watches: WatchesAndLocks | None = None
+    bulk: BulkWriteWorkload | None = None
+    watches: WatchLockWorkload | None = None
     timed: set[str] = field(default_factory=set)
     """The findings that have their moment."""
 
@@ -69,31 +69,31 @@ class _Run:
             return LoadClient(name, [], {}, rng, self.meter, system, number)
         return LoadClient(name, list(system.cluster.addresses(0).values()), routes, rng, self.meter, None, number)
 
-    async def play(self, faults: list[Fault]) -> None:
+    async def run_faults(self, faults: list[ChaosFault]) -> None:
         """Run the clients and inject faults until the plan is done. Then wait until the cluster has recovered."""
         own = self.arena.system if isinstance(self.arena.system, ShardkvSystem) else None
         routes = await self.arena.proxy.join(CLIENT) if own else {}
         async with trio.open_nursery() as nursery:
             for number in range(self.plan.clients):
-                nursery.start_soon(self._work, self.client(f"c{number}", routes, number))
+                nursery.start_soon(self._run_client, self.client(f"c{number}", routes, number))
             if self.plan.bulk_bytes_s:
-                self.bulk = Bulk(self.plan.bulk_bytes_s)
+                self.bulk = BulkWriteWorkload(self.plan.bulk_bytes_s)
                 nursery.start_soon(self.bulk.work, self.client("bulk", routes))
             if own and self.plan.machine is None and isinstance(self.workload, KvWorkload):
-                self.watches = WatchesAndLocks()
+                self.watches = WatchLockWorkload()
                 nursery.start_soon(self.watches.work, self.client("watches", routes))
             if self.plan.moves and len(self.arena.gids) > 2:
-                nursery.start_soon(self._move, Random(f"{self.plan.seed} moves"))
+                nursery.start_soon(self._move_shards, Random(f"{self.plan.seed} moves"))
             pause_s = PAUSE_S if own else SYSTEM_PAUSE_S
-            nemesis = Nemesis(self.arena, faults, self.plan.seed, self.meter.now, self._told, pause_s)
+            nemesis = ChaosNemesis(self.arena, faults, self.plan.seed, self.meter.now, self._report_step, pause_s)
             self.outcome.bands, self.outcome.tally = nemesis.bands, nemesis.tally
             await self._wait_for_writes()
-            await nemesis.run(lambda: self._goes_on(nemesis))
+            await nemesis.run(lambda: self._should_continue(nemesis))
             await trio.sleep(0.5)  # so that the clients can finish something
             nursery.cancel_scope.cancel()
         await self.arena.converge()
         self.outcome.snapshots = sum(own.snapshots.values()) if own else 0
-        self._look_for_links()
+        self._warn_if_proxy_bypassed()
 
     async def _wait_for_writes(self) -> None:
         """A fault before the first write has nothing to lose."""
@@ -101,7 +101,7 @@ class _Run:
             while self.meter.acknowledged < self.plan.clients:
                 await trio.sleep(0.01)
 
-    def _look_for_links(self) -> None:
+    def _warn_if_proxy_bypassed(self) -> None:
         """Say so if members could not be cut off from each other, because they do not use the proxy."""
         links = self.arena.proxy.counts()
         cuts = [name for name in self.outcome.tally.faults if name.startswith("partition")]
@@ -110,29 +110,29 @@ class _Run:
                 "cut off only clients: no member has reached another one at its proxy_port, see network_faults"
             )
 
-    async def _work(self, client: LoadClient) -> None:
+    async def _run_client(self, client: LoadClient) -> None:
         try:
             await self.workload.work(client)
         except Exception as error:  # noqa: BLE001  # tidy: any exception of a user's workload is a finding
             self.arena.findings.append(f"client {client.name} ended: {error!r}")
 
-    def _goes_on(self, nemesis: Nemesis) -> bool:
+    def _should_continue(self, nemesis: ChaosNemesis) -> bool:
         if self.arena.findings:
             return False
         if self.plan.cycles is not None:
-            return not nemesis.has_struck(self.plan.cycles)
+            return not nemesis.has_completed_cycles(self.plan.cycles)
         return self.meter.now() < 60 * self.plan.minutes
 
-    async def _move(self, rng: Random) -> None:
+    async def _move_shards(self, rng: Random) -> None:
         while True:
             await trio.sleep(rng.expovariate(1 / MOVE_EVERY_S))
             try:
                 await random_move(self.arena, rng)
-            except NotStruck:
+            except FaultSkipped:
                 continue  # one group has left at the moment
             self.outcome.moves += 1
 
-    def note_moments(self, from_s: float) -> None:
+    def record_finding_times(self, from_s: float) -> None:
         """The findings that are new have come about since then."""
         lines = [*self.arena.findings, *(self.watches._wrong if self.watches else ()), *self.outcome.findings]
         for line in dict.fromkeys(lines):
@@ -140,9 +140,9 @@ class _Run:
                 self.timed.add(line)
                 self.outcome._moments.append(Moment(line.partition("\n")[0], from_s, self.meter.now()))
 
-    def _told(self, band: Band) -> None:
+    def _report_step(self, band: FaultInterval) -> None:
         before = self.outcome.bands[-2:-1]
-        self.note_moments(before[0].back if before else 0.0)
+        self.record_finding_times(before[0].back if before else 0.0)
         how = f"missed: {band.missed}" if band.missed else f"back after {band.back - band.ended:.1f} s"
         self.tell(f"{band.begun:7.1f} s  {' + '.join(band.faults)}: {band.text or '-'}; {how}")
 
@@ -150,10 +150,10 @@ class _Run:
         """Ask the workload, and then the system itself, which may end its members for that."""
         findings = self.outcome.findings
         self.tell("reading everything back, and judging the history")
-        self.note_moments(self.outcome.bands[-1].back if self.outcome.bands else 0.0)
+        self.record_finding_times(self.outcome.bands[-1].back if self.outcome.bands else 0.0)
         findings += await self.workload.judge(self.client("judge", {}))
-        if isinstance(self.workload, JudgedWorkload) and (verdict := self.workload.verdict) and verdict.failed:
-            self.outcome._moments += moments_of(verdict, self.workload._answered_by)
+        if isinstance(self.workload, HistoryWorkload) and (verdict := self.workload.verdict) and verdict.failed:
+            self.outcome._moments += locate_violations(verdict, self.workload._answered_by)
             self.timed.update(self.workload._verdict_lines)
         if self.bulk is not None:
             self.outcome.bulk_bytes = self.bulk.written_bytes
@@ -164,7 +164,7 @@ class _Run:
         findings += await call(self.arena.system.check) or []
         self.outcome.judged = self.arena.system.checked or f"{len(self.workload.history())} operations judged"
         self.arena.look_at_the_ended()
-        self.note_moments(0.0)  # only the end shows these, so any fault may be the cause
+        self.record_finding_times(0.0)  # only the end shows these, so any fault may be the cause
 
 
 async def run_chaos(
@@ -183,28 +183,28 @@ async def run_chaos(
     the call, also if it is cancelled. Raises `UnknownFault`, and `ClusterError`, `ProcessError` or `OSError` if the processes
     do not start.
     """
-    chosen = chosen_faults(plan.faults)
-    named = [name_in(word.strip(), [fault.name for fault in chosen]) for word in (plan.faults or "").split(",")]
+    chosen = parse_fault_names(plan.faults)
+    named = [resolve_alias(word.strip(), [fault.name for fault in chosen]) for word in (plan.faults or "").split(",")]
     chosen = [fault for fault in chosen if fault.name in named or not (plan.system and fault.needs_shardkv)]
-    skipped = {fault.name: why for fault in chosen if (why := _why_not(fault, plan))}
+    skipped = {fault.name: why for fault in chosen if (why := _why_unavailable(fault, plan))}
     outcome = ChaosOutcome(plan, skipped=skipped)
     faults = [fault for fault in chosen if fault.name not in skipped]
     home = folder.resolve() / "cluster"
-    async with _opened(plan, home, faults) as arena:
+    async with _open_system(plan, home, faults) as arena:
         meter = outcome.meter = Meter()
         outcome.metrics, arena.tell = arena.metrics, tell
-        this = _Run(plan, arena, outcome, workload or usual_workload(plan.system), meter, tell)
+        this = _ChaosRun(plan, arena, outcome, workload or default_workload(plan.system), meter, tell)
         watch(meter, arena)
         try:
             if faults:
-                await this.play(faults)
+                await this.run_faults(faults)
             outcome.lasted_s = meter.now()
             await this.judge()
         except* (NotConverged, ProcessError) as group:
             outcome.verdict = NO_CONVERGENCE
             outcome.findings += map(str, leaves(group))
             outcome.lasted_s = outcome.lasted_s or meter.now()
-            this.note_moments(outcome.bands[-1].begun if outcome.bands else 0.0)
+            this.record_finding_times(outcome.bands[-1].begun if outcome.bands else 0.0)
         outcome.findings += arena.findings
     if outcome.findings and outcome.verdict == PASSED:
         outcome.verdict = VIOLATION
@@ -214,7 +214,7 @@ async def run_chaos(
     return outcome
 
 
-def _opened(plan: ChaosPlan, home: Path, faults: Sequence[Fault]) -> AbstractAsyncContextManager[Arena]:
+def _open_system(plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]) -> AbstractAsyncContextManager[Arena]:
     """Start what the plan says."""
     rng = Random(f"{plan.seed} places")
     if plan.system is not None:
@@ -226,14 +226,14 @@ def _opened(plan: ChaosPlan, home: Path, faults: Sequence[Fault]) -> AbstractAsy
     return open_cluster(home, plan.layout, rng, disks=plan.disks)
 
 
-def _why_not(fault: Fault, plan: ChaosPlan) -> str:
+def _why_unavailable(fault: ChaosFault, plan: ChaosPlan) -> str:
     """Why a fault is not possible in this run. "" means that it is."""
     if plan.system is not None:
         if fault.needs_shardkv:
             return "is for peers of shardkv only"
         if fault.place is not None and plan.faults is None:
             return "must be chosen with --faults: not every server can run on such a disk"
-        if fault.kind in (Kind.PARTITION, Kind.LINK) and not plan.system.network_faults:
+        if fault.kind in (FaultKind.PARTITION, FaultKind.LINK) and not plan.system.network_faults:
             return "is not possible: the system has network_faults = False"
     if fault.sharded and (plan.machine is not None or plan.layout.groups < 2):
         return "needs controllers and two shard groups"

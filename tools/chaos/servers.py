@@ -44,7 +44,7 @@ async def open_servers(
     directories."""
     async with open_proxy({}, Random(rng.getrandbits(32))) as proxy:
         await proxy.join(CLIENT)
-        system.members = await _members(folder, system, proxy)
+        system.members = await _create_members(folder, system, proxy)
         places = {member.name: disks[at % len(disks)](member.folder) for at, member in enumerate(system.members)}
         arena = Arena(system, folder, proxy, rng, places)
         try:
@@ -61,12 +61,12 @@ async def open_servers(
                     await place.unmount()
 
 
-async def _members(folder: Path, system: System, proxy: Proxy) -> list[Member]:
+async def _create_members(folder: Path, system: System, proxy: Proxy) -> list[Member]:
     ports = iter(free_ports(system.size * system.ports_each))
     found: list[Member] = []
 
     def caller(stream: trio.SocketStream) -> str:
-        return _caller(found, stream.socket)
+        return _identify_caller(found, stream.socket)
 
     for number in range(system.size):
         name = f"member-{number}"
@@ -77,7 +77,7 @@ async def _members(folder: Path, system: System, proxy: Proxy) -> list[Member]:
     return found
 
 
-def _caller(members: Sequence[Member], connection: trio.socket.SocketType) -> str:
+def _identify_caller(members: Sequence[Member], connection: trio.socket.SocketType) -> str:
     """Which member has made a connection to the proxy. If none has, it is a client."""
     if len(members) == 1:
         return CLIENT

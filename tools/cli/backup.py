@@ -15,18 +15,18 @@ import click
 from shardkv.shell import command
 from shardkv.tools.cli.common import (
     dir_option,
+    interrupt_on_sigterm,
     json_option,
     known_peers,
-    need_original,
-    place_options,
-    put_out,
+    location_options,
+    print_json,
+    print_progress,
+    refuse_copied_folder,
     run,
-    tell,
-    told_to_end,
     with_cluster,
 )
 from shardkv.tools.cli.data import has_store
-from shardkv.tools.cli.parameters import for_this_cluster
+from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.cli.streams import others_may_read_output
 from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.common.failure import USAGE, fail, warn
@@ -58,7 +58,7 @@ FOLDER = click.Path(path_type=Path, file_okay=False)
 
 
 @contextmanager
-def counter() -> Iterator[Progress]:
+def progress_line() -> Iterator[Progress]:
     """Shows the step and its bytes in one line, if standard error is a terminal."""
     done: dict[str, int] = {}
     shown_at, shows = 0.0, sys.stderr.isatty()
@@ -77,14 +77,14 @@ def counter() -> Iterator[Progress]:
             click.echo(CLEAR, err=True, nl=False, color=True)
 
 
-def _tell(line: str) -> None:
-    """As `tell`, over the line of a `counter`."""
+def _print_step(line: str) -> None:
+    """As `print_progress`, over the line of a `progress_line`."""
     if sys.stderr.isatty():
         click.echo(CLEAR, err=True, nl=False, color=True)
-    tell(line)
+    print_progress(line)
 
 
-def _given(*options: str) -> list[str]:
+def _given_options(*options: str) -> list[str]:
     """Those of these options that are on the command line."""
     context = click.get_current_context()
     names = {one.name: one.opts[0] for one in context.command.params}
@@ -117,7 +117,7 @@ def _given(*options: str) -> list[str]:
     help="Leave out the shards of this group, because it is down. Repeat it for each group.",
 )
 @DEADLINE
-@place_options
+@location_options
 @json_option
 def backup(
     file: Path,
@@ -148,7 +148,7 @@ def backup(
     from shardkv.tools.cluster.procedures.take_backup import back_up
     from shardkv.tools.serve import keep_freed_memory
 
-    told_to_end()
+    interrupt_on_sigterm()
     keep_freed_memory()
     # `folder` is --dir and `store` is --folder. As for `get` and `put`, --dir may also be a folder of `shardkv.open`.
     # It has a default, so it counts only if no other source is named.
@@ -159,21 +159,21 @@ def backup(
         fail("a backup is not written to a terminal: redirect standard output, or name a file", USAGE)
     target: Target = sys.stdout.buffer if piped else file
     warnings: list[str] = []
-    with counter() as progress:
+    with progress_line() as progress:
         # --at needs the peers' logs, so even without --from it reads directories.
         if disks or at is not None:
             _refuse_other_sources(disks, connect)
-            totals, warnings = _of_disks(disks or (folder,), target, at, without, progress)
+            totals, warnings = _back_up_disks(disks or (folder,), target, at, without, progress)
         elif in_folder:
-            totals = _of_folder(folder, target, progress)
+            totals = _back_up_folder(folder, target, progress)
         elif store is None:
             known = known_peers(folder, connect)
             totals = with_cluster(known, lambda cluster: back_up(cluster, target, deadline, progress, without))
         # Only the command line can contradict --folder, which overrides defaults and the environment.
-        elif others := _given("folder", "connect"):
+        elif others := _given_options("folder", "connect"):
             fail(f"--folder and {others[0]}: give only one of them", USAGE)
         else:
-            totals = _of_folder(store, target, progress)
+            totals = _back_up_folder(store, target, progress)
     _print_summary(file, totals, as_json)
     for line in warnings:
         warn(line)
@@ -182,9 +182,9 @@ def backup(
 def _refuse_other_sources(disks: tuple[Path, ...], connect: str | None) -> None:
     """Fail if a backup from peers' directories is also given another source."""
     if disks:
-        if others := _given("store", "connect", "folder"):
+        if others := _given_options("store", "connect", "folder"):
             fail(f"--from reads peers' directories, and cannot take {others[0]}", USAGE)
-    elif others := _given("store", "connect"):  # --at alone reads the directories in --dir
+    elif others := _given_options("store", "connect"):  # --at alone reads the directories in --dir
         fail(f"--at reads peers' directories, and cannot take {others[0]}", USAGE)
     # It is not on the command line, so it comes from the environment, and may name another cluster than --dir.
     elif connect is not None:
@@ -198,22 +198,22 @@ def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
         click.echo(json.dumps(row), err=piped)
         _warn_of_gaps(totals)  # the text names the missing shards, but this row does not
     else:
-        click.echo(f"{'standard output' if piped else file}: {described(totals)}, verified", err=piped)
+        click.echo(f"{'standard output' if piped else file}: {format_totals(totals)}, verified", err=piped)
     if piped and others_may_read_output():
         warn("other users may read the file that now has the backup: run `chmod 600` on it")
 
 
-def _of_disks(
+def _back_up_disks(
     disks: tuple[Path, ...], file: Target, at: str | None, without: tuple[int, ...], progress: Progress
 ) -> tuple[Totals, list[str]]:
-    from shardkv.tools.cli.inspect.time_options import understood
+    from shardkv.tools.cli.inspect.time_options import resolve_time_option
     from shardkv.tools.recovery.disk_backup import back_up_disks
 
-    at_ms = understood("--at", at, disks)
+    at_ms = resolve_time_option("--at", at, disks)
     return back_up_disks(disks, file, at_ms, without, progress)
 
 
-def _of_folder(folder: Path, file: Target, progress: Progress) -> Totals:
+def _back_up_folder(folder: Path, file: Target, progress: Progress) -> Totals:
     from shardkv.tools.backup.folder import back_up_folder
 
     return back_up_folder(folder, file, progress)
@@ -221,17 +221,17 @@ def _of_folder(folder: Path, file: Target, progress: Progress) -> Totals:
 
 def _warn_of_gaps(totals: Totals) -> None:
     if totals.header.missing:
-        warn(f"the backup has {described(totals)}")
+        warn(f"the backup has {format_totals(totals)}")
 
 
-def described(totals: Totals) -> str:
+def format_totals(totals: Totals) -> str:
     """What is in a backup, for people."""
-    from shardkv.tools.inspect.text.formatting import counted, named
+    from shardkv.tools.inspect.text.formatting import format_numbered, pluralize
 
     header = totals.header
-    what = f"in {counted(header.shards, 'shard')}" if header.cluster else "of a folder"
-    what += f", WITHOUT {named('shard', header.missing)}" if header.missing else ""
-    return f"{counted(totals.keys, 'key')} {what}, begun at {header.begun}, {totals.file_bytes:,} bytes"
+    what = f"in {pluralize(header.shards, 'shard')}" if header.cluster else "of a folder"
+    what += f", WITHOUT {format_numbered('shard', header.missing)}" if header.missing else ""
+    return f"{pluralize(totals.keys, 'key')} {what}, begun at {header.begun}, {totals.file_bytes:,} bytes"
 
 
 @click.command()
@@ -273,31 +273,31 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
         load_peer_program()
     from shardkv.tools.serve import keep_freed_memory
 
-    told_to_end()
+    interrupt_on_sigterm()
     keep_freed_memory()
-    with counter() as progress:
+    with progress_line() as progress:
         if store is None:
-            keys, floor, access = _into_cluster(file, folder, above, options, progress)
-        elif others := _given("folder", "tokens", *SHAPE):
+            keys, floor, access = _restore_into_cluster(file, folder, above, options, progress)
+        elif others := _given_options("folder", "tokens", *SHAPE):
             fail(f"{others[0]} is for a cluster, and --folder makes none", USAGE)
         else:
-            keys, floor = _into_folder(file, store, above, progress)
+            keys, floor = _restore_into_folder(file, store, above, progress)
             access = []
     if as_json:
-        put_out(
+        print_json(
             {"keys": keys.totals.keys - keys.expired, "expired": keys.expired, "shards": keys.shards, "floor": floor}
         )
         _warn_of_gaps(keys.totals)
     else:
         expired = f"; {keys.expired:,} expired, {keys.totals.keys - keys.expired:,} left" * bool(keys.expired)
         click.echo(
-            f"{store or folder}: restored from {described(keys.totals)}{expired}; new versions are above {floor}"
+            f"{store or folder}: restored from {format_totals(keys.totals)}{expired}; new versions are above {floor}"
         )
     _warn_of_clock(keys.totals.header.began_ms)
     if floor >= 1 << 53:
         warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
     for line in access:
-        warn(for_this_cluster(line))
+        warn(add_cluster_options(line))
 
 
 def _warn_of_clock(began_ms: int) -> None:
@@ -310,7 +310,7 @@ def _warn_of_clock(began_ms: int) -> None:
         )
 
 
-def _read(file: Path, shards: int | None, progress: Progress) -> Spool:
+def _read_backup(file: Path, shards: int | None, progress: Progress) -> Spool:
     """All keys of the backup, checked. By default they are in as many shards as they were."""
     from concurrent.futures import ThreadPoolExecutor
 
@@ -333,19 +333,19 @@ def _read(file: Path, shards: int | None, progress: Progress) -> Spool:
         fail(f"{file}: there is no such file", USAGE)
 
 
-def _into_folder(file: Path, store: Path, above: int, progress: Progress) -> tuple[Spool, int]:
+def _restore_into_folder(file: Path, store: Path, above: int, progress: Progress) -> tuple[Spool, int]:
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.backup.floor import floor_for
     from shardkv.tools.backup.folder import must_be_empty, restore_folder
 
     must_be_empty(store)
-    with closing(_read(file, 1, progress)) as keys:
+    with closing(_read_backup(file, 1, progress)) as keys:
         floor = floor_for(keys.totals.header.num, keys.totals.changes, wall_ms(), above)
         restore_folder(keys, store, floor, progress)
     return keys, floor
 
 
-def _into_cluster(
+def _restore_into_cluster(
     file: Path, folder: Path, above: int, options: dict[str, Any], progress: Progress
 ) -> tuple[Spool, int, list[str]]:
     """Returns the keys, the floor, and the lines about tokens and TLS."""
@@ -356,11 +356,11 @@ def _into_cluster(
 
     shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
     Layout(**shape)  # wrong numbers are refused before the file is read
-    cluster, manifest, deadline_s = LocalCluster(folder, _tell), read_manifest(folder), options["deadline"]
+    cluster, manifest, deadline_s = LocalCluster(folder, _print_step), read_manifest(folder), options["deadline"]
     if manifest is not None:
         _check_cluster(folder, manifest, options)
-        need_original(folder)
-    with closing(_read(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
+        refuse_copied_folder(folder)
+    with closing(_read_backup(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
         before, manifest = manifest, read_manifest(folder)
         if (before and before.cluster) != (manifest and manifest.cluster):
             fail(f"{folder} has changed while the backup was read. Nothing was restored", USAGE)
@@ -395,4 +395,4 @@ def _check_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) ->
     sizes = [len(group.addresses) for gid, group in manifest.groups.items() if gid]
     for name, there in zip(SHAPE, (len(manifest.controllers), len(sizes), max(sizes), manifest.shards), strict=True):
         if options[name] not in (None, there):
-            fail(f"{_given(name)[0]} {options[name]}: the cluster in {folder} was made with {there}", USAGE)
+            fail(f"{_given_options(name)[0]} {options[name]}: the cluster in {folder} was made with {there}", USAGE)

@@ -14,7 +14,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.tools.bench import workload
-from shardkv.tools.cli.common import Group, json_option, one_line_errors, put_out, put_table, run, tell, told_to_end
+from shardkv.tools.cli.common import (
+    FullHelpGroup,
+    interrupt_on_sigterm,
+    json_option,
+    one_line_errors,
+    print_json,
+    print_progress,
+    print_table,
+    run,
+)
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 
 if TYPE_CHECKING:
@@ -26,7 +35,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 @dataclass(frozen=True)
-class Output:
+class OutputOptions:
     """How a report is shown."""
 
     as_json: bool
@@ -34,7 +43,7 @@ class Output:
     picture: Path | None
 
 
-@click.group(cls=Group)
+@click.group(cls=FullHelpGroup)
 def bench() -> None:
     """Benchmark shardkv on this machine, and measure the raw disk for comparison.
 
@@ -63,10 +72,10 @@ def bench_options(command: F) -> F:
     return click.option("--quick", "form", flag_value="quick", help="A short run, of about two minutes.")(command)
 
 
-def measured(parent: Path | None, work: Callable[[Path], Awaitable[Report]]) -> Report:
+def run_in_temp_folder(parent: Path | None, work: Callable[[Path], Awaitable[Report]]) -> Report:
     """Do the work in a temporary directory; its errors end the command. Told to end, it ends its processes first: whoever
     limits its time finds no cluster left."""
-    told_to_end()
+    interrupt_on_sigterm()
     folder = Path(tempfile.mkdtemp(prefix="shardkv-bench-", dir=parent))
     try:
         return run(lambda: work(folder))
@@ -74,7 +83,7 @@ def measured(parent: Path | None, work: Callable[[Path], Awaitable[Report]]) -> 
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def show(report: Report, output: Output, grids: Sequence[Grid], charts: Sequence[Chart]) -> None:
+def print_report(report: Report, output: OutputOptions, grids: Sequence[Grid], charts: Sequence[Chart]) -> None:
     """The report as JSON, or as tables under a line about the machine and one about its disk; the pictures in their file."""
     if output.picture is not None:
         from shardkv.tools.bench.page import page
@@ -85,12 +94,12 @@ def show(report: Report, output: Output, grids: Sequence[Grid], charts: Sequence
         with one_line_errors():
             output.picture.write_text(text, encoding="utf-8")
     if output.as_json:
-        put_out(report.as_json())
+        print_json(report.as_json())
     else:
         click.echo(report.machine_text())
         click.echo(report.probe_text())
         for grid in grids:
-            put_grid(grid, output.markdown)
+            print_grid(grid, output.markdown)
         if len({system["name"] for system in report.systems}) > 1:
             click.echo()
             for system in report.systems:
@@ -99,7 +108,7 @@ def show(report: Report, output: Output, grids: Sequence[Grid], charts: Sequence
         warn(line)
 
 
-def put_grid(grid: Grid, markdown: bool) -> None:
+def print_grid(grid: Grid, markdown: bool) -> None:
     """One table."""
     if markdown:
         click.echo(f"\n{grid.title}\n\n{grid.markdown()}")
@@ -111,10 +120,10 @@ def put_grid(grid: Grid, markdown: bool) -> None:
         table.add_column(name, justify="left" if at < grid.words else "right")
     for row in grid.rows:
         table.add_row(*row.cells)
-    put_table(table)
+    print_table(table)
 
 
-def numbers(context: click.Context, parameter: click.Parameter, text: str | None) -> tuple[int, ...]:
+def parse_numbers(context: click.Context, parameter: click.Parameter, text: str | None) -> tuple[int, ...]:
     """`1,8,64` as numbers."""
     try:
         found = tuple(int(word) for word in text.split(",")) if text else ()
@@ -125,7 +134,7 @@ def numbers(context: click.Context, parameter: click.Parameter, text: str | None
     return found
 
 
-def names(allowed: Sequence[str]) -> Callable[..., tuple[str, ...]]:
+def name_list_parser(allowed: Sequence[str]) -> Callable[..., tuple[str, ...]]:
     """`put,get` as names out of `allowed`."""
 
     def read(context: click.Context, parameter: click.Parameter, text: str | None) -> tuple[str, ...]:
@@ -142,13 +151,17 @@ def names(allowed: Sequence[str]) -> Callable[..., tuple[str, ...]]:
 @click.option(
     "--against", type=click.Choice(["etcd", "redis"]), help="Also measure this system, in alternating rounds."
 )
-@click.option("--operations", callback=names(("put", "get", "95/5", "50/50")), metavar="put,get,95/5,50/50")
-@click.option("--clients", callback=numbers, metavar="1,8,...", help="Sessions with one request outstanding each.")
-@click.option("--values", callback=numbers, metavar="16,128,...", help="Sizes of values in bytes.")
-@click.option("--keys", callback=names(("uniform", "zipf")), metavar="uniform,zipf")
-@click.option("--drivers", callback=names(("wire", "client")), metavar="wire,client", help="Client implementations.")
-@click.option("--connections", callback=numbers, metavar="1,0", help="Shared connections; 0 for one per client.")
-@click.option("--groups", callback=numbers, metavar="1,2,...", help="Shard groups of 3 peers.")
+@click.option("--operations", callback=name_list_parser(("put", "get", "95/5", "50/50")), metavar="put,get,95/5,50/50")
+@click.option(
+    "--clients", callback=parse_numbers, metavar="1,8,...", help="Sessions with one request outstanding each."
+)
+@click.option("--values", callback=parse_numbers, metavar="16,128,...", help="Sizes of values in bytes.")
+@click.option("--keys", callback=name_list_parser(("uniform", "zipf")), metavar="uniform,zipf")
+@click.option(
+    "--drivers", callback=name_list_parser(("wire", "client")), metavar="wire,client", help="Client implementations."
+)
+@click.option("--connections", callback=parse_numbers, metavar="1,0", help="Shared connections; 0 for one per client.")
+@click.option("--groups", callback=parse_numbers, metavar="1,2,...", help="Shard groups of 3 peers.")
 @click.option("--lease-reads", is_flag=True, help="Serve reads under a leader lease, without a quorum round trip.")
 @click.option("--generators", default=1, show_default=True, type=click.IntRange(1, 8), help="Load generator processes.")
 @click.option("--rounds", type=click.IntRange(1), help="Measurements per case.")
@@ -189,8 +202,8 @@ def kv(
         fail("1 to 4096 clients and 1 to 8 groups", USAGE)
     if any(size > 1 << 20 for size in values):
         fail("a value has at most 1 MiB", USAGE)
-    plan = {"quick": workload.quick, "full": workload.full, None: workload.standard}[form]()
-    plan = workload.chosen(
+    plan = {"quick": workload.quick_plan, "full": workload.full_plan, None: workload.standard_plan}[form]()
+    plan = workload.custom_plan(
         plan,
         operations=operations,
         clients=clients,
@@ -202,7 +215,9 @@ def kv(
         lease_reads=lease_reads,
     )
     plan = replace(plan, rounds=rounds or plan.rounds, measure_s=seconds or plan.measure_s)
-    tell(f"{len(plan.points)} points, {plan.rounds} rounds: about {plan.seconds(2 if against else 1) / 60:.0f} minutes")
+    print_progress(
+        f"{len(plan.points)} points, {plan.rounds} rounds: about {plan.seconds(2 if against else 1) / 60:.0f} minutes"
+    )
     another = None
     if against:
         from shardkv.tools.bench import etcd, redis
@@ -210,14 +225,20 @@ def kv(
         with one_line_errors():
             (etcd if against == "etcd" else redis).need_programs()
         another = etcd.etcd_system if against == "etcd" else redis.redis_system
-    report = measured(parent, lambda folder: run_kv(folder, plan, tell, generators=generators, another=another))
-    show(report, Output(as_json, markdown, picture), kv_grids(report), kv_charts(report))
+    report = run_in_temp_folder(
+        parent, lambda folder: run_kv(folder, plan, print_progress, generators=generators, another=another)
+    )
+    print_report(report, OutputOptions(as_json, markdown, picture), kv_grids(report), kv_charts(report))
 
 
 @bench.command()
-@click.option("--networks", callback=names(("reliable", "unreliable")), help="Cases to run, comma-separated.")
 @click.option(
-    "--down", callback=names(("nobody", "follower", "leader", "rolling")), help="Cases to run, comma-separated."
+    "--networks", callback=name_list_parser(("reliable", "unreliable")), help="Cases to run, comma-separated."
+)
+@click.option(
+    "--down",
+    callback=name_list_parser(("nobody", "follower", "leader", "rolling")),
+    help="Cases to run, comma-separated.",
 )
 @click.option("--rounds", type=click.IntRange(1), help="Measurements per case.")
 @bench_options
@@ -242,11 +263,13 @@ def controllers(
     from shardkv.tools.bench.controllers import controllers_charts, controllers_grids
 
     plans = {"quick": bench_controllers.QUICK, "full": bench_controllers.FULL, None: bench_controllers.STANDARD}
-    plan = bench_controllers.chosen(plans[form], networks, down, rounds)
+    plan = bench_controllers.filter_plan(plans[form], networks, down, rounds)
     if not plan.cases:
         fail("this form has no such cases", USAGE)
-    report = measured(parent, lambda folder: bench_controllers.run_controllers(folder, plan, tell))
-    show(report, Output(as_json, markdown, picture), controllers_grids(report), controllers_charts(report))
+    report = run_in_temp_folder(parent, lambda folder: bench_controllers.run_controllers(folder, plan, print_progress))
+    print_report(
+        report, OutputOptions(as_json, markdown, picture), controllers_grids(report), controllers_charts(report)
+    )
     failed = [result for result in report.results if result["error"]]
     for result in failed:
         warn(f"{result['store']} of {result['peers']}, {result['down']}, {result['network']}: {result['error']}")
@@ -255,9 +278,11 @@ def controllers(
 
 @bench.command()
 @click.option(
-    "--parts", callback=names(("restart", "catch-up", "move", "fail-over")), help="Parts to run, comma-separated."
+    "--parts",
+    callback=name_list_parser(("restart", "catch-up", "move", "fail-over")),
+    help="Parts to run, comma-separated.",
 )
-@click.option("--keys", callback=numbers, metavar="10000,...", help="Numbers of keys to restart with.")
+@click.option("--keys", callback=parse_numbers, metavar="10000,...", help="Numbers of keys to restart with.")
 @click.option("--trials", type=click.IntRange(1), help="Trials for each kind of failover.")
 @bench_options
 def recovery(
@@ -284,13 +309,13 @@ def recovery(
     plan = {"quick": bench_recovery.QUICK, "full": bench_recovery.FULL, None: bench_recovery.STANDARD}[form]
     need_ascending(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys, trials=trials or plan.trials)
-    report = measured(parent, lambda folder: bench_recovery.run_recovery(folder, plan, tell))
-    show(report, Output(as_json, markdown, picture), recovery_grids(report), recovery_charts(report))
+    report = run_in_temp_folder(parent, lambda folder: bench_recovery.run_recovery(folder, plan, print_progress))
+    print_report(report, OutputOptions(as_json, markdown, picture), recovery_grids(report), recovery_charts(report))
 
 
 @bench.command()
-@click.option("--parts", callback=names(("groups", "idle", "growth")), help="Parts to run, comma-separated.")
-@click.option("--keys", callback=numbers, metavar="10000,...", help="Numbers of keys to grow to.")
+@click.option("--parts", callback=name_list_parser(("groups", "idle", "growth")), help="Parts to run, comma-separated.")
+@click.option("--keys", callback=parse_numbers, metavar="10000,...", help="Numbers of keys to grow to.")
 @bench_options
 def scale(
     parts: tuple[str, ...],
@@ -315,8 +340,8 @@ def scale(
     plan = {"quick": bench_scale.QUICK, "full": bench_scale.FULL, None: bench_scale.STANDARD}[form]
     need_ascending(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys)
-    report = measured(parent, lambda folder: bench_scale.run_scale(folder, plan, tell))
-    show(report, Output(as_json, markdown, picture), scale_grids(report), scale_charts(report))
+    report = run_in_temp_folder(parent, lambda folder: bench_scale.run_scale(folder, plan, print_progress))
+    print_report(report, OutputOptions(as_json, markdown, picture), scale_grids(report), scale_charts(report))
 
 
 def need_ascending(keys: tuple[int, ...]) -> None:

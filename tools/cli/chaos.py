@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from shardkv.tools.cli.common import json_option, put_out, put_table, run, tell, told_to_end
+from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, print_progress, print_table, run
 from shardkv.tools.common.failure import USAGE, fail
 from shardkv.user_files import open_private, write_private
 
@@ -100,38 +100,38 @@ def chaos(
     missing; with --sum the sums: verdict runs lasted_s acknowledged_writes answered_reads failed moves
     seconds_without_a_write cycles pairs missed verdicts skipped measured findings.
     """
-    from shardkv.tools.chaos.faults import UnknownFault, chosen_faults
+    from shardkv.tools.chaos.faults import UnknownFault, parse_fault_names
     from shardkv.tools.chaos.system import NoSystem, load_system
 
     try:
-        chosen = chosen_faults(faults)
+        chosen = parse_fault_names(faults)
         servers = None if system is None else load_system(system)
     except (UnknownFault, NoSystem) as wrong:
         fail(str(wrong), USAGE)
     if as_list:
-        _list([fault for fault in chosen if not (servers and fault.needs_shardkv)], as_json)
+        _list_faults([fault for fault in chosen if not (servers and fault.needs_shardkv)], as_json)
         return
     if reports:
-        _sum(reports, as_json)
+        _print_totals(reports, as_json)
     if minutes is not None and cycles is not None:
         fail("use either --minutes or --cycles", USAGE)
-    plan = _plan(minutes, cycles, seed, faults, clients, not no_moves, (peers, groups, replicas))
+    plan = _build_plan(minutes, cycles, seed, faults, clients, not no_moves, (peers, groups, replicas))
     if servers is not None and bulk:
         fail("--bulk is for shardkv itself, not for --system", USAGE)
-    _run(replace(plan, bulk_bytes_s=1e6 * bulk, system=servers), report, as_json)
+    _run_and_exit(replace(plan, bulk_bytes_s=1e6 * bulk, system=servers), report, as_json)
 
 
-def _run(plan: ChaosPlan, report: Path | None, as_json: bool) -> None:
+def _run_and_exit(plan: ChaosPlan, report: Path | None, as_json: bool) -> None:
     """Play it in an empty folder, tell the outcome, and exit with its code."""
     folder = report or Path(f"chaos-{plan.seed}")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         fail(f"{folder} is not empty: name another --report", USAGE)
-    outcome = _play(plan, folder)
-    _tell(outcome, folder, as_json)
+    outcome = _run_plan(plan, folder)
+    _print_outcome(outcome, folder, as_json)
     sys.exit(_CODES[outcome.verdict])
 
 
-def _plan(
+def _build_plan(
     minutes: float | None,
     cycles: int | None,
     seed: int | None,
@@ -157,34 +157,34 @@ def _plan(
     )
 
 
-def _play(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
+def _run_plan(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
     """Run it, and write the report."""
-    from shardkv.tools.chaos.load import usual_workload
+    from shardkv.tools.chaos.load import default_workload
     from shardkv.tools.chaos.run import run_chaos
-    from shardkv.tools.testkit.history.html_report import picture
+    from shardkv.tools.testkit.history.html_report import render_history
 
-    told_to_end()
+    interrupt_on_sigterm()
     folder.mkdir(parents=True, exist_ok=True)
-    tell(f"seed {plan.seed}, report in {folder}")
+    print_progress(f"seed {plan.seed}, report in {folder}")
     with open_private(folder / "history.jsonl") as file:
-        workload = usual_workload(plan.system, file)
+        workload = default_workload(plan.system, file)
 
         async def work() -> ChaosOutcome:
             import trio
 
             async with trio.open_nursery() as nursery:
-                status = _Status(nursery)
+                status = _StatusLine(nursery)
                 outcome = await run_chaos(plan, folder, workload, status.line, status.watch)
                 nursery.cancel_scope.cancel()
             return outcome
 
         outcome = run(work)
     if workload.verdict is not None and workload.verdict.failed:
-        write_private(folder / "history.html", picture(workload.history(), workload.verdict))
+        write_private(folder / "history.html", render_history(workload.history(), workload.verdict))
     return outcome
 
 
-class _Status:
+class _StatusLine:
     """The last line on a terminal, written again each second. The steps appear above it."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
@@ -199,9 +199,9 @@ class _Status:
     def watch(self, meter: Meter, arena: Arena) -> None:
         """The run has begun: show the status line."""
         if self._shown:
-            self._nursery.start_soon(self._keep, meter, arena)
+            self._nursery.start_soon(self._refresh_forever, meter, arena)
 
-    async def _keep(self, meter: Meter, arena: Arena) -> None:
+    async def _refresh_forever(self, meter: Meter, arena: Arena) -> None:
         import trio
 
         while True:
@@ -213,12 +213,12 @@ class _Status:
             await trio.sleep(1.0)
 
 
-def _tell(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
-    from shardkv.tools.chaos.outcome import summary, where_to_look
+def _print_outcome(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
+    from shardkv.tools.chaos.outcome import format_debug_hints, summary
 
     found: dict[str, Any] = {**summary(outcome), "report": str(folder)}
     if as_json:
-        put_out(found)
+        print_json(found)
         return
     own = (
         f"{found['moves']} moves, {found['bulk_mb']:.0f} MB of large writes, {found['snapshots']} snapshots installed; "
@@ -229,7 +229,7 @@ def _tell(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
         f"{own if outcome.plan.system is None else ''}"
         f"{sum(found['cycles'].values())} faults struck; {found['judged'] or 'nothing could be judged'}"
     )
-    for line in "\n".join([*outcome.findings, *where_to_look(outcome)]).splitlines():
+    for line in "\n".join([*outcome.findings, *format_debug_hints(outcome)]).splitlines():
         click.echo(f"  {line}")
     for name, why in outcome.skipped.items():
         click.echo(f"  skipped: {name} {why}")
@@ -238,15 +238,15 @@ def _tell(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
             click.echo(f"  {folder / page}")
 
 
-def _sum(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
-    from shardkv.tools.chaos.outcome import NoReport, totals
+def _print_totals(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
+    from shardkv.tools.chaos.outcome import NoReport, sum_reports
 
     try:
-        found = totals(reports)
+        found = sum_reports(reports)
     except NoReport as problem:
         fail(str(problem), USAGE)
     if as_json:
-        put_out(found)
+        print_json(found)
         sys.exit(0 if found["verdict"] == "passed" else VIOLATION)
     verdicts = ", ".join(f"{count} {verdict}" for verdict, count in found["verdicts"].items())
     click.echo(
@@ -259,27 +259,27 @@ def _sum(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
     table = Table("fault or pair", "struck", "missed")
     for name, count in {**found["cycles"], **found["pairs"]}.items():
         table.add_row(name, str(count), str(found["missed"].get(name, "")))
-    put_table(table)
+    print_table(table)
     table = Table("measured", "count", "sum", "most")
     for what, figures in found["measured"].items():
         table.add_row(what, *(f"{figures[word]:g}" for word in ("count", "sum", "max")))
-    put_table(table)
+    print_table(table)
     for line in found["findings"]:
         click.echo(f"  {line}")
     sys.exit(0 if found["verdict"] == "passed" else VIOLATION)
 
 
-def _list(chosen: list[Any], as_json: bool) -> None:
+def _list_faults(chosen: list[Any], as_json: bool) -> None:
     rows = [
         {"name": f.name, "kind": f.kind.value, "what": f.what, "needs": f.needs, "missing": f.missing()} for f in chosen
     ]
     if as_json:
         for row in rows:
-            put_out(row)
+            print_json(row)
         return
     from rich.table import Table
 
     table = Table("fault", "kind", "what", "needs", "here")
     for row in rows:
         table.add_row(row["name"], row["kind"], row["what"], row["needs"], row["missing"] or "yes")
-    put_table(table)
+    print_table(table)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import json_option, named_object, put_out
+from shardkv.tools.cli.common import import_object, json_option, print_json
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.user_files import write_private
 
@@ -72,7 +72,7 @@ def check(
     --json: one object: verdict operations answers (how many were checked) keys seconds failed ([{key verdict explained ops
     stuck conflict why}]) old_rule (true if it passes only without --strict).
     """
-    from shardkv.tools.testkit.history.html_report import picture
+    from shardkv.tools.testkit.history.html_report import render_history
 
     if jumps and name != "versioned":
         fail(f"--jumps is for keys with versions, not for --model {name}", USAGE)
@@ -80,7 +80,7 @@ def check(
     model = model_of(name, initial, options | ({"jumps": True} if jumps else {}))
     if html is not None and html.exists() and history.exists() and html.samefile(history):
         fail(f"--html {html} is the history itself: name another file", USAGE)
-    ops = _read(history, model, by_key)
+    ops = _read_history(history, model, by_key)
     began = time.monotonic()
     try:
         answers = sum(map(model._has_answer, ops))
@@ -88,24 +88,24 @@ def check(
     except (ValueError, TypeError, LookupError) as error:
         fail(f"{history}: model {name}: {error}", USAGE)
     if not answers and verdict.verdict == "ok":
-        _without_answers(history, ops, is_own=":" in name)
+        _fail_without_answers(history, ops, is_own=":" in name)
     if verdict.verdict != "ok" and name == "versioned" and not strict:
-        verdict = _by_old_rule(ops, model, verdict, steps)
+        verdict = _legacy_verdict(ops, model, verdict, steps)
     sums = {"verdict": verdict.verdict, "operations": len(ops), "answers": answers, "keys": len(verdict.keys)}
     seconds = time.monotonic() - began
     if html is not None:
-        write_private(html, picture(ops, verdict, str(history)))
+        write_private(html, render_history(ops, verdict, str(history)))
     if as_json:
         failed = [_as_json(key) for key in verdict.failed]
-        put_out({**sums, "seconds": round(seconds, 3), "failed": failed, "old_rule": verdict is not today})
+        print_json({**sums, "seconds": round(seconds, 3), "failed": failed, "old_rule": verdict is not today})
     else:
-        _tell(verdict, ops, model, answers, seconds)
+        _print_verdict(verdict, ops, model, answers, seconds)
         if verdict.failed and html is None:
             click.echo("to see the operations: --html why.html")
     sys.exit({"ok": 0, "illegal": NEGATIVE}.get(verdict.verdict, UNKNOWN))
 
 
-def _without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
+def _fail_without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
     """End the command: a history without answers is always right. Only a user's own model may refuse any operation."""
     done = sum(op.result == "ok" for op in ops)
     if is_own and done:
@@ -118,10 +118,10 @@ def _without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
 
 
 def _as_json(key: KeyVerdict) -> dict[str, Any]:
-    from shardkv.tools.testkit.history.history import text_of
+    from shardkv.tools.testkit.history.history import format_value
 
     return {
-        "key": text_of(key.key),
+        "key": format_value(key.key),
         "verdict": key.verdict,
         "explained": len(key.order),
         "ops": key.ops,
@@ -131,12 +131,12 @@ def _as_json(key: KeyVerdict) -> dict[str, Any]:
     }
 
 
-def _tell(verdict: Verdict, ops: list[Op], model: Model, answers: int, seconds: float) -> None:
-    from shardkv.tools.testkit.history.search import headline, reasons
+def _print_verdict(verdict: Verdict, ops: list[Op], model: Model, answers: int, seconds: float) -> None:
+    from shardkv.tools.testkit.history.search import format_headline, format_reasons
 
     for key in verdict.failed:
-        click.echo(headline(key))
-        for line in reasons(key):
+        click.echo(format_headline(key))
+        for line in format_reasons(key):
             click.echo(f"  {line}")
     reads = (*model.reads, *model._without_value)
     counts = {
@@ -151,7 +151,7 @@ def _tell(verdict: Verdict, ops: list[Op], model: Model, answers: int, seconds: 
     click.echo(f"{verdict.verdict}: {checked}{more}, {seconds:.2f} s")
 
 
-def _by_old_rule(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdict:
+def _legacy_verdict(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdict:
     """The verdict by the first release's rule for versions if that is "ok", and otherwise today's."""
     from shardkv.tools.legacy.versions import judge_by_old_rule
 
@@ -165,15 +165,15 @@ def _by_old_rule(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdi
     return today
 
 
-def _read(history: Path, model: Model, by_key: bool) -> list[Op]:
+def _read_history(history: Path, model: Model, by_key: bool) -> list[Op]:
     """The operations of the file."""
     from shardkv.tools.testkit.history.history import BadHistory
-    from shardkv.tools.testkit.history.history_file import read_any, text_in
+    from shardkv.tools.testkit.history.history_file import parse_history, read_history_text
     from shardkv.user_files import BadText
 
     try:
         with click.open_file(str(history), "rb") as file:
-            ops, notes = read_any(text_in(file), model, by_key=by_key)
+            ops, notes = parse_history(read_history_text(file), model, by_key=by_key)
     except BadHistory as error:
         fail(f"{history}: {error}", USAGE)
     except (OSError, BadText) as error:
@@ -190,7 +190,7 @@ def model_of(name: str, initial: str | None, options: dict[str, Any]) -> Model:
 
     if ":" not in name and name not in MODELS:
         fail(f"--model {name}: it is one of {', '.join(MODELS)}, or MODULE:CLASS", USAGE)
-    made = MODELS.get(name) or named_object("--model", name)
+    made = MODELS.get(name) or import_object("--model", name)
     try:
         found: object = made(**options) if initial is None else made(json.loads(initial), **options)
     except (AttributeError, TypeError, ValueError) as error:

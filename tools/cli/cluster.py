@@ -13,32 +13,32 @@ import click
 from shardkv import shell
 from shardkv.places import MANIFEST_FILE, settings_file
 from shardkv.tools.cli.common import (
-    Group,
+    FullHelpGroup,
     dir_option,
+    interrupt_on_sigterm,
     json_option,
-    need_original,
     one_line_errors,
-    put_out,
+    print_json,
+    print_progress,
+    refuse_copied_folder,
     run,
-    tell,
-    told_to_end,
 )
-from shardkv.tools.cli.parameters import for_this_cluster
+from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.cli.serve import checked_addresses, setting_options
 from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name
 from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
 
 
-def _cluster(folder: Path) -> Any:
+def _local_cluster(folder: Path) -> Any:
     from shardkv.tools.cluster.local import LocalCluster
 
-    return LocalCluster(folder, tell)
+    return LocalCluster(folder, print_progress)
 
 
-def _do(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
-    need_original(folder)
-    return run(lambda: work(_cluster(folder)))
+def _run_on_cluster(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
+    refuse_copied_folder(folder)
+    return run(lambda: work(_local_cluster(folder)))
 
 
 @click.command()
@@ -92,13 +92,13 @@ def up(
     from shardkv.tools.cluster.old_keys import access_lines
 
     with one_line_errors():
-        settings |= _fitting_settings(folder)
-        _advise(folder, redis, settings["shards"], source)
+        settings |= _checked_existing_tuning(folder)
+        _warn_of_odd_options(folder, redis, settings["shards"], source)
 
     async def work(cluster: Any) -> None:
-        with _keys_in(source, folder, settings["shards"]) as keys:
+        with _open_key_source(source, folder, settings["shards"]) as keys:
             layout = Layout(
-                ctrl_peers=1 if settings["store"] == "kvsrv" and not _given("ctrl_peers") else ctrl_peers,
+                ctrl_peers=1 if settings["store"] == "kvsrv" and not _is_option_given("ctrl_peers") else ctrl_peers,
                 groups=groups,
                 replicas=replicas,
                 redis=redis,
@@ -107,19 +107,19 @@ def up(
             )
             report, steps = await _up(cluster, layout)
         if as_json:
-            put_out({"started": report.started, "running": report.running, "troubles": report.troubles})
+            print_json({"started": report.started, "running": report.running, "troubles": report.troubles})
         else:
             click.echo(f"{folder}: {len(report.started)} peers started, {len(report.running)} were running already")
         access = access_lines(folder, cluster.manifest) if source else ()
         for text in (*access, *report.troubles.values(), *steps):
-            warn(for_this_cluster(text))
+            warn(add_cluster_options(text))
         if not detach and not report.running:
-            await _until_told(cluster)
+            await _stop_on_interrupt(cluster)
         elif report.troubles:
             sys.exit(UNREACHABLE)
 
-    told_to_end()
-    _do(folder, work)
+    interrupt_on_sigterm()
+    _run_on_cluster(folder, work)
 
 
 async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
@@ -140,7 +140,7 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
     return report, [] if is_new else await left(is_up=True)
 
 
-def _advise(folder: Path, redis: int, shards: int, source: Path | None) -> None:
+def _warn_of_odd_options(folder: Path, redis: int, shards: int, source: Path | None) -> None:
     """Say what may not be meant, before anything is made."""
     from shardkv.tools.cluster.files.claim import other_files, refuse_other_data
     from shardkv.tools.cluster.files.settings import read_manifest
@@ -160,7 +160,7 @@ def _advise(folder: Path, redis: int, shards: int, source: Path | None) -> None:
             f"then needs its keys in one shard: give them the same hash tag, as in {{user7}}:name. To keep a single shard, "
             f"use `{one_shard}` with a new --dir"
         )
-    if redis and count > 1 and not _given("shards") and (manifest is None or not manifest.redis):
+    if redis and count > 1 and not _is_option_given("shards") and (manifest is None or not manifest.redis):
         warn(
             f"the cluster has {count} shards, and MULTI and MSET work only on keys of one shard: give such keys the same "
             f"hash tag, as in {{user7}}:name. For a single shard, as in one Redis, make a new cluster with "
@@ -168,7 +168,7 @@ def _advise(folder: Path, redis: int, shards: int, source: Path | None) -> None:
         )
 
 
-def _keys_in(source: Path | None, folder: Path, shards: int) -> AbstractContextManager[Any]:
+def _open_key_source(source: Path | None, folder: Path, shards: int) -> AbstractContextManager[Any]:
     """The keys of `source`, for the cluster in `folder`. `shards` counts only if there is none yet."""
     if source is None:
         return nullcontext()
@@ -181,11 +181,11 @@ def _keys_in(source: Path | None, folder: Path, shards: int) -> AbstractContextM
     return open_source(source, shards if manifest is None else manifest.shards, folder)
 
 
-async def _until_told(cluster: Any) -> None:
+async def _stop_on_interrupt(cluster: Any) -> None:
     """Wait for Ctrl-C, then end the cluster."""
     import trio
 
-    tell("press Ctrl-C to end the cluster")
+    print_progress("press Ctrl-C to end the cluster")
     try:
         await trio.sleep_forever()
     finally:
@@ -193,12 +193,12 @@ async def _until_told(cluster: Any) -> None:
             await cluster.down()
 
 
-def _given(option: str) -> bool:
+def _is_option_given(option: str) -> bool:
     source = click.get_current_context().get_parameter_source(option)
     return source is not None and source is not click.core.ParameterSource.DEFAULT
 
 
-def _fitting_settings(folder: Path) -> dict[str, Any]:
+def _checked_existing_tuning(folder: Path) -> dict[str, Any]:
     """The values of the existing cluster for `TUNING`. Refuse an option that does not fit it: `up` does not change it."""
     from shardkv.tools.cluster.files.settings import read_manifest
 
@@ -211,7 +211,7 @@ def _fitting_settings(folder: Path) -> dict[str, Any]:
     there["replicas"] = max(len(group.addresses) for gid, group in manifest.groups.items() if gid)
     for option, value in there.items():
         asked = click.get_current_context().params.get(option)
-        if _given(option) and asked != value:
+        if _is_option_given(option) and asked != value:
             name = option_name(option) + (f" {asked}" if asked is not True else "")
             made = f"with {value}" if value is not False else "without"
             way = f": set `{option}` in {folder / MANIFEST_FILE}" if option in tuning else ""
@@ -232,11 +232,11 @@ def down(folder: Path, as_json: bool) -> None:
     from shardkv.store.semaphores import remove_all_unused
 
     remove_all_unused()  # first, because the cluster may have been deleted
-    names = run(lambda: _cluster(folder).down())  # also in a copy: it ends only what runs from this directory
-    put_out({"ended": names}) if as_json else click.echo(f"{len(names)} peers ended")
+    names = run(lambda: _local_cluster(folder).down())  # also in a copy: it ends only what runs from this directory
+    print_json({"ended": names}) if as_json else click.echo(f"{len(names)} peers ended")
 
 
-@click.group(cls=Group)
+@click.group(cls=FullHelpGroup)
 def peer() -> None:
     """Manage one peer (node). Peers are named server-GROUP-NUMBER.
 
@@ -271,8 +271,8 @@ def _peer_command(name: str, text: str, example: str) -> None:
                 await done
 
         with one_line_errors():
-            _do(folder, work)
-        put_out({"name": peer_name, "done": name}) if as_json else click.echo(f"{peer_name}: {name} done")
+            _run_on_cluster(folder, work)
+        print_json({"name": peer_name, "done": name}) if as_json else click.echo(f"{peer_name}: {name} done")
 
 
 _peer_command("kill", "Kill the peer with SIGKILL.", "server-0-1")
@@ -308,11 +308,11 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
         return await replace_peer(cluster, peer_name)
 
     with one_line_errors():
-        at = _do(folder, work)
+        at = _run_on_cluster(folder, work)
     if as_json:
-        put_out({"name": peer_name, "done": "replace", "recover_to": list(at)})
+        print_json({"name": peer_name, "done": "replace", "recover_to": list(at)})
     else:
-        see = for_this_cluster("see `shardkv status`")
+        see = add_cluster_options("see `shardkv status`")
         click.echo(f"{peer_name} has a new disk, and recovers up to {at.term}:{at.index}: {see}")
 
 
@@ -344,9 +344,9 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
     given = () if address is None else checked_addresses("--address", address)
     if len(given) > 1:
         fail("--address: a peer has one address", USAGE)
-    votes = _do(folder, lambda cluster: add_peer(cluster, peer_name, *given, wait=wait))
+    votes = _run_on_cluster(folder, lambda cluster: add_peer(cluster, peer_name, *given, wait=wait))
     if as_json:
-        put_out({"name": peer_name, "done": "add", "votes": votes})
+        print_json({"name": peer_name, "done": "add", "votes": votes})
     elif votes:
         click.echo(f"{peer_name} is a voter")
     elif not settings_file(folder, peer_name).exists():
@@ -372,11 +372,11 @@ def remove_member(peer_name: str, folder: Path, as_json: bool) -> None:
     """
     from shardkv.tools.cluster.procedures.members import remove_peer
 
-    _do(folder, lambda cluster: remove_peer(cluster, peer_name))
-    put_out({"name": peer_name, "done": "remove"}) if as_json else click.echo(f"{peer_name} is removed")
+    _run_on_cluster(folder, lambda cluster: remove_peer(cluster, peer_name))
+    print_json({"name": peer_name, "done": "remove"}) if as_json else click.echo(f"{peer_name} is removed")
 
 
-@click.group(cls=Group)
+@click.group(cls=FullHelpGroup)
 def group() -> None:
     """Commands for the shard groups of a cluster.
 
@@ -406,25 +406,25 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
     """
     if address is None:  # as in a cluster of `shardkv up`
         load_peer_program()
-    from shardkv.tools.cluster.procedures.added_peer_files import add_group_elsewhere
+    from shardkv.tools.cluster.procedures.added_peer_files import add_remote_group
 
     given = () if address is None else checked_addresses("--address", address)
 
     async def work(cluster: Any) -> bool:
         if not cluster.manifest.local:
-            if _given("replicas"):
+            if _is_option_given("replicas"):
                 fail("--replicas: in a cluster of `shardkv init`, --address names the peers", USAGE)
-            return await add_group_elsewhere(cluster, gid, given)
+            return await add_remote_group(cluster, gid, given)
         if given:
             fail("--address: `shardkv up` runs this cluster, and chooses the ports itself", USAGE)
         await cluster.add_group(gid, replicas)
-        if _given("replicas") and (size := len(cluster.addresses(gid))) != replicas:
+        if _is_option_given("replicas") and (size := len(cluster.addresses(gid))) != replicas:
             warn(f"--replicas {replicas} is ignored: group {gid} exists already, and has {size}")
         return True
 
-    joined = _do(folder, work)
+    joined = _run_on_cluster(folder, work)
     if as_json:
-        put_out({"gid": gid, "done": "add", "joined": joined})
+        print_json({"gid": gid, "done": "add", "joined": joined})
     elif joined:
         click.echo(f"group {gid} has joined")
     else:
@@ -445,5 +445,5 @@ def remove(gid: int, folder: Path, as_json: bool) -> None:
     Example: shardkv group remove 3
     --json: gid, done.
     """
-    _do(folder, lambda cluster: cluster.remove_group(gid))
-    put_out({"gid": gid, "done": "remove"}) if as_json else click.echo(f"group {gid} has left")
+    _run_on_cluster(folder, lambda cluster: cluster.remove_group(gid))
+    print_json({"gid": gid, "done": "remove"}) if as_json else click.echo(f"group {gid} has left")

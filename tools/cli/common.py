@@ -3,7 +3,7 @@
 Exit codes of every command: 0 done; 1 negative result (no such key, another version, problems found, a failed run); 2
 wrong options or a wrong file; 3 it cannot be opened, reached or done in time; 4 the outcome of a write is unknown.
 
-A command need not catch errors: `Commands` tells those of `one_line_errors` in one line. `parameters` and `streams` say what
+A command need not catch errors: `LazyGroup` tells those of `one_line_errors` in one line. `parameters` and `streams` say what
 else all commands get.
 
 Results go to standard output, everything else to standard error, and progress only if that is a terminal.
@@ -25,8 +25,8 @@ import click
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.places import DEFAULT_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
-from shardkv.tools.cli.parameters import apply_rules, for_this_cluster
-from shardkv.tools.cli.streams import OutputLost, allow_key, rich_console
+from shardkv.tools.cli.parameters import add_cluster_options, apply_rules
+from shardkv.tools.cli.streams import OutputLost, allow_key_in_errors, rich_console
 from shardkv.tools.common.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
 from shardkv.user_files import BadText
 
@@ -41,11 +41,11 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class _ShownFailure(click.ClickException):
+class _ClickFailure(click.ClickException):
     """A `Failure` as click knows it."""
 
     def __init__(self, failure: Failure) -> None:
-        super().__init__(for_this_cluster(failure.message))
+        super().__init__(add_cluster_options(failure.message))
         self.exit_code = failure.exit_code  # type: ignore[misc]  # of each failure its own
 
     def show(self, file: Any = None) -> None:
@@ -65,7 +65,7 @@ def one_line_errors() -> Iterator[None]:
         if (code := _exit_code(leaf)) is None:
             raise
         raise Failure(
-            f"{'it may have happened or not: ' if type(leaf) is Maybe else ''}{_words(leaf)}", code
+            f"{'it may have happened or not: ' if type(leaf) is Maybe else ''}{_error_text(leaf)}", code
         ) from error
 
 
@@ -95,16 +95,16 @@ def _exit_code(error: BaseException) -> int | None:
     return None
 
 
-def _words(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     """What went wrong, for people."""
     if isinstance(error, Maybe):
         return str(error).replace("only with version=", "only with --version")
     if isinstance(error, OSError) and error.filename is not None and error.strerror:
         file, ending = os.fsdecode(error.filename), ""
         if isinstance(error, PermissionError) and Path(file).name in ("state", MANIFEST_FILE):
-            from shardkv.store.directory import whose
+            from shardkv.store.directory import wrong_owner_hint
 
-            ending = whose(error)
+            ending = wrong_owner_hint(error)
         return f"{file}: {error.strerror}{ending}"
     return "there is not enough memory" if isinstance(error, MemoryError) else str(error)
 
@@ -119,7 +119,7 @@ def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
     raise AssertionError("one_line_errors lets nothing end the block early")
 
 
-def need_original(folder: Path, *, only_calls: bool = False) -> None:
+def refuse_copied_folder(folder: Path, *, only_calls: bool = False) -> None:
     """End the command if the cluster runs from another copy of this directory. See `refuse_copy`."""
     from shardkv.tools.cluster.copied_directory import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
@@ -127,7 +127,7 @@ def need_original(folder: Path, *, only_calls: bool = False) -> None:
     run(lambda: refuse_copy(LocalCluster(folder), only_calls=only_calls))
 
 
-def named_object(option: str, name: str) -> Any:
+def import_object(option: str, name: str) -> Any:
     """What MODULE:NAME is, given with this option. The module may be in the current directory."""
     module, _, attribute = name.partition(":")
     sys.path.insert(0, str(Path.cwd()))
@@ -139,14 +139,14 @@ def named_object(option: str, name: str) -> Any:
         sys.path.pop(0)
 
 
-def told_to_end() -> None:
+def interrupt_on_sigterm() -> None:
     """From now on SIGTERM does what Ctrl-C does: the command ends what it has started first. A script's background
     command has SIGINT ignored, and would take no notice of either."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda number, frame: signal.raise_signal(signal.SIGINT))
 
 
-class Group(click.Group):
+class FullHelpGroup(click.Group):
     """A group of commands whose `--help` shows the whole first sentence of each, not only what fits on one line."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -160,7 +160,7 @@ Sections = Mapping[str, Mapping[str, tuple[str, str]]]
 """A table of commands: section of `--help` -> name of the command -> ("module:function", short help)."""
 
 
-class Commands(click.Group):
+class LazyGroup(click.Group):
     """A group whose commands are loaded when they are used. `--help` shows them in sections, and loads none. The
     modules in the table are named as in a relative import from `package`, without the first dot."""
 
@@ -176,7 +176,7 @@ class Commands(click.Group):
             with one_line_errors():
                 return super().invoke(ctx)
         except Failure as failure:
-            raise _ShownFailure(failure) from failure
+            raise _ClickFailure(failure) from failure
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -238,10 +238,10 @@ def client_options(command: F) -> F:
         metavar="SECONDS",
         help="Timeout in seconds.  [default: 10, or 60 for a configuration change]",
     )(json_option(command))
-    return place_options(command)
+    return location_options(command)
 
 
-def place_options(command: F) -> F:
+def location_options(command: F) -> F:
     """`--dir` and `--connect`: where the cluster is."""
     command = click.option(
         "--connect",
@@ -298,7 +298,7 @@ def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
             if why := with_cluster(known, lambda cluster: _why_silent(cluster, manifest.source)):
                 fail(f"{folder}: {why}", UNREACHABLE)
-            need_original(folder, only_calls=True)
+            refuse_copied_folder(folder, only_calls=True)
     return known
 
 
@@ -316,12 +316,12 @@ def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T
 # --- output ----------------------------------------------------------------------------------------------------------
 
 
-def put_out(value: Any) -> None:
+def print_json(value: Any) -> None:
     """One object on one line."""
     click.echo(json.dumps(value, default=lambda other: other.hex() if isinstance(other, bytes) else str(other)))
 
 
-def tell(line: str) -> None:
+def print_progress(line: str) -> None:
     """A step that a person waits for; nothing if nobody looks."""
     if sys.stderr.isatty():
         click.echo(f"  {line}", err=True)
@@ -365,17 +365,17 @@ def printable(data: bytes) -> str:
     return text.translate(escapes)
 
 
-def raw(text: str) -> bytes:
+def argument_bytes(text: str) -> bytes:
     """The bytes of an argument, as the shell gave them."""
     return os.fsencode(text)
 
 
 def key_of(text: str) -> str | bytes:
     """A key from an argument: as text if it is one, so that messages show it so."""
-    allow_key(text)
-    return text if text.isprintable() else raw(text)
+    allow_key_in_errors(text)
+    return text if text.isprintable() else argument_bytes(text)
 
 
-def put_table(table: Any) -> None:
+def print_table(table: Any) -> None:
     """A `rich` table; as wide as it likes where nobody looks at a terminal."""
     rich_console(sys.stdout, None if sys.stdout.isatty() else 200).print(table)

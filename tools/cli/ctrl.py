@@ -13,8 +13,16 @@ import click
 
 from shardkv.shell import command
 from shardkv.tools.cli.change_progress import progress_bar, shard_lines
-from shardkv.tools.cli.common import Group, client_options, known_peers, one_line_errors, put_out, run, with_cluster
-from shardkv.tools.cli.parameters import for_this_cluster
+from shardkv.tools.cli.common import (
+    FullHelpGroup,
+    client_options,
+    known_peers,
+    one_line_errors,
+    print_json,
+    run,
+    with_cluster,
+)
+from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.cli.rebuild import rebuild, renew
 from shardkv.tools.common.failure import MAYBE, USAGE, fail, warn
 
@@ -40,7 +48,7 @@ def ask_controllers(folder: Path, connect: str | None, work: Callable[[Controlle
     return with_cluster(known_peers(folder, connect), lambda cluster: work(cluster.controllers), blocks=False)
 
 
-@click.group(cls=Group)
+@click.group(cls=FullHelpGroup)
 def ctrl() -> None:
     """The shard configuration: which group owns which shard.
 
@@ -79,7 +87,7 @@ def query(num: int | None, folder: Path, connect: str | None, deadline: float | 
     if as_json:
         addresses = {gid: list(found) for gid, found in routing.addresses.items()}
         shards = list(config.shards)
-        put_out({"num": config.num, "shards": shards, "groups": groups, "next": following, "addresses": addresses})
+        print_json({"num": config.num, "shards": shards, "groups": groups, "next": following, "addresses": addresses})
         return
     click.echo(f"configuration {config.num}" + (f", changing to {following}" if following else ""))
     for gid, servers in groups.items():
@@ -109,7 +117,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
 
     found, members = ask_controllers(folder, connect, work)
     if as_json:
-        put_out(found)
+        print_json(found)
         return
     if found["next"] > found["current"]:
         what = f"change {found['next']} is cancelled" if found["cancelled"] else f"changing to {found['next']}"
@@ -123,7 +131,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
             f"  moves that fell back to a frozen copy: {found['fallbacks']} (the leading controller's log says why)"
         )
     if found["trouble"]:
-        click.echo(f"  trouble: {for_this_cluster(found['trouble'])}")
+        click.echo(f"  trouble: {add_cluster_options(found['trouble'])}")
     for request in found["waiting"]:
         click.echo(f"  request {request.hex()} waits")
     for asked, _, done in recoveries_in(found):
@@ -132,7 +140,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
         hint = "" if int(gid) in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
         what = "cleaned up there" if int(gid) in members else "deleted there"
         why = f"group {gid} does not answer, or runs on empty disks"
-        click.echo(f"  {why}: {count} shards are still to be {what}{for_this_cluster(hint)}")
+        click.echo(f"  {why}: {count} shards are still to be {what}{add_cluster_options(hint)}")
 
 
 @ctrl.command()
@@ -165,7 +173,7 @@ def history(
         if as_json:
             row: dict[str, Any] = {"num": past.config.num, "begun_ms": past.begun_ms, "in_force_ms": past.in_force_ms}
             row |= {"repair": repair and repair.kind, "note": repair.text if repair else ""}
-            put_out({**row, "request": past.request.hex(), "config": past.config.to_json()})
+            print_json({**row, "request": past.request.hex(), "config": past.config.to_json()})
             continue
         when = datetime.fromtimestamp(past.begun_ms / 1000, UTC).isoformat(timespec="milliseconds")
         click.echo(f"{past.config.num:>4} {when} {past.in_force_ms - past.begun_ms:>6} ms  {past.config.to_json()}")
@@ -173,7 +181,7 @@ def history(
             click.echo(f"     {repair.text}")
 
 
-def _carry_out(
+def _run_change(
     goal: Callable[[ControllerClient], Goal],
     folder: Path,
     connect: str | None,
@@ -186,7 +194,7 @@ def _carry_out(
         import trio
 
         from shardkv.errors import Maybe, Refused, Unavailable
-        from shardkv.tools.cluster.remote.changes import carry_out, was_cut_short
+        from shardkv.tools.cluster.remote.changes import carry_out, was_rebalance_cancelled
 
         wanted, limit = goal(client), deadline or CHANGE_DEADLINE_S
 
@@ -198,7 +206,9 @@ def _carry_out(
                 fail(str(late), MAYBE)
             except Refused as refusal:
                 with suppress(Unavailable):
-                    if wanted.addresses and await was_cut_short(client, wanted.gid, await client.query(), limit):
+                    if wanted.addresses and await was_rebalance_cancelled(
+                        client, wanted.gid, await client.query(), limit
+                    ):
                         add = command("shardkv group add", wanted.gid)
                         raise Refused(
                             f"{refusal}; the group lacks its share of the shards, which `{add}` moves"
@@ -208,7 +218,7 @@ def _carry_out(
         return num
 
     num = ask_controllers(folder, connect, work)
-    put_out({"num": num}) if as_json else click.echo(f"configuration {num}")
+    print_json({"num": num}) if as_json else click.echo(f"configuration {num}")
 
 
 async def _show_progress(client: ControllerClient) -> None:
@@ -257,17 +267,17 @@ def join(
     Example: shardkv ctrl join 2
     --json: num (of the configuration that it made).
     """
-    from shardkv.tools.cluster.remote.changes import joined
+    from shardkv.tools.cluster.remote.changes import join_goal
 
-    known, limit = _checked(addresses) or _known_addresses(folder, gid), deadline or CHANGE_DEADLINE_S
+    known, limit = _checked_addresses(addresses) or _known_addresses(folder, gid), deadline or CHANGE_DEADLINE_S
     if connect is None and not ask_controllers(folder, None, lambda client: client.query(deadline_s=limit)).num:
-        from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_used
+        from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_ever_configured
 
-        run(lambda: refuse_if_used(folder, gid))
-    _carry_out(lambda client: joined(client, gid, known), folder, connect, deadline, as_json)
+        run(lambda: refuse_if_ever_configured(folder, gid))
+    _run_change(lambda client: join_goal(client, gid, known), folder, connect, deadline, as_json)
 
 
-def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:
+def _checked_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
     from shardkv.raftlog.net.address import address_list
 
     try:
@@ -278,7 +288,7 @@ def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:
 
 def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
     from shardkv.tools.cluster.files.settings import need_manifest
-    from shardkv.tools.cluster.remote.refresh import present_group
+    from shardkv.tools.cluster.remote.refresh import current_addresses
 
     with one_line_errors():
         manifest = need_manifest(folder)
@@ -288,7 +298,7 @@ def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
         fail(f"group {gid} was removed, and its peers have ended: unless it was given up, `{add}` adds it again", USAGE)
     if gid not in groups:
         fail(f"cluster.toml has no group {gid}: if its peers run, use --address; `{add}` makes a new one", USAGE)
-    return groups[gid].addresses if manifest.local else run(lambda: present_group(manifest, gid))
+    return groups[gid].addresses if manifest.local else run(lambda: current_addresses(manifest, gid))
 
 
 @ctrl.command()
@@ -301,9 +311,9 @@ def leave(gid: int, folder: Path, connect: str | None, deadline: float | None, a
     Example: shardkv ctrl leave 1
     --json: num.
     """
-    from shardkv.tools.cluster.remote.changes import left
+    from shardkv.tools.cluster.remote.changes import leave_goal
 
-    _carry_out(lambda client: left(client, gid), folder, connect, deadline, as_json)
+    _run_change(lambda client: leave_goal(client, gid), folder, connect, deadline, as_json)
 
 
 @ctrl.command()
@@ -317,9 +327,9 @@ def move(shard: int, gid: int, folder: Path, connect: str | None, deadline: floa
     Example: shardkv ctrl move 3 2
     --json: num.
     """
-    from shardkv.tools.cluster.remote.changes import moved
+    from shardkv.tools.cluster.remote.changes import move_goal
 
-    _carry_out(lambda client: moved(client, shard, gid), folder, connect, deadline, as_json)
+    _run_change(lambda client: move_goal(client, shard, gid), folder, connect, deadline, as_json)
 
 
 @ctrl.command()
@@ -354,7 +364,7 @@ def cancel(
         import trio
 
         limit = deadline or QUERY_DEADLINE_S
-        num = await client.cancel(_request(request), accept_loss=accept_loss, deadline_s=limit)
+        num = await client.cancel(_parse_request_id(request), accept_loss=accept_loss, deadline_s=limit)
         found = await client.status(deadline_s=limit)
         with trio.move_on_after(limit):
             while num and found["current"] < num:
@@ -369,21 +379,21 @@ def cancel(
     num, found, too_late = ask_controllers(folder, connect, work)
     over = found["current"] >= num
     if as_json:
-        put_out({"num": num, "over": over, "too_late": too_late})
+        print_json({"num": num, "over": over, "too_late": too_late})
     elif too_late:
         click.echo(f"too late: change {num} was carried out")
     elif not num:
         click.echo("cancelled before it began")
     elif over:
-        click.echo(for_this_cluster(f"change {num} is over: `shardkv ctrl query` shows who has which shard"))
+        click.echo(add_cluster_options(f"change {num} is over: `shardkv ctrl query` shows who has which shard"))
     else:
         click.echo(f"change {num} is cancelled, and waits:")
         for shard, step, gid, _ in found["steps"]:
             click.echo(f"  shard {shard}: {step} at group {gid}")
-        click.echo(for_this_cluster("if such a group never comes back: `shardkv ctrl cancel --accept-loss`"))
+        click.echo(add_cluster_options("if such a group never comes back: `shardkv ctrl cancel --accept-loss`"))
 
 
-def _request(text: str | None) -> bytes | None:
+def _parse_request_id(text: str | None) -> bytes | None:
     try:
         return None if text is None else bytes.fromhex(text)
     except ValueError:
@@ -403,11 +413,11 @@ def request(request: str, folder: Path, connect: str | None, deadline: float | N
     Example: shardkv ctrl request 8f0c5a1de2b34c7796a0e1d2c3b4a596
     --json: state (waits, runs, done, cancelled, unknown), num of its configuration, why it was cancelled.
     """
-    wanted = _request(request) or b""
+    wanted = _parse_request_id(request) or b""
     limit = deadline or QUERY_DEADLINE_S
     state, num, why = ask_controllers(folder, connect, lambda client: client.request_state(wanted, deadline_s=limit))
     if as_json:
-        put_out({"state": str(state), "num": num, "why": why})
+        print_json({"state": str(state), "num": num, "why": why})
     elif state == "unknown":
         click.echo(state)
         click.echo("No change of this request waits, runs or has run. It was dropped, or has not arrived.", err=True)
@@ -429,4 +439,4 @@ def forget(gid: int, folder: Path, connect: str | None, deadline: float | None, 
     --json: gid.
     """
     ask_controllers(folder, connect, lambda client: client.forget(gid, deadline_s=deadline or QUERY_DEADLINE_S))
-    put_out({"gid": gid}) if as_json else click.echo(f"nothing is left to do at group {gid}")
+    print_json({"gid": gid}) if as_json else click.echo(f"nothing is left to do at group {gid}")

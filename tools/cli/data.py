@@ -13,18 +13,18 @@ import click
 
 from shardkv.errors import KvError, Maybe
 from shardkv.tools.cli.common import (
+    argument_bytes,
     client_options,
     confirm,
     json_option,
     key_of,
     known_peers,
-    place_options,
+    location_options,
+    print_json,
+    print_progress,
     printable,
-    put_out,
-    raw,
     run,
     status_line,
-    tell,
 )
 from shardkv.tools.cli.streams import OutputLost, hide_token
 from shardkv.tools.common.failure import MAYBE, UNREACHABLE, USAGE, Failure, fail, warn
@@ -80,14 +80,14 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
     return run(go, blocks=False)
 
 
-def _fields(name: str, data: bytes) -> dict[str, str]:
+def _json_fields(name: str, data: bytes) -> dict[str, str]:
     from shardkv.tools.common.json_rows import text_fields  # a plain `get` or `put` starts without it
 
     return text_fields(name, data)
 
 
-def _confirm(as_json: bool, key: str, fields: dict[str, int], text: str) -> None:
-    report_write(as_json, {**_fields("key", raw(key)), **fields} if as_json else {}, text)
+def _report_key_write(as_json: bool, key: str, fields: dict[str, int], text: str) -> None:
+    report_write(as_json, {**_json_fields("key", argument_bytes(key)), **fields} if as_json else {}, text)
 
 
 def wall_ms() -> int:
@@ -100,7 +100,7 @@ def print_row(row: Row, as_json: bool) -> None:
     if as_json:
         from shardkv.tools.common.json_rows import json_row
 
-        put_out(json_row(*row, getattr(row, "expires_ms", None)))
+        print_json(json_row(*row, getattr(row, "expires_ms", None)))
     else:
         click.echo(f"{printable(row.key)}\t{row.version}\t{printable(row.value)}")
 
@@ -108,7 +108,7 @@ def print_row(row: Row, as_json: bool) -> None:
 def report_write(as_json: bool, fields: dict[str, Any], text: str) -> None:
     """Print the result of a write. If that fails, the exit code must not say that nothing was written."""
     try:
-        put_out(fields) if as_json else click.echo(text)
+        print_json(fields) if as_json else click.echo(text)
     except OutputLost as error:
         fail(f"it was done, but {error}", MAYBE)
 
@@ -117,7 +117,7 @@ def _value_from_input() -> bytes:
     from shardkv.wire.limits import MAX_VALUE_BYTES
 
     if sys.stdin.isatty():
-        tell("type the value, then press Ctrl-D")
+        print_progress("type the value, then press Ctrl-D")
     try:
         data = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
     except OSError as error:
@@ -140,7 +140,7 @@ def get(key: str, folder: Path, connect: str | None, deadline: float | None, as_
     """
     value, version = with_client(folder, connect, deadline, lambda kv: kv.get(key_of(key)))
     if as_json:
-        put_out({**_fields("key", raw(key)), **_fields("value", value), "version": version})
+        print_json({**_json_fields("key", argument_bytes(key)), **_json_fields("value", value), "version": version})
         return
     click.echo(value, nl=sys.stdout.isatty())
 
@@ -176,9 +176,9 @@ def put(
         ttl_ms(ttl)
     except TypeError:
         fail(f"--ttl {ttl:g}: this is too long", USAGE)
-    data = _value_from_input() if value == "-" else raw(value)
+    data = _value_from_input() if value == "-" else argument_bytes(value)
     new = with_client(folder, connect, deadline, lambda kv: kv.put(key_of(key), data, version, ttl=ttl))
-    _confirm(as_json, key, {"version": new}, f"version {new}")
+    _report_key_write(as_json, key, {"version": new}, f"version {new}")
 
 
 @click.command()
@@ -195,7 +195,7 @@ def add(key: str, amount: int, folder: Path, connect: str | None, deadline: floa
     JSON keys: key, value. Exit codes: 2 the value is not a number, 4 it may have been added.
     """
     new = with_client(folder, connect, deadline, lambda kv: kv.add(key_of(key), amount))
-    _confirm(as_json, key, {"value": new}, str(new))
+    _report_key_write(as_json, key, {"value": new}, str(new))
 
 
 @click.command()
@@ -225,10 +225,10 @@ def delete(
     """
     if key is not None and prefix is None:
         old = with_client(folder, connect, deadline, lambda kv: kv.delete(key_of(key), version))
-        _confirm(as_json, key, {"version": old}, f"deleted version {old}")
+        _report_key_write(as_json, key, {"version": old}, f"deleted version {old}")
     elif prefix is not None and key is None and version is None:
         confirm(f"The prefix is empty. Delete all keys in {connect or folder}?", yes=yes or prefix != "")
-        count = _delete_prefix(raw(prefix), folder, connect, deadline)
+        count = _delete_prefix(argument_bytes(prefix), folder, connect, deadline)
         report_write(as_json, {"deleted": count}, f"deleted {count:,} key{'s' * (count != 1)}")
     else:
         raise click.UsageError("give either KEY or --prefix; --version needs KEY")
@@ -307,9 +307,9 @@ def scan(
 
     async def work(kv: Client) -> None:
         rows = kv.scan(
-            prefix=None if prefix is None else raw(prefix),
-            start=b"" if start is None else raw(start),
-            stop=None if stop is None else raw(stop),
+            prefix=None if prefix is None else argument_bytes(prefix),
+            start=b"" if start is None else argument_bytes(start),
+            stop=None if stop is None else argument_bytes(stop),
             limit=limit,
         )
         async for row in ExpiryScan(kv, rows, wall_ms) if as_json else rows:
@@ -321,7 +321,7 @@ def scan(
 @click.command()
 @click.argument("key", required=False)
 @click.option("--prefix", help="All keys that begin with this, instead of KEY.")
-@place_options
+@location_options
 @json_option
 def watch(key: str | None, prefix: str | None, folder: Path, connect: str | None, as_json: bool) -> None:
     """Show KEY now, and again each time it changes, until Ctrl-C. The lines are those of `scan`. After a deletion the
@@ -341,13 +341,13 @@ def watch(key: str | None, prefix: str | None, folder: Path, connect: str | None
 
     async def work(kv: Client) -> None:
         async for found, value, version, reset in kv.watch(
-            None if key is None else raw(key), prefix=None if prefix is None else raw(prefix)
+            None if key is None else argument_bytes(key), prefix=None if prefix is None else argument_bytes(prefix)
         ):
             if reset:
-                put_out({"reset": True}) if as_json else warn("changes were missed: the present state follows")
+                print_json({"reset": True}) if as_json else warn("changes were missed: the present state follows")
             elif as_json:
-                shown = {"value": None} if value is None else _fields("value", value)
-                put_out({**_fields("key", found), "version": version, **shown})
+                shown = {"value": None} if value is None else _json_fields("value", value)
+                print_json({**_json_fields("key", found), "version": version, **shown})
             else:
                 click.echo(f"{printable(found)}\t{version}\t{printable(value or b'')}")
 

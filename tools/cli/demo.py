@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.shell import command, wrapped
-from shardkv.tools.cli.common import json_option, put_out, run, told_to_end
+from shardkv.shell import command, wrap_paragraph
+from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, run
 from shardkv.tools.cli.streams import OutputLost
 from shardkv.tools.common.failure import NEGATIVE, fail
 
@@ -73,7 +73,7 @@ def demo(
     """
     if store == "kvsrv" and peers is not None:
         fail("--peers needs --store kvraft: a kvsrv is a single server", 2)
-    told_to_end()
+    interrupt_on_sigterm()
     if store == "kvsrv":
         counts = [1]
     elif peers:
@@ -83,12 +83,12 @@ def demo(
     else:
         counts = [3, 5]
     if not as_json:
-        click.echo("\n".join(wrapped(INTRODUCTION, WIDTH)))
-    outcomes = [_one(count, store, down, lease_reads, keep, html, as_json) for count in counts]
+        click.echo("\n".join(wrap_paragraph(INTRODUCTION, WIDTH)))
+    outcomes = [_run_once(count, store, down, lease_reads, keep, html, as_json) for count in counts]
     sys.exit(0 if all(outcome.passed for outcome in outcomes) else NEGATIVE)
 
 
-def _one(
+def _run_once(
     peers: int, store: str, down: str, lease_reads: bool, keep: bool, html: Path | None, as_json: bool
 ) -> DemoResult:
     """Run the demo once, and print its steps and its result. A run that fails keeps its directories."""
@@ -102,7 +102,7 @@ def _one(
         steps.append((time.time_ns() // 1_000_000, line))
         if not as_json:
             with suppress(OutputLost):  # a reader such as `head` has gone: that does not fail the run, which cleans up
-                click.echo("\n".join(wrapped(line, WIDTH, f"{len(steps):2}. ", "    ")))
+                click.echo("\n".join(wrap_paragraph(line, WIDTH, f"{len(steps):2}. ", "    ")))
 
     if not as_json:
         click.echo()
@@ -124,7 +124,7 @@ def _one(
                 disk = _replace_last_copy(disk, peers)
             folder.rmdir()
     if as_json:
-        put_out({k: round(v, 4) if isinstance(v, float) else v for k, v in asdict(outcome).items()})
+        print_json({k: round(v, 4) if isinstance(v, float) else v for k, v in asdict(outcome).items()})
     else:
         _print_result(outcome, peers, disk)
         if keep and outcome.passed:  # a failed run names its directories below
@@ -156,7 +156,7 @@ def _print_result(outcome: DemoResult, peers: int, disk: Path) -> None:
     click.echo(f"  {word}  {times}")
     if disk.exists():  # a run may fail before the kill
         click.echo(f"\nTo look at the disk of {outcome.killed} as the kill left it, run:")
-        click.echo("  " + command([*_program(), "inspect", "info"], disk))
+        click.echo("  " + command([*_shardkv_command(), "inspect", "info"], disk))
 
 
 def _replace_last_copy(disk: Path, peers: int) -> Path:
@@ -172,7 +172,7 @@ def _replace_last_copy(disk: Path, peers: int) -> Path:
     return disk.rename(place)
 
 
-def _program() -> list[str]:
+def _shardkv_command() -> list[str]:
     """Return the words that start this installation from the user's shell. After `make demo`, it is not on the PATH."""
     script, on_path = Path(sys.executable).with_name("shardkv"), shutil.which("shardkv")
     if on_path is not None and Path(on_path).resolve() in (script.resolve(), Path(sys.argv[0]).resolve()):

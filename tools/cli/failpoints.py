@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import dir_option, json_option, need_original, put_out, put_table, run
+from shardkv.tools.cli.common import dir_option, json_option, print_json, print_table, refuse_copied_folder, run
 from shardkv.tools.legacy.names import failpoint_setting
 
 
@@ -36,15 +36,15 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
         async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
             return await ask(rpc, cluster.address(peer), [failpoint_setting(spec) for spec in specs])
 
-    need_original(folder, only_calls=True)
+    refuse_copied_folder(folder, only_calls=True)
     rows = run(work)
     if as_json:
         for name, what, armed, reached in rows:
-            put_out({"name": name, "what": what, "armed": armed, "reached": reached})
+            print_json({"name": name, "what": what, "armed": armed, "reached": reached})
         return
     from rich.table import Table
 
     table = Table("failpoint", "armed", "reached", "where")
     for name, what, armed, reached in rows:
         table.add_row(name, armed, str(reached) if armed else "", what)
-    put_table(table)
+    print_table(table)

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import Commands
+from shardkv.tools.cli.common import LazyGroup
 from shardkv.tools.common.failure import UNREACHABLE, fail
 
 # --- options ---------------------------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ TARGETS = ("store", "peer")
 """What `shardkv powercut` recorded."""
 
 
-class WithOldCommands(Commands):
+class WithOldCommands(LazyGroup):
     """Also has `mutants`, `scenarios` and `powercut store|peer`. They test shardkv itself, so their code is in `tests/`."""
 
     def resolve_command(

@@ -18,19 +18,26 @@ import shardkv
 from shardkv.client.api import Client
 from shardkv.errors import leaves
 from shardkv.store.multi_process import why_not_shareable
-from shardkv.tools.cli.common import client_options, one_line_errors, printable, put_out, status_line, told_to_end
+from shardkv.tools.cli.common import (
+    client_options,
+    interrupt_on_sigterm,
+    one_line_errors,
+    print_json,
+    printable,
+    status_line,
+)
 from shardkv.tools.cli.data import has_store, print_row, report_write, wall_ms, with_client
 from shardkv.tools.common.failure import MAYBE, USAGE, Failure, fail, warn
 from shardkv.tools.loading.csv_rows import Columns
 from shardkv.tools.loading.duplicates import check_file
 from shardkv.tools.loading.preview import Preview
 from shardkv.tools.loading.reader import read_batches
-from shardkv.tools.loading.rows import InputRow, Notes
+from shardkv.tools.loading.rows import InputRow, InputWarnings
 from shardkv.tools.loading.writer import Counts, Writer
 from shardkv.user_files import BadText
 
 
-def _encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
+def _parse_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
     """None for Unicode, whose forms the reader tells apart."""
     try:
         if name is None or codecs.lookup(name).name.startswith(("utf-8", "utf-16", "utf-32")):
@@ -68,7 +75,7 @@ def _encoding(context: click.Context, option: click.Parameter, name: str | None)
     "Default: csv, with a warning if in doubt.",
 )
 @click.option(
-    "--encoding", metavar="NAME", callback=_encoding, help="For text that is not Unicode, such as windows-1252."
+    "--encoding", metavar="NAME", callback=_parse_encoding, help="For text that is not Unicode, such as windows-1252."
 )
 @client_options
 def load(
@@ -89,24 +96,31 @@ def load(
     if create and (connect is not None or dry_run):
         raise click.UsageError("--create cannot be combined with --connect, SHARDKV_CONNECT or --dry-run")
     columns = Columns(options["key_column"], options["value_column"])
-    preview = Preview(wall_ms, partial(print_row, as_json=as_json), _name_key)
+    preview = Preview(wall_ms, partial(print_row, as_json=as_json), _print_key_note)
     writer = Writer(wall_ms, options["keep_existing"], options["skip_locks"], preview if dry_run else None)
-    counts, notes = writer.counts, Notes()
-    told_to_end()
+    counts, notes = writer.counts, InputWarnings()
+    interrupt_on_sigterm()
     try:
-        with one_line_errors(), _opened(file) as stream, _reported(notes), status_line(enabled=not dry_run) as show:
+        with (
+            one_line_errors(),
+            _open_input(file) as stream,
+            _print_notes_at_end(notes),
+            status_line(enabled=not dry_run) as show,
+        ):
             read = partial(read_batches, stream, columns, quoting=options["quoting"], encoding=options["encoding"])
-            total = _checked(stream, read, show) if stream.seekable() else None
+            total = _check_and_count(stream, read, show) if stream.seekable() else None
             if create and not has_store(folder):
                 with shardkv.open_sync(folder, shared=not why_not_shareable(folder / "state")) as new:
                     new.get(b"", None)  # the first call creates it
-            batches = read(notes if total is None else Notes())
-            with_client(folder, connect, options["deadline"], lambda kv: _pump(kv, batches, writer, total, show))
+            batches = read(notes if total is None else InputWarnings())
+            with_client(
+                folder, connect, options["deadline"], lambda kv: _write_batches(kv, batches, writer, total, show)
+            )
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(_so_far(Counts() if dry_run else counts)) from None
+        raise KeyboardInterrupt(_partial_summary(Counts() if dry_run else counts)) from None
     except Failure as failure:
         if as_json and not dry_run:
-            put_out(asdict(counts))
+            print_json(asdict(counts))
         _fail(failure, file, Counts() if dry_run else counts)
     if dry_run:
         warn(f"dry run: {_summary(counts, 'would be written')}; {preview.summary()}")
@@ -114,12 +128,12 @@ def load(
         report_write(as_json, asdict(counts), _summary(counts))
 
 
-def _name_key(key: bytes, what: str) -> None:
+def _print_key_note(key: bytes, what: str) -> None:
     """Use standard error, because programs take each line of standard output for a stored row."""
     click.echo(f"{what}: {printable(key)}", err=True)
 
 
-def _opened(file: str) -> AbstractContextManager[BinaryIO]:
+def _open_input(file: str) -> AbstractContextManager[BinaryIO]:
     """Without a buffer: its lock would block the exit while a thread waits for a silent pipe."""
     if file != "-":
         return Path(file).open("rb", buffering=0)
@@ -127,7 +141,7 @@ def _opened(file: str) -> AbstractContextManager[BinaryIO]:
 
 
 @contextmanager
-def _reported(notes: Notes) -> Iterator[None]:
+def _print_notes_at_end(notes: InputWarnings) -> Iterator[None]:
     """Also after a failure, because rows may have been written."""
     try:
         yield
@@ -136,9 +150,11 @@ def _reported(notes: Notes) -> Iterator[None]:
             warn(text)
 
 
-def _checked(stream: BinaryIO, read: Callable[[Notes], Iterator[list[InputRow]]], show: Callable[[str], None]) -> int:
+def _check_and_count(
+    stream: BinaryIO, read: Callable[[InputWarnings], Iterator[list[InputRow]]], show: Callable[[str], None]
+) -> int:
     """Check a file, print its warnings, rewind it, and return the number of its rows."""
-    start, notes = stream.tell(), Notes()
+    start, notes = stream.tell(), InputWarnings()
 
     def from_start() -> Iterator[list[InputRow]]:
         stream.seek(start)
@@ -148,13 +164,13 @@ def _checked(stream: BinaryIO, read: Callable[[Notes], Iterator[list[InputRow]]]
             yield batch
 
     total = check_file(from_start)
-    with _reported(notes):
+    with _print_notes_at_end(notes):
         show("")
     stream.seek(start)
     return total
 
 
-async def _pump(
+async def _write_batches(
     kv: Client, batches: Iterator[list[InputRow]], writer: Writer, total: int | None, show: Callable[[str], None]
 ) -> None:
     done = 0
@@ -172,7 +188,7 @@ def _summary(counts: Counts, verb: str = "written") -> str:
     return f"{counts.written:,} row{'s' * (counts.written != 1)} {verb}" + (parts and f", skipped {parts}")
 
 
-def _so_far(counts: Counts) -> str:
+def _partial_summary(counts: Counts) -> str:
     if not counts.written and not counts.unknown:
         return "nothing was written"
     unknown = f", and {counts.unknown:,} more may have been written" if counts.unknown else ""
@@ -182,5 +198,8 @@ def _so_far(counts: Counts) -> str:
 
 def _fail(failure: Failure, file: str, counts: Counts) -> None:
     if failure.__cause__ is not None and isinstance(leaves(failure.__cause__)[0], BadText):
-        fail(f"{'standard input' if file == '-' else file}: {failure.message}; {_so_far(counts)}", USAGE)
-    fail(f"{failure.message}; {_so_far(counts)}", MAYBE if counts.written or counts.unknown else failure.exit_code)
+        fail(f"{'standard input' if file == '-' else file}: {failure.message}; {_partial_summary(counts)}", USAGE)
+    fail(
+        f"{failure.message}; {_partial_summary(counts)}",
+        MAYBE if counts.written or counts.unknown else failure.exit_code,
+    )

@@ -16,9 +16,9 @@ import click
 import trio
 
 from shardkv.errors import LockLost
-from shardkv.tools.cli.common import json_option, place_options, raw
+from shardkv.tools.cli.common import argument_bytes, json_option, location_options
 from shardkv.tools.cli.data import has_store, with_client
-from shardkv.tools.cluster.processes import open_process
+from shardkv.tools.cluster.processes import open_pidfd
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG of prctl(2)
     help="Give up if the lock is not free after this time, but not before one second. With 0, try once.  "
     "[default: wait forever]",
 )
-@place_options
+@location_options
 @json_option
 def lock(
     name: str,
@@ -92,7 +92,7 @@ def lock(
         fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", USAGE)
 
     async def work(kv: Client) -> int:
-        held = kv.lock(raw(name), ttl, deadline_s=max(wait, TRY_S) if wait else wait)
+        held = kv.lock(argument_bytes(name), ttl, deadline_s=max(wait, TRY_S) if wait else wait)
         code = None
         try:
             async with held:
@@ -143,7 +143,7 @@ async def _run(command: Sequence[str], environment: dict[str, str], grace_s: flo
                 if alone or number not in BY_KEY:
                     send(number)
 
-        ended = open_process(child.pid)
+        ended = open_pidfd(child.pid)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(pass_on)

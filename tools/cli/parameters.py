@@ -1,4 +1,4 @@
-"""What holds for the arguments and options of all commands. `common.Commands` applies it to each command that it loads, so
+"""What holds for the arguments and options of all commands. `common.LazyGroup` applies it to each command that it loads, so
 a new command needs to do nothing.
 
 * A path may begin with `~`, also in a variable. An empty one is refused.
@@ -7,7 +7,7 @@ a new command needs to do nothing.
 * At Ctrl-C a command says what goes on (`interruptions`).
 * A number is never `nan`, and that of a group, a shard or a configuration fits into a request.
 * `--dir` on the command line beats SHARDKV_CONNECT.
-* Advice in an error names the cluster that the command was for (`for_this_cluster`).
+* Advice in an error names the cluster that the command was for (`add_cluster_options`).
 * A page is never written over an input, or over a file that is no page.
 """
 
@@ -55,7 +55,7 @@ def apply_rules(command: click.Command) -> None:
         for below in command.commands.values():
             apply_rules(below)
     elif command.callback is not None:
-        command.callback = _checked(command.callback)
+        command.callback = _with_checks(command.callback)
 
 
 class _UserPath(click.Path):
@@ -79,7 +79,7 @@ class _UserPath(click.Path):
             self.fail(str(error), param, ctx)
 
 
-def _checked(callback: Callable[..., Any]) -> Callable[..., Any]:
+def _with_checks(callback: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(callback)
     def checked(**values: Any) -> Any:
         context = click.get_current_context()
@@ -90,20 +90,20 @@ def _checked(callback: Callable[..., Any]) -> Callable[..., Any]:
             if parameter.name in SENT_NUMBERS and isinstance(value, int) and value >> 63:
                 raise click.BadParameter("it is too large", context, parameter)
             if parameter.opts[0] in PAGE_OPTIONS and isinstance(value, Path):
-                _check_page(parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name})
-        if _names_a_directory(context):
+                _check_page_path(parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name})
+        if _dir_overrides_connect(context):
             values["connect"] = context.params["connect"] = None
         context.meta[__name__] = context  # its errors are shown when its own context has ended
         try:
             return callback(**values)
         except (KeyboardInterrupt, Failure) as error:
-            _say_what_goes_on(context.command_path.removeprefix(context.find_root().command_path).strip(), error)
+            _explain_interruption(context.command_path.removeprefix(context.find_root().command_path).strip(), error)
             raise
 
     return checked
 
 
-def _say_what_goes_on(name: str, error: KeyboardInterrupt | Failure) -> None:
+def _explain_interruption(name: str, error: KeyboardInterrupt | Failure) -> None:
     if isinstance(error, Failure) and not isinstance(leaves(error.__cause__ or error)[0], Unavailable):
         return
     from shardkv.tools.cli.interruptions import ALSO_AT_TIMEOUTS, WHAT_GOES_ON  # `get` and `put` start without it
@@ -111,10 +111,10 @@ def _say_what_goes_on(name: str, error: KeyboardInterrupt | Failure) -> None:
     if isinstance(error, Failure):
         error.message += f"; {WHAT_GOES_ON[name]}" if name in ALSO_AT_TIMEOUTS else ""
     elif text := str(error) or WHAT_GOES_ON.get(name):
-        warn(f"interrupted; {for_this_cluster(text)}")
+        warn(f"interrupted; {add_cluster_options(text)}")
 
 
-def for_this_cluster(text: str) -> str:
+def add_cluster_options(text: str) -> str:
     """Add the running command's --dir and --connect to the commands between backticks. Peers and libraries give advice
     without knowing them, and pasted like that it would go to ./shardkv-data."""
     context = click.get_current_context()
@@ -133,7 +133,7 @@ def for_this_cluster(text: str) -> str:
     return re.sub(_ADVICE, completed, text)
 
 
-def _names_a_directory(context: click.Context) -> bool:
+def _dir_overrides_connect(context: click.Context) -> bool:
     """Whether `--dir` was typed, and `--connect` comes from its variable. A directory with only a token names no cluster: it
     says where the token for that address is."""
     sources = context.get_parameter_source("folder"), context.get_parameter_source("connect")
@@ -143,7 +143,7 @@ def _names_a_directory(context: click.Context) -> bool:
     return not (folder / TOKEN_FILE).exists() or any((folder / name).exists() for name in (MANIFEST_FILE, "state"))
 
 
-def _check_page(option: str, page: Path, others: dict[str, Any]) -> None:
+def _check_page_path(option: str, page: Path, others: dict[str, Any]) -> None:
     """Before the work begins, which may take long."""
     if not page.parent.is_dir():
         fail(f"{option} {page} cannot be written: there is no folder {page.parent}", USAGE)

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.shell import command
-from shardkv.tools.cli.common import json_option, put_out, tell
+from shardkv.tools.cli.common import json_option, print_json, print_progress
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.powercut.campaign import Recorded, Report
+    from shardkv.tools.testkit.powercut.campaign import CampaignReport, RecordedProgram
 
 WITHIN_REACH = 100_000
 """So many states can be checked in an hour or two."""
@@ -56,8 +56,8 @@ def powercut(
     --json: target seed steps candidates looked distinct recovered kinds covered seconds failures points complete gaps; a
     failure has state wrong owed lost kept check.
     """
-    from shardkv.tools.testkit.powercut.campaign import campaign
-    from shardkv.tools.testkit.powercut.program import CheckFails, named, not_copied, record_program
+    from shardkv.tools.testkit.powercut.campaign import run_campaign
+    from shardkv.tools.testkit.powercut.program import CheckFails, format_paths, record_program, skipped_folders
     from shardkv.tools.testkit.powercut.recording import BadTrace
 
     checker = shlex.split(check)
@@ -66,25 +66,30 @@ def powercut(
     if keep is not None and keep.exists() and any(keep.iterdir()):
         fail(f"--keep: {keep} is not empty", USAGE)
     try:
-        if left_out := not_copied(Path.cwd()):  # said first, because it may be why the program fails
-            click.echo(f"hidden folders and virtual environments are not copied: {named(left_out)}", err=True)
-        tell(f"recording {command(program)}")
+        if left_out := skipped_folders(Path.cwd()):  # said first, because it may be why the program fails
+            click.echo(f"hidden folders and virtual environments are not copied: {format_paths(left_out)}", err=True)
+        print_progress(f"recording {command(program)}")
         recorded = record_program(program, checker, seed)
         place = keep or Path(tempfile.mkdtemp(prefix="shardkv-powercut-"))
-        report = campaign(
-            recorded, seed=seed, states=states, jobs=jobs or os.cpu_count() or 1, keep=place, told=progress(states)
+        report = run_campaign(
+            recorded,
+            seed=seed,
+            states=states,
+            jobs=jobs or os.cpu_count() or 1,
+            keep=place,
+            told=progress_printer(states),
         )
     except CheckFails as error:
         fail(str(error), USAGE)
     except (BadTrace, OSError) as error:
         fail(str(error), UNREACHABLE)
-    _tell(recorded, report, check, as_json)
+    _print_report(recorded, report, check, as_json)
     if not report.failures and keep is None:
         shutil.rmtree(place)
     sys.exit(NEGATIVE if report.failures else 0)
 
 
-def progress(wanted: int) -> Any:
+def progress_printer(wanted: int) -> Any:
     """A function that tells a person at a terminal now and then how many states were tried."""
     step = max(1, wanted // 10)
     before = [0]
@@ -92,12 +97,12 @@ def progress(wanted: int) -> Any:
     def told(distinct: int) -> None:
         if distinct >= before[0] + step:
             before[0] = distinct
-            tell(f"{distinct} states")
+            print_progress(f"{distinct} states")
 
     return told
 
 
-def _summary(report: Report) -> str:
+def _summary(report: CampaignReport) -> str:
     if report.complete:
         coverage = "all"
     elif "every" in report.candidates:
@@ -114,8 +119,8 @@ def _summary(report: Report) -> str:
     return f"{tried} ({coverage}): {result}; {report.seconds:.0f} s"
 
 
-def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None:
-    from shardkv.tools.testkit.powercut.campaign import combinations
+def _print_report(recorded: RecordedProgram, report: CampaignReport, check: str, as_json: bool) -> None:
+    from shardkv.tools.testkit.powercut.campaign import exhaustive_cuts
 
     row = report.as_json()
     for failure in row["failures"]:
@@ -123,13 +128,13 @@ def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None
         write_private(printed, failure["owed"]["printed"])
         failure["check"] = f"{command('cd', Path(failure['kept']))} && {check} < ../printed"
     if as_json:
-        put_out(row)
+        print_json(row)
         return
     click.echo(_summary(report))
     for gap in report.gaps:
         click.echo(f"not tried: {gap}")
     if not (report.complete or report.gaps or report.failures) and (
-        needed := combinations(recorded.recording, WITHIN_REACH)
+        needed := exhaustive_cuts(recorded.recording, WITHIN_REACH)
     ):
         click.echo(f"--states {sum(needed.values())} tries all of them")
     for line in failure_lines(row["failures"], "printed by then", "check"):

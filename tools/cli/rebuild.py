@@ -15,14 +15,14 @@ from shardkv.tools.cli.common import (
     dir_option,
     json_option,
     known_peers,
-    need_original,
-    put_out,
+    print_json,
+    print_progress,
+    refuse_copied_folder,
     run,
-    tell,
     with_cluster,
     yes_option,
 )
-from shardkv.tools.cli.parameters import for_this_cluster
+from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.common.failure import UNREACHABLE, fail
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     if connect is None:
         note_repair(folder, retired)
     if as_json:
-        put_out({"num": config.num, "shards": config.shards, "lost": made.lost, "note": made.text})
+        print_json({"num": config.num, "shards": config.shards, "lost": made.lost, "note": made.text})
         return
     click.echo(f"configuration {config.num}: {made.text}")
     for gid in sorted(config.groups.keys() - set(made.lost)):
@@ -80,9 +80,9 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     if made.lost:
         waiting = (str(shard) for shard, gid in enumerate(config.shards) if gid in made.lost)
         click.echo(f"  lost group {' or '.join(map(str, made.lost))}: shards {' '.join(waiting)}")
-    click.echo(for_this_cluster(LOST_WITH_THEM))
+    click.echo(add_cluster_options(LOST_WITH_THEM))
     if made.lost:
-        click.echo(for_this_cluster("Next comes a recovery: `shardkv status` names the commands"))
+        click.echo(add_cluster_options("Next comes a recovery: `shardkv status` names the commands"))
 
 
 async def _prepare(folder: Path) -> Addresses:
@@ -90,17 +90,17 @@ async def _prepare(folder: Path) -> Addresses:
     from shardkv.tools.cluster.copied_directory import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.old_keys import refuse_half_restored
-    from shardkv.tools.cluster.procedures.renewal import are_lost, renew_controllers, start_controllers
+    from shardkv.tools.cluster.procedures.renewal import are_controllers_lost, renew_controllers, start_controllers
 
-    cluster = LocalCluster(folder, tell)
+    cluster = LocalCluster(folder, print_progress)
     await refuse_copy(cluster)
     refuse_half_restored(cluster.manifest)
 
     async def still_lost() -> None:
-        if not are_lost(cluster):
+        if not are_controllers_lost(cluster):
             fail("another command has just renewed the controllers: run this again", UNREACHABLE)
 
-    if are_lost(cluster):
+    if are_controllers_lost(cluster):
         await renew_controllers(cluster, last_check=still_lost)
     elif cluster.manifest.local and cluster.running():
         await start_controllers(cluster)
@@ -123,7 +123,7 @@ async def _rebuild(
         if was_turned_away(silence):
             raise
         fail(f"{silence}. A rebuild needs new controllers that run: see `shardkv ctrl renew`", UNREACHABLE)
-    tell("asking the groups for their shards")
+    print_progress("asking the groups for their shards")
     try:
         num = await api.rebuild(client, groups, sorted(set(lost)), limit)
     except Maybe as late:
@@ -164,16 +164,16 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     from shardkv.tools.cluster.procedures.renewal import refuse_if_working, renew_controllers
 
     new = checked_addresses("--ctrl", ",".join(addresses)) if addresses else ()
-    cluster = LocalCluster(folder, tell)
-    need_original(folder)
+    cluster = LocalCluster(folder, print_progress)
+    refuse_copied_folder(folder)
     if not yes:
         run(lambda: refuse_if_working(cluster.manifest))
     confirm(f"{LOST_WITH_THEM}\nGive up the old controllers?", yes=yes)
     files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_working(cluster.manifest)))
     if yes:
-        click.echo(for_this_cluster(LOST_WITH_THEM), err=True)
+        click.echo(add_cluster_options(LOST_WITH_THEM), err=True)
     if as_json:
-        put_out({"files": [str(file) for file in files]})
+        print_json({"files": [str(file) for file in files]})
         return
     for file in files:
         if file.name.startswith("server-0-"):
@@ -187,4 +187,4 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
             f"It is set in their files in {folder}: edit those on other machines"
         )
     when = "Then" if files else "The new controllers run. Next"
-    click.echo(for_this_cluster(f"{when}: `shardkv ctrl rebuild`, as `shardkv status` says"))
+    click.echo(add_cluster_options(f"{when}: `shardkv ctrl rebuild`, as `shardkv status` says"))

@@ -16,9 +16,9 @@ from shardkv.tools.cli.common import (
     client_options,
     confirm,
     known_peers,
-    need_original,
-    put_out,
-    tell,
+    print_json,
+    print_progress,
+    refuse_copied_folder,
     with_cluster,
     yes_option,
 )
@@ -86,14 +86,16 @@ def recover(
     if both := set(gids) & set(targets):
         fail(f"--to {min(both)}: a lost group never serves again; take a new number", USAGE)
     if connect is None:
-        need_original(folder)
-    order = _Order(sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline)
+        refuse_copied_folder(folder)
+    order = _RecoverOptions(
+        sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline
+    )
     with ExitStack() as stack:
         config, losses = with_cluster(known_peers(folder, connect), lambda remote: _recover(order, remote, stack))
     if connect is None:
         note_repair(folder, gids)
     if as_json:
-        put_out({"num": config.num, "shards": config.shards, "may_be_lost": losses})
+        print_json({"num": config.num, "shards": config.shards, "may_be_lost": losses})
         return
     click.echo(f"configuration {config.num}, without group {' and '.join(map(str, order.lost))}")
     for gid in config.groups:
@@ -101,7 +103,7 @@ def recover(
 
 
 @dataclass(frozen=True)
-class _Order:
+class _RecoverOptions:
     """The arguments. `folder` is None with --connect."""
 
     lost: Sequence[int]
@@ -113,24 +115,30 @@ class _Order:
     deadline: float | None
 
 
-async def _recover(order: _Order, remote: RunningCluster, stack: ExitStack) -> tuple[ShardConfig, list[str]]:
+async def _recover(order: _RecoverOptions, remote: RunningCluster, stack: ExitStack) -> tuple[ShardConfig, list[str]]:
     from shardkv.ctrler import api
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.files.settings import need_manifest
-    from shardkv.tools.inspect.stopped_peer_guard import check_all
-    from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
+    from shardkv.tools.inspect.stopped_peer_guard import check_still_stopped
+    from shardkv.tools.recovery.copies import TargetCluster, newer_copy_warnings, open_sources
     from shardkv.tools.recovery.recovery import DEADLINE_S, Recovery
 
     manifest = None if order.folder is None else need_manifest(order.folder)
     client = remote.controllers
     routing = await client.routing()
     await _require_stopped(remote, routing, order.lost)
-    tell("reading the copies")
-    cluster = Cluster(await api.cluster_id(client), len(routing.current.shards), order.lost)
+    print_progress("reading the copies")
+    cluster = TargetCluster(await api.cluster_id(client), len(routing.current.shards), order.lost)
     sources = open_sources(stack, order.paths, cluster, wall_ms)
     deadline_s = order.deadline or DEADLINE_S
     recovery = Recovery(
-        client, order.lost, sources, empty=order.empty, targets=order.targets, deadline_s=deadline_s, tell=tell
+        client,
+        order.lost,
+        sources,
+        empty=order.empty,
+        targets=order.targets,
+        deadline_s=deadline_s,
+        tell=print_progress,
     )
     plan = await recovery.plan()
     if plan is None:
@@ -138,24 +146,24 @@ async def _recover(order: _Order, remote: RunningCluster, stack: ExitStack) -> t
         return await client.query(), []
     if plan.posted is None:
         _check_targets(order, routing, manifest, (await api.repairs(client))[1])
-    warnings = list(newer_copies(order.paths, order.folder, cluster, plan.changes))
+    warnings = list(newer_copy_warnings(order.paths, order.folder, cluster, plan.changes))
 
     async def last_check() -> None:
-        for warning in newer_copies(order.paths, order.folder, cluster, plan.changes):
+        for warning in newer_copy_warnings(order.paths, order.folder, cluster, plan.changes):
             if warning not in warnings:
                 fail(f"no group was given up, because the copies have changed meanwhile: {warning}", USAGE)
         await _require_stopped(remote, await client.routing(), order.lost)
-        check_all()
+        check_still_stopped()
 
-    with _telling_stage(recovery):
-        losses = _ask(order, plan, warnings)
-        check_all()  # a survivor that has run meanwhile must not be read any more
-        new_groups = {} if plan.posted is not None else await _targets(order, routing)
+    with _report_stage_on_interrupt(recovery):
+        losses = _confirm_plan(order, plan, warnings)
+        check_still_stopped()  # a survivor that has run meanwhile must not be read any more
+        new_groups = {} if plan.posted is not None else await _prepare_targets(order, routing)
         return await recovery.carry_out(plan, new_groups, last_check), losses
 
 
 @contextmanager
-def _telling_stage(recovery: Recovery) -> Iterator[None]:
+def _report_stage_on_interrupt(recovery: Recovery) -> Iterator[None]:
     """At a deadline or Ctrl-C, say how far the recovery has come."""
     try:
         yield
@@ -187,7 +195,9 @@ async def _require_stopped(remote: RunningCluster, routing: Routing, lost: Colle
     )
 
 
-def _check_targets(order: _Order, routing: Routing, manifest: Manifest | None, retired: Collection[int]) -> None:
+def _check_targets(
+    order: _RecoverOptions, routing: Routing, manifest: Manifest | None, retired: Collection[int]
+) -> None:
     members = {gid for gid in routing.current.groups if gid not in (*order.lost, *retired)}
     if not members and not order.targets:
         fail("no group is left to take the shards: name a new one with --to GID", USAGE)
@@ -200,7 +210,7 @@ def _check_targets(order: _Order, routing: Routing, manifest: Manifest | None, r
             )
 
 
-def _ask(order: _Order, plan: Plan, warnings: Sequence[str]) -> list[str]:
+def _confirm_plan(order: _RecoverOptions, plan: Plan, warnings: Sequence[str]) -> list[str]:
     """Say what will be done, and ask. Returns what may be lost."""
     groups = f"group {' and '.join(map(str, order.lost))}"
     losses = [f"{what}. May be lost: {loss}" for what, loss in plan.lines()]
@@ -217,14 +227,14 @@ def _ask(order: _Order, plan: Plan, warnings: Sequence[str]) -> list[str]:
     return [*losses, *warnings]
 
 
-async def _targets(order: _Order, routing: Routing) -> Addresses:
+async def _prepare_targets(order: _RecoverOptions, routing: Routing) -> Addresses:
     """The groups of --to, with the addresses of new ones. In a cluster of `up` these are made and started."""
     from shardkv.tools.cluster.local import USABLE_S, LocalCluster
 
     found: dict[int, dict[str, str]] = {gid: {} for gid in order.targets}
     for gid in found.keys() - routing.current.groups.keys():
         assert order.folder is not None, "it was checked"
-        cluster = LocalCluster(order.folder, tell)
+        cluster = LocalCluster(order.folder, print_progress)
         if cluster.manifest.local:
             sizes = [len(group.addresses) for lost, group in cluster.manifest.groups.items() if lost in order.lost]
             with cluster.locked(there=True):

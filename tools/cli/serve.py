@@ -13,7 +13,7 @@ import click
 
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
 from shardkv.store.directory import inheriting_owner
-from shardkv.tools.cli.common import json_option, one_line_errors, put_out
+from shardkv.tools.cli.common import json_option, one_line_errors, print_json
 from shardkv.tools.cli.legacy import OPTIONS, RenamedOption
 from shardkv.tools.cluster.files.setting_table import (
     BOOLEAN,
@@ -21,10 +21,10 @@ from shardkv.tools.cluster.files.setting_table import (
     KEYS,
     MAX_GROUP_PEERS,
     REQUIRED,
-    File,
+    FileKind,
     Setting,
+    option_error_text,
     option_name,
-    wrong_option,
 )
 from shardkv.tools.common.failure import USAGE, fail
 
@@ -41,13 +41,13 @@ def setting_options(help_of: Callable[[Setting], str | None]) -> Callable[[Comma
     def decorate(command: Command) -> Command:
         for row in reversed(CLUSTER_WIDE):
             if (text := help_of(row)) is not None:
-                command = click.option(option_name(row.key), help=text or None, **_how_to_give(row))(command)
+                command = click.option(option_name(row.key), help=text or None, **_click_option_args(row))(command)
         return command
 
     return decorate
 
 
-def _how_to_give(row: Setting) -> dict[str, Any]:
+def _click_option_args(row: Setting) -> dict[str, Any]:
     if row.kind is BOOLEAN:
         return {"is_flag": True}
     default, allowed = row.usual if row.default is REQUIRED else row.default, row.kind.allowed
@@ -113,7 +113,7 @@ def init(
 
     if tls and insecure:
         fail("--tls and --insecure are opposites", USAGE)
-    if wrong := wrong_option(settings):
+    if wrong := option_error_text(settings):
         fail(wrong, USAGE)
     encrypt: bool | None = None  # only between machines
     if tls:
@@ -138,15 +138,15 @@ def init(
         **settings,
     )
     far = not all(is_loopback(parse_address(address)[0]) for address in everywhere)
-    _write(folder, manifest, _certificates(manifest.names()) if tls or (far and not insecure) else {})
+    _write_cluster_files(folder, manifest, _certificates(manifest.names()) if tls or (far and not insecure) else {})
     files = [str(settings_file(folder, name)) for name in manifest.names()]
     if as_json:
-        put_out({"cluster": manifest.cluster.hex(), "files": files})
+        print_json({"cluster": manifest.cluster.hex(), "files": files})
     else:
         click.echo("\n".join([*files, str(folder / MANIFEST_FILE)]))
 
 
-def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
+def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
     """Write all files of a new cluster. It overwrites nothing."""
     from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_other_data
     from shardkv.tools.cluster.files.settings import write_manifest
@@ -198,7 +198,7 @@ def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
 
 def _peer_options(command: Command) -> Command:
     """They are texts here. The table checks them, as it does their variables."""
-    for row in reversed(KEYS[File.OPTIONS]):
+    for row in reversed(KEYS[FileKind.OPTIONS]):
         allowed = row.kind.allowed
         if allowed is None:
             metavar = "TEXT"

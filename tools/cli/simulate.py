@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.shell import command
-from shardkv.tools.cli.common import json_option, named_object, put_out, tell
+from shardkv.tools.cli.common import import_object, json_option, print_json, print_progress
 from shardkv.tools.common.failure import fail
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
-    from shardkv.tools.simulate.campaign import Report
-    from shardkv.tools.simulate.run import Outcome
+    from shardkv.tools.simulate.campaign import CampaignReport
+    from shardkv.tools.simulate.run import SeedOutcome
 
 VIOLATION, NO_CONVERGENCE, CRASH, DIFFERS = 1, 5, 6, 7
 _CODES = {"violation": VIOLATION, "no convergence": NO_CONVERGENCE, "crash": CRASH}
@@ -69,7 +69,7 @@ def simulate(
     if sum(choice is not None for choice in (seed, seeds, minutes)) > 1:
         fail("one of --seed, --seeds and --minutes", 2)
     if seed is not None:
-        _one(seed, not no_invariants, events, html, as_json)
+        _run_one_seed(seed, not no_invariants, events, html, as_json)
         return
     if events or html is not None:
         fail("--events and --html go with --seed", 2)
@@ -82,39 +82,39 @@ def simulate(
     report = campaign(
         itertools.count(start) if count is None else iter(range(start, start + count)),
         jobs=jobs or os.cpu_count() or 1,
-        executor=None if executor is None else named_object("--executor", executor)(),
+        executor=None if executor is None else import_object("--executor", executor)(),
         until=None if minutes is None else time.monotonic() + 60 * minutes,
         invariants=not no_invariants,
-        told=lambda outcome: _tell(outcome, as_json),
+        told=lambda outcome: _print_outcome(outcome, as_json),
     )
-    _sums(report, marks, as_json)
+    _print_totals(report, marks, as_json)
     if report.failures:
         sys.exit(min(_CODES[outcome.verdict] for outcome in report.failures))
     sys.exit(DIFFERS if report.differing else 0)
 
 
-def _one(seed: int, invariants: bool, events: bool, html: Path | None, as_json: bool) -> None:
-    from shardkv.tools.simulate.run import play
-    from shardkv.tools.simulate.timeline import Story
+def _run_one_seed(seed: int, invariants: bool, events: bool, html: Path | None, as_json: bool) -> None:
+    from shardkv.tools.simulate.run import run_seed
+    from shardkv.tools.simulate.timeline import SeedTimeline
 
-    story = Story(on_line=click.echo if events else None)
-    outcome = play(seed, invariants=invariants, story=story.attach)
+    story = SeedTimeline(on_line=click.echo if events else None)
+    outcome = run_seed(seed, invariants=invariants, story=story.attach)
     if html is not None:
         write_private(html, story.html(outcome))
-    _tell(outcome, as_json, always=True)
+    _print_outcome(outcome, as_json, always=True)
     sys.exit(_CODES.get(outcome.verdict, 0))
 
 
-def _tell(outcome: Outcome, as_json: bool, *, always: bool = False) -> None:
+def _print_outcome(outcome: SeedOutcome, as_json: bool, *, always: bool = False) -> None:
     if as_json:
-        put_out(asdict(outcome))
+        print_json(asdict(outcome))
         return
     line = f"seed {outcome.seed}: {outcome.verdict}, {outcome.virtual_s:.1f} virtual s, {outcome.operations} operations"
     if outcome.verdict == "passed":
         if always:
             click.echo(f"{line}\n  {outcome.shape}\n  trace {outcome.trace}")
         else:
-            tell(line)
+            print_progress(line)
         return
     click.echo(line)
     click.echo(f"  {outcome.shape}")
@@ -123,7 +123,7 @@ def _tell(outcome: Outcome, as_json: bool, *, always: bool = False) -> None:
     click.echo("  reproduce: " + command("shardkv simulate", seed=outcome.seed, html=f"seed-{outcome.seed}.html"))
 
 
-def _sums(report: Report, marks: bool, as_json: bool) -> None:
+def _print_totals(report: CampaignReport, marks: bool, as_json: bool) -> None:
     found: dict[str, Any] = {
         "seeds": report.seeds,
         "passed": report.passed,
@@ -139,7 +139,7 @@ def _sums(report: Report, marks: bool, as_json: bool) -> None:
         "seeds_with": report.seeds_with,
     }
     if as_json:
-        put_out(found)
+        print_json(found)
         return
     click.echo(
         f"{report.seeds} seeds, {report.passed} passed: {report.virtual_s / 3600:.2f} virtual hours, "

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.shell import wrapped
-from shardkv.tools.cli.common import dir_option, json_option, known_peers, run, tell, with_cluster
-from shardkv.tools.cli.parameters import for_this_cluster
+from shardkv.shell import wrap_paragraph
+from shardkv.tools.cli.common import dir_option, json_option, known_peers, print_progress, run, with_cluster
+from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -51,27 +51,27 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
     past level level_max members followers controllers_unheard_s refusal free_bytes leftovers.
     """
-    from shardkv.tools.cluster.copied_directory import copy_text, running_elsewhere
+    from shardkv.tools.cluster.copied_directory import format_copy_warning, running_elsewhere
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.remote.survey import survey
     from shardkv.tools.cluster.remote.unfinished import Situation
 
     if connect is None:
-        local = LocalCluster(folder, tell)
+        local = LocalCluster(folder, print_progress)
         if elsewhere := run(lambda: running_elsewhere(local)):
-            warn(copy_text(local, elsewhere))
+            warn(format_copy_warning(local, elsewhere))
         known, situation = replace(local._known(), elsewhere=frozenset(elsewhere.values())), local._situation()
     else:
         known, situation = known_peers(folder, connect), Situation()
     health = with_cluster(known, lambda cluster: survey(cluster, situation))
-    for line in _objects(health) if as_json else _lines(health):
+    for line in _json_objects(health) if as_json else _text_lines(health):
         click.echo(line)
     sys.exit(int(not health.is_fine()))
 
 
-def _objects(health: Health) -> Iterator[str]:
+def _json_objects(health: Health) -> Iterator[str]:
     """The output for programs. Each peer's object also has what is known of its group."""
-    from shardkv.tools.cluster.remote.peer_calls import with_absent
+    from shardkv.tools.cluster.remote.peer_calls import with_absent_shards
 
     for gid, group in health.groups.items():
         of_group = {
@@ -81,11 +81,11 @@ def _objects(health: Health) -> Iterator[str]:
         }
         for row in group.rows:
             problems = list(group.problems.get(row["peer"], ()))
-            shards = {"shards": with_absent(row["shards"])} if "shards" in row else {}
+            shards = {"shards": with_absent_shards(row["shards"])} if "shards" in row else {}
             yield json.dumps(with_old_keys("status", {**row, **shards, "problems": problems, **of_group}))
 
 
-def _lines(health: Health) -> Iterator[str]:
+def _text_lines(health: Health) -> Iterator[str]:
     """The output for people, 80 columns wide: a line per peer, what is wrong with it below, and a line per group."""
     from shardkv.tools.cluster.remote.peer_calls import state_word
 
@@ -103,22 +103,22 @@ def _lines(health: Health) -> Iterator[str]:
             if role == "learner" and "role" not in row and not waits:
                 waits = "`shardkv peer add` has asked for it: start it, or give it up with `shardkv peer remove`"
             for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):
-                yield from wrapped(for_this_cluster(warning), 78, "    ", "    ")
+                yield from wrap_paragraph(add_cluster_options(warning), 78, "    ", "    ")
     yield ""
     groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
     for text in (_level_text([row for group in health.used for row in group.rows]), *groups, *_shard_texts(health)):
-        yield from wrapped(for_this_cluster(text), 80, rest="    ")
+        yield from wrap_paragraph(add_cluster_options(text), 80, rest="    ")
     for step in health.steps:
         yield ""
         text = f"{'UNFINISHED' if step.is_due else 'next'}: {step.text}{':' * bool(step.commands)}"
-        yield from wrapped(text, 80, rest="    ")
+        yield from wrap_paragraph(text, 80, rest="    ")
         for command in step.commands:
-            yield _for_a_shell(for_this_cluster(f"`{command}`").strip("`"))
+            yield _wrap_shell_command(add_cluster_options(f"`{command}`").strip("`"))
     if any(step.commands for step in health.steps):
         yield "Then run this status command again."
 
 
-def _for_a_shell(command: str) -> str:
+def _wrap_shell_command(command: str) -> str:
     """Long commands are continued before an option, but never inside of quotes."""
     lines = ["  $"]
     for part in re.findall(r"\S(?:\\.|'[^']*'|(?! --(?:ctrl|from|to|lost|dir|connect|address) ).)*", command):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import json_option, one_line_errors, put_out
+from shardkv.tools.cli.common import json_option, one_line_errors, print_json
 from shardkv.tools.common.failure import fail
 
 
@@ -23,11 +23,11 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
     Example: shardkv story lost-vote lost-vote && shardkv inspect lost-vote
     --json: name, title, directories [path]; without arguments a line with name and title each.
     """
-    from shardkv.tools.demos.stories import STORIES, make
+    from shardkv.tools.demos.stories import STORIES, write_story
 
     if name is None:
         for known, accident in STORIES.items():
-            put_out({"name": known, "title": accident.title}) if as_json else click.echo(
+            print_json({"name": known, "title": accident.title}) if as_json else click.echo(
                 f"{known:<20} {accident.title}"
             )
         return
@@ -38,8 +38,8 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
     if folder.exists():
         fail(f"{folder} exists already: name a new directory", 2)
     with one_line_errors():
-        made = make(name, folder)
+        made = write_story(name, folder)
     if as_json:
-        put_out({"name": name, "title": STORIES[name].title, "directories": [str(path) for path in made]})
+        print_json({"name": name, "title": STORIES[name].title, "directories": [str(path) for path in made]})
     else:
         click.echo(f"{folder}: {len(made)} peers' directories")

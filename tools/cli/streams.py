@@ -47,7 +47,7 @@ def escaped(text: str) -> str:
     return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
-class _Output(io.FileIO):
+class _FailOnceOutput(io.FileIO):
     """Raises only once, so that what is left in the buffer does not fail again when the process exits."""
 
     is_lost = False
@@ -62,7 +62,7 @@ class _Output(io.FileIO):
             raise OutputLost(error) from error
 
 
-class _Text(io.TextIOWrapper):
+class _SanitizingWriter(io.TextIOWrapper):
     unescaped: TextIO
     secrets = ""
     """Hex digits that are not shown."""
@@ -78,11 +78,11 @@ class _Text(io.TextIOWrapper):
         return given
 
 
-def _guarded(old: Any, number: int) -> _Text:
+def _guarded_stream(old: Any, number: int) -> _SanitizingWriter:
     encoding = "utf-8" if old is None or codecs.lookup(old.encoding).name == "ascii" else old.encoding  # as click does
     by_line = old is None or old.line_buffering or old.write_through
-    buffer = io.BufferedWriter(_Output(number, "w", closefd=False))
-    stream = _Text(buffer, encoding, "backslashreplace", line_buffering=by_line, write_through=True)
+    buffer = io.BufferedWriter(_FailOnceOutput(number, "w", closefd=False))
+    stream = _SanitizingWriter(buffer, encoding, "backslashreplace", line_buffering=by_line, write_through=True)
     stream.unescaped = io.TextIOWrapper(buffer, encoding, "backslashreplace", write_through=True)
     return stream
 
@@ -98,9 +98,9 @@ def guard_streams() -> None:
     if sys.stdin is None:
         sys.stdin = os.fdopen(0, encoding="utf-8", closefd=False)
     if sys.stdout is sys.__stdout__:
-        sys.stdout = _guarded(sys.stdout, 1)
+        sys.stdout = _guarded_stream(sys.stdout, 1)
     if sys.stderr is sys.__stderr__:
-        sys.stderr = errors = _guarded(sys.stderr, 2)
+        sys.stderr = errors = _guarded_stream(sys.stderr, 2)
         errors.secrets = _given_tokens()
 
 
@@ -112,16 +112,16 @@ def _given_tokens() -> str:
     return " ".join(digits.lower() for path, digits in found if not os.path.lexists(path))
 
 
-def allow_key(argument: str) -> None:
+def allow_key_in_errors(argument: str) -> None:
     """Let errors show an argument that is a key, such as a SHA-256. It stays hidden if it is also known as a token."""
-    if isinstance(sys.stderr, _Text):
+    if isinstance(sys.stderr, _SanitizingWriter):
         for digits in LIKE_A_TOKEN.findall(argument):
             sys.stderr.secrets = sys.stderr.secrets.replace(digits.lower(), "", 1)
 
 
 def hide_token(token: str) -> None:
     """Errors must not show this token, which may come from a file."""
-    if isinstance(sys.stderr, _Text):
+    if isinstance(sys.stderr, _SanitizingWriter):
         sys.stderr.secrets += f" {token.lower()}"
 
 
@@ -148,5 +148,5 @@ def rich_console(stream: TextIO, width: int | None = None) -> Console:
             for part in super().render(*arguments, **options):
                 yield part if part.control else Segment(escaped(part.text), part.style)
 
-    file = stream.unescaped if isinstance(stream, _Text) else stream
+    file = stream.unescaped if isinstance(stream, _SanitizingWriter) else stream
     return Literal(file=file, width=width, markup=False, emoji=False, highlight=False)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.tools.cli.common import Group, client_options, known_peers, put_out, with_cluster
+from shardkv.tools.cli.common import FullHelpGroup, client_options, known_peers, print_json, with_cluster
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, others_may_read_output
 from shardkv.tools.common.failure import MAYBE, fail, warn
@@ -21,7 +21,7 @@ CONTROLLERS_S = 10.0
 """How long the controllers may take."""
 
 
-@click.group(cls=Group)
+@click.group(cls=FullHelpGroup)
 def token() -> None:
     """Manage authentication tokens.
 
@@ -49,18 +49,18 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     """
     from shardkv.raftlog.net.access import Role
     from shardkv.tools.cluster.files.settings import new_token
-    from shardkv.tools.cluster.remote.peer_calls import running, wait_until_known
+    from shardkv.tools.cluster.remote.peer_calls import running, wait_until_token_accepted
 
     known = known_peers(folder, connect)
     made = new_token(None if known.token is None else known.token.encrypt)
 
     async def work(cluster: RunningCluster) -> None:
         await cluster.controllers.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLERS_S)
-        await wait_until_known(made, [row["address"] for row in running(await cluster.peers())])
+        await wait_until_token_accepted(made, [row["address"] for row in running(await cluster.peers())])
 
     with_cluster(known, work)
     try:
-        put_out({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
+        print_json({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
     except OutputLost as error:
         fail(f"the token {name} was made, but {error}: revoke it with `shardkv token remove`, and add it again", MAYBE)
     if others_may_read_output():
@@ -78,7 +78,7 @@ def list_(folder: Path, connect: str | None, deadline: float | None, as_json: bo
     """
     for grant in ask_controllers(folder, connect, lambda client: client.tokens(deadline_s=deadline or CONTROLLERS_S)):
         if as_json:
-            put_out({"name": grant.name, "role": grant.role.name.lower(), "made_ms": grant.made_ms})
+            print_json({"name": grant.name, "role": grant.role.name.lower(), "made_ms": grant.made_ms})
         else:
             made = datetime.fromtimestamp(grant.made_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M")
             click.echo(f"{grant.name}  {grant.role.name.lower()}  {made}")
@@ -96,6 +96,6 @@ def remove(name: str, folder: Path, connect: str | None, deadline: float | None,
     """
     ask_controllers(folder, connect, lambda client: client.withdraw(name, deadline_s=deadline or CONTROLLERS_S))
     if as_json:
-        put_out({"name": name})
+        print_json({"name": name})
     else:
         click.echo(f"{name} is revoked")

@@ -20,7 +20,7 @@ import trio
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.tools.cli.change_progress import shard_lines
-from shardkv.tools.cli.common import dir_option, json_option, need_original, one_line_errors, put_out, run
+from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, print_json, refuse_copied_folder, run
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import PeerRow, state_word
@@ -100,22 +100,22 @@ async def take_sample(cluster: LocalCluster) -> Sample:
     return Sample(trio.current_time(), found[0], found[1])
 
 
-def frame(before: Sample | None, now: Sample) -> Frame:
+def build_frame(before: Sample | None, now: Sample) -> Frame:
     """What to show of `now`. The rates are since `before`, which must be a sample of the same cluster."""
     old = {row["name"]: row for row in before.peers} if before is not None else {}
     seconds = now.at - before.at if before is not None else 0.0
     committed: dict[int, int] = {}
     for row in now.peers:
         committed[row["gid"]] = max(committed.get(row["gid"], 0), row["commit"] if "role" in row else 0)
-    peers = [_peer(row, old.get(row["name"]), seconds, committed[row["gid"]]) for row in now.peers]
+    peers = [_peer_summary(row, old.get(row["name"]), seconds, committed[row["gid"]]) for row in now.peers]
     gids = sorted({row["gid"] for row in now.peers})
     shown = {peer["name"]: peer for peer in peers}
-    groups = [_group(gid, [row for row in now.peers if row["gid"] == gid], shown) for gid in gids]
+    groups = [_group_summary(gid, [row for row in now.peers if row["gid"] == gid], shown) for gid in gids]
     refused = {row["name"]: str(row["denied"]) for row in now.peers if state_word(row) == "refused"}
     return Frame(peers, groups, now.change, refused)
 
 
-def _peer(row: PeerRow, old: PeerRow | None, seconds: float, committed: int) -> dict[str, Any]:
+def _peer_summary(row: PeerRow, old: PeerRow | None, seconds: float, committed: int) -> dict[str, Any]:
     shown = {name: row.get(name) for name in SHOWN}
     if "role" not in row:
         return {**shown, "commit": None, "applied": None, "behind": None, "entries_per_s": None, "requests_per_s": None}
@@ -131,7 +131,7 @@ def _peer(row: PeerRow, old: PeerRow | None, seconds: float, committed: int) -> 
     }
 
 
-def _group(gid: int, rows: list[PeerRow], shown: dict[str, dict[str, Any]]) -> dict[str, Any]:
+def _group_summary(gid: int, rows: list[PeerRow], shown: dict[str, dict[str, Any]]) -> dict[str, Any]:
     leaders = [row for row in rows if "role" in row and row["role"] == "leader"]
     leader = max(leaders, key=lambda row: row["term"], default=None)
     table = leader["shards"] if leader is not None else []
@@ -171,14 +171,14 @@ def top(every: float, count: int | None, folder: Path, as_json: bool) -> None:
     with one_line_errors():
         cluster = LocalCluster(folder)
         cluster.manifest  # noqa: B018  # raises when there is no cluster
-    need_original(folder, only_calls=True)
+    refuse_copied_folder(folder, only_calls=True)
     try:
-        run(lambda: _show(cluster, every, count if watched or count else 1, as_json, live))
+        run(lambda: _run_dashboard(cluster, every, count if watched or count else 1, as_json, live))
     except KeyboardInterrupt:
         sys.exit(0)  # the normal way to end it
 
 
-async def _show(cluster: Any, every: float, count: int | None, as_json: bool, live: bool) -> None:
+async def _run_dashboard(cluster: Any, every: float, count: int | None, as_json: bool, live: bool) -> None:
     from contextlib import nullcontext
 
     import trio
@@ -191,19 +191,19 @@ async def _show(cluster: Any, every: float, count: int | None, as_json: bool, li
         while count is None or shown < count:
             await trio.sleep(every)
             now = await take_sample(cluster)
-            found = frame(before, now)
+            found = build_frame(before, now)
             before, shown = now, shown + 1
             if as_json:
-                put_out(found.as_json())
+                print_json(found.as_json())
                 for name, why in found.refused.items():
                     warn(f"{name}: {why}")
             elif screen is not None:
-                screen.update(picture(found), refresh=True)
+                screen.update(render_frame(found), refresh=True)
             else:
-                console.print(picture(found))
+                console.print(render_frame(found))
 
 
-def picture(found: Frame) -> Group:
+def render_frame(found: Frame) -> Group:
     """A frame for the terminal: a table of the peers, a line for each group, and the running change."""
     from rich.console import Group
     from rich.table import Table
@@ -229,9 +229,9 @@ def picture(found: Frame) -> Group:
             peer["name"],
             Text(state, "bold red" if peer["no_space"] else STATES.get(peer["state"], "")),
             Text(peer["role"] or "", ROLES.get(peer["role"] or "", "")),
-            *(_number(peer[key]) for key in ("term", "applied", "behind", "entries_per_s", "requests_per_s")),
-            _size(peer["log_bytes"]),
-            _number(peer["boot"]),
+            *(_format_number(peer[key]) for key in ("term", "applied", "behind", "entries_per_s", "requests_per_s")),
+            _format_size(peer["log_bytes"]),
+            _format_number(peer["boot"]),
         )
     unseen = Counter(peer["gid"] for peer in found.peers if peer["name"] in found.refused)
     groups = [_group_line(group, unseen[group["gid"]]) for group in found.groups]
@@ -272,11 +272,11 @@ def _change_lines(change: dict[str, Any] | None) -> list[Text]:
     return lines
 
 
-def _number(value: float | None) -> str:
+def _format_number(value: float | None) -> str:
     return "" if value is None else f"{value:,.0f}"
 
 
-def _size(value: float | None) -> str:
+def _format_size(value: float | None) -> str:
     if value is None:
         return ""
     for unit in ("", "k", "M"):

@@ -6,8 +6,16 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import dir_option, json_option, known_peers, one_line_errors, put_out, tell, with_cluster
-from shardkv.tools.cli.parameters import for_this_cluster
+from shardkv.tools.cli.common import (
+    dir_option,
+    json_option,
+    known_peers,
+    one_line_errors,
+    print_json,
+    print_progress,
+    with_cluster,
+)
+from shardkv.tools.cli.parameters import add_cluster_options
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, fail, warn
 
 
@@ -43,7 +51,7 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
         lines = _migrate(folder, accept_loss) if connect is None and needs_migration(folder) else None
     level, changed = _raise_level(connect, folder) if lines is None else (LEVEL, True)
     if as_json:
-        put_out({"level": level, "changed": changed})
+        print_json({"level": level, "changed": changed})
     if lines is not None:
         click.echo("\n".join(lines), err=as_json)
     elif not as_json:
@@ -58,7 +66,9 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     from shardkv.tools.cluster.procedures.rolling_upgrade import NotUpgraded, raise_level, stored_level
 
     try:
-        level, raised, unchecked = with_cluster(known_peers(folder, connect), lambda peers: raise_level(peers, tell))
+        level, raised, unchecked = with_cluster(
+            known_peers(folder, connect), lambda peers: raise_level(peers, print_progress)
+        )
         if unchecked:
             click.echo(f"shardkv: not every peer's version was checked: {unchecked}", err=True)
     except NotUpgraded as obstacle:
@@ -73,7 +83,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
         click.echo("shardkv: the cluster does not answer, so the level was read from its files", err=True)
         if by_settings:
             groups = ", ".join(f"group {gid}" for gid in by_settings)
-            warn(for_this_cluster(f"no data here shows it for {groups}, only settings: check with `shardkv status`"))
+            warn(add_cluster_options(f"no data here shows it for {groups}, only settings: check with `shardkv status`"))
     return level, raised
 
 

@@ -7,7 +7,8 @@ port_locks              keep other clusters off the ports of a test's peers
 old_keys                a cluster that begins with the keys of an embedded store, a backup or exports
 remote/                 a running cluster, as seen over the network
 local                   `LocalCluster`: start, stop and change a cluster on this machine
-copies, traps           notice a copied directory; make a peer crash at a named point
+copied_directory        notice a copied directory
+traps                   make a peer crash at a named point
 cut_file                cuts between the peers of a test
 procedures/             operations of several steps: members, replacements, backups, upgrades
 """

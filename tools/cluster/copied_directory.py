@@ -54,7 +54,7 @@ def _is_idle(cluster: LocalCluster, name: str) -> bool:
         return False
 
 
-def copy_text(cluster: LocalCluster, elsewhere: dict[str, str]) -> str:
+def format_copy_warning(cluster: LocalCluster, elsewhere: dict[str, str]) -> str:
     """One line about a result of `running_elsewhere` that is not empty."""
     name, address = next(iter(elsewhere.items()))
     return (
@@ -67,4 +67,4 @@ async def refuse_copy(cluster: LocalCluster, *, only_calls: bool = False) -> Non
     """Raise `ClusterError` if a peer runs from another copy of the directory. For a command that `only_calls` peers, a
     folder without their data is no copy: it says where the cluster is."""
     if elsewhere := await running_elsewhere(cluster, without_data=not only_calls):
-        raise ClusterError(copy_text(cluster, elsewhere))
+        raise ClusterError(format_copy_warning(cluster, elsewhere))

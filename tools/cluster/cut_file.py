@@ -96,7 +96,7 @@ class _Faults(NamedTuple):
     names: Mapping[str, str]
 
 
-def _contents(path: str) -> bytes:
+def _read_or_empty(path: str) -> bytes:
     """Read a file, or return b"" if it is missing. A peer does this for each message, so it avoids `Path`."""
     try:
         descriptor = os.open(path, os.O_RDONLY)
@@ -109,7 +109,7 @@ def _contents(path: str) -> bytes:
 
 
 @lru_cache(maxsize=1)
-def _parsed(contents: bytes) -> _Faults:
+def _parse_faults(contents: bytes) -> _Faults:
     if not contents:
         return _Faults(Cuts(), {}, {}, {})
     found = json.loads(contents)
@@ -123,7 +123,7 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
     path = str(folder / FILE)
 
     def delay_s(address: str, inbound: bool) -> float:
-        faults = _parsed(_contents(path))
+        faults = _parse_faults(_read_or_empty(path))
         other = faults.names.get(address, address)
         silent = [name for name in (me, other) if name in faults.silent and is_silent(name, faults.silent[name])]
         cuts = faults.cuts._replace(isolated=[*faults.cuts.isolated, *silent]) if silent else faults.cuts
@@ -133,12 +133,12 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
     restarted: set[tuple[str, str]] = set()  # a pid file never gets its old text back
 
     def is_silent(name: str, pid: str) -> bool:
-        if (name, pid) not in restarted and _contents(str(pid_file(folder, name))).decode() != pid:
+        if (name, pid) not in restarted and _read_or_empty(str(pid_file(folder, name))).decode() != pid:
             restarted.add((name, pid))
         return (name, pid) not in restarted
 
     def disk() -> DiskFaults:
-        faults = _parsed(_contents(path)).disks.get(me)
+        faults = _parse_faults(_read_or_empty(path)).disks.get(me)
         return faults if faults is not None and is_locked(folder / LOCK) else DiskFaults()
 
     def before_commit(point: Failpoint, by: object) -> None:

@@ -49,9 +49,9 @@ from shardkv.store.directory import inheriting_owner, names_in_use, sync_directo
 from shardkv.store.space import DISK_RESERVE_BYTES, RESERVE_BYTES
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
-from shardkv.tools.cluster.files.claim import check_found_files, foreign_text, ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, other_owner_hint, refuse_other_data
 from shardkv.tools.cluster.files.manifest import ManifestCache
-from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name, wrong_option
+from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_error_text, option_name
 from shardkv.tools.cluster.files.settings import (
     MAX_GROUP_PEERS,
     GroupSpec,
@@ -64,7 +64,7 @@ from shardkv.tools.cluster.files.settings import (
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
-from shardkv.tools.cluster.old_keys import Exports, Source
+from shardkv.tools.cluster.old_keys import Exports, KeySource
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.processes import (
     LockHeld,
@@ -78,7 +78,7 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
-from shardkv.tools.cluster.remote.changes import finish_rebalancing, joined, left, reach, require_reached
+from shardkv.tools.cluster.remote.changes import finish_rebalancing, join_goal, leave_goal, reach_goal, require_reached
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     POLL_S,
@@ -93,7 +93,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
     shut_down,
     why_rescuing,
 )
-from shardkv.tools.cluster.remote.refresh import catch_up, refuse_unlisted
+from shardkv.tools.cluster.remote.refresh import refresh_manifest, refuse_unlisted
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.tokens import wait_for_tokens
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_copy
@@ -126,13 +126,13 @@ class Layout(Tuning):
     lease_reads: bool = False
     keep_exports: int = 0
     redis: int = 0
-    source: Source | None = None
+    source: KeySource | None = None
 
     def __post_init__(self) -> None:
         for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
             if not 1 <= getattr(self, name) <= most:
                 raise WrongCall(f"{option_name(name)} {getattr(self, name)}: it must be 1..{most}")
-        if wrong := wrong_option(fields_of(self)):
+        if wrong := option_error_text(fields_of(self)):
             raise WrongCall(wrong)
         if self.store == "kvsrv" and self.ctrl_peers != 1:
             raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
@@ -230,7 +230,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def address(self, name: str) -> str:
         """The address of a peer."""
-        gid, peer = self._numbers(name)
+        gid, peer = self._gid_and_peer(name)
         return self.manifest.groups[gid].address_by_peer[peer]
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
@@ -239,9 +239,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def settings(self, name: str) -> PeerSettings:
         """The settings of a peer."""
-        return replace(self.manifest.settings(self.folder, *self._numbers(name)), routes=self.routes.get(name, {}))
+        return replace(self.manifest.settings(self.folder, *self._gid_and_peer(name)), routes=self.routes.get(name, {}))
 
-    def _numbers(self, name: str) -> tuple[int, int]:
+    def _gid_and_peer(self, name: str) -> tuple[int, int]:
         numbers = split_name(name)
         manifest = self.manifest
         if numbers is None or name not in manifest.names():
@@ -268,7 +268,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         # A peer that runs still has its files open, and one with a rescued copy gets them back at its start.
         stopped = [name for name in manifest.names() if manifest.local and not self.process(name).is_running()]
         stopped = [name for name in stopped if manifest.published and name not in rescued]
-        lost = frozenset(name for name in stopped if lacks_database(self.folder / name, _last_made(manifest, name)))
+        lost = frozenset(
+            name for name in stopped if lacks_database(self.folder / name, _last_created_path(manifest, name))
+        )
         failures = {name: self.process(name).failure() for name in stopped if name not in lost}
         down = (gid for gid, names in active.items() if 2 * len(on_disk.keys() - lost & set(names)) <= len(names))
         return Situation(
@@ -289,7 +291,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             errors={name: error for name, (error, _) in failures.items() if error},
             refused=frozenset(name for name, (_, is_early) in failures.items() if is_early),
             rescued=rescued,
-            foreign=next(filter(None, map(foreign_text, on_disk.values())), ""),
+            foreign=next(filter(None, map(other_owner_hint, on_disk.values())), ""),
             unstarted=() if manifest.local or manifest.groups[0].created else manifest.groups[0].incarnations,
         )
 
@@ -313,7 +315,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             os.close(lock)
 
     @asynccontextmanager
-    async def _in_turn(self) -> AsyncIterator[None]:
+    async def _wait_for_lock(self) -> AsyncIterator[None]:
         """As `locked` for a cluster that exists, but wait up to `LOCK_S` for the other command."""
         until = trio.current_time() + LOCK_S
         with ExitStack() as held:
@@ -374,16 +376,16 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if missing:
             sync_directory(self.folder)
             write_manifest(self.folder, manifest)
-        before = {name: self._tuning(name) for name in self.running()}
+        before = {name: self._read_tuning(name) for name in self.running()}
         for gid in manifest.groups:
             for line in manifest.write_settings(self.folder, gid, self.routes, ("redis",) if layout.redis else ()):
                 warn(line)
-        if stale := [name for name, tuning in before.items() if tuning not in (None, self._tuning(name))]:
+        if stale := [name for name, tuning in before.items() if tuning not in (None, self._read_tuning(name))]:
             warn(f"new settings count only after `shardkv peer stop` and `shardkv peer start` of {', '.join(stale)}")
         ignore_in_git(self.folder, quietly=True)  # earlier releases did not
         return manifest
 
-    def _tuning(self, name: str) -> dict[str, object] | None:
+    def _read_tuning(self, name: str) -> dict[str, object] | None:
         """What the file of a peer says for `TUNING`. None if it is missing or has a mistake."""
         with suppress(SettingsError):
             return fields_of(read_settings(settings_file(self.folder, name)), TUNING)
@@ -426,7 +428,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         from shardkv.peer.raft_replica import create_peer
 
         for settings in self._new_peers(manifest, gid, level):
-            if not (settings.directory / _last_made(manifest, settings.name)).exists():
+            if not (settings.directory / _last_created_path(manifest, settings.name)).exists():
                 self.tell(f"making {settings.name}")
                 (create_peer if gid else create_controller)(settings)
 
@@ -436,7 +438,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         from shardkv.tools.cluster.files.stored_level import stamped_level
 
         for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
-            if (self.folder / name / _last_made(manifest, name)).exists():
+            if (self.folder / name / _last_created_path(manifest, name)).exists():
                 return stamped_level(self.folder / name)
         return FIRST_LEVEL if manifest.published else LEVEL
 
@@ -455,7 +457,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         except BaseException as stopped:  # tidy: to see a Ctrl-C or a cancellation; each goes on
             if not isinstance(stopped, Exception) and not self._is_filled(layout, report):
                 with trio.CancelScope(shield=True):
-                    await self._end(report.started)
+                    await self._stop_peers(report.started)
             raise
         return report
 
@@ -485,12 +487,12 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     with trio.fail_after(limit_s):
                         await self.wait_leaders(rpc, gids, report)
                     if source is not None:
-                        manifest = await self._copy(rpc, source, manifest)
+                        manifest = await self._copy_source_keys(rpc, source, manifest)
                     with trio.fail_after(limit_s):
-                        await self._publish(rpc, manifest)
+                        await self._publish_first_config(rpc, manifest)
                 except trio.TooSlowError:
-                    why = f"after {limit_s:.0f} s{await self._short_of_space(rpc)}"
-                    raise ClusterError(_not_usable(why, report)) from None
+                    why = f"after {limit_s:.0f} s{await self._full_disks_text(rpc)}"
+                    raise ClusterError(_unusable_text(why, report)) from None
                 new = [name for name in report.started if not (self.folder / name / STORED_TOKENS).exists()]
                 await self._wait_for_tokens(rpc, manifest, manifest.names() if source is not None else new)
 
@@ -520,7 +522,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             return
         directory = self.folder / name
         if not has_data(directory):
-            if self._numbers(name)[0] in self._situation().down:  # `peer replace` would be refused
+            if self._gid_and_peer(name)[0] in self._situation().down:  # `peer replace` would be refused
                 report.troubles[name] = f"{name}: its data directory {directory} is missing or empty"
             else:
                 report.troubles[name] = data_lost_text(name, directory)
@@ -551,22 +553,24 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 elif gid not in leaders and 2 * len(self.running(gid)) <= len(manifest.groups[gid].addresses):
                     self._note_started(report, starting)
                     # A peer without its log is about to end, and only then counts as lost.
-                    while any(lacks_database(self.folder / name, _last_made(manifest, name)) for name in starting):
+                    while any(
+                        lacks_database(self.folder / name, _last_created_path(manifest, name)) for name in starting
+                    ):
                         await trio.sleep(ASK_AGAIN_S)
                         self._note_started(report, starting)
-                    self._shorten_troubles(report)
-                    raise TooFewPeers(_not_usable(f"group {gid} has too few peers", report))
+                    self._drop_repeated_advice(report)
+                    raise TooFewPeers(_unusable_text(f"group {gid} has too few peers", report))
             if not starting and len(leaders) == len(gids):
                 return leaders
             await trio.sleep(ASK_AGAIN_S)
 
-    def _shorten_troubles(self, report: UpReport) -> None:
+    def _drop_repeated_advice(self, report: UpReport) -> None:
         """Drop the advice of each peer that has lost its log with its group's majority: `unfinished` has one for all."""
         now, manifest = self._situation(), self.manifest
         for name in now.lost & now.on_disk.keys() & report.troubles.keys():
-            if self._numbers(name)[0] in now.down:
+            if self._gid_and_peer(name)[0] in now.down:
                 report.troubles[name] = (
-                    f"{name}: {self.folder / name / _last_made(manifest, name)}/ is missing or empty"
+                    f"{name}: {self.folder / name / _last_created_path(manifest, name)}/ is missing or empty"
                 )
 
     def _note_started(self, report: UpReport, starting: set[str]) -> None:
@@ -593,18 +597,18 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 return found
         raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s")
 
-    async def _copy(self, rpc: RpcClient, source: Source, manifest: Manifest) -> Manifest:
+    async def _copy_source_keys(self, rpc: RpcClient, source: KeySource, manifest: Manifest) -> Manifest:
         """Give the groups their shards, with the keys of the source. Afterwards the manifest names no source: clients may
         write as soon as there is a configuration, and nobody may be told then to begin again."""
         level = max(group_levels(await self.status()).values(), default=LEVEL)
         await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
         is_restored = manifest.origin.kind == "restore"  # that includes the first configuration
-        async with self._in_turn():
+        async with self._wait_for_lock():
             manifest = replace(self.manifest, source="", published=manifest.published or is_restored)
             write_manifest(self.folder, manifest)
         return manifest
 
-    async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
+    async def _publish_first_config(self, rpc: RpcClient, manifest: Manifest) -> None:
         """Make the first configuration, unless it exists."""
         if manifest.published:
             return
@@ -616,10 +620,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 f"the first configuration: {'groups' if len(groups) > 1 else 'group'} {', '.join(map(str, groups))}"
             )
             await client.init(groups)
-        async with self._in_turn():
+        async with self._wait_for_lock():
             write_manifest(self.folder, replace(self.manifest, published=True))
 
-    async def _short_of_space(self, rpc: RpcClient) -> str:
+    async def _full_disks_text(self, rpc: RpcClient) -> str:
         """The peers that accept no puts because their disks or maps are full, as the end of a sentence, or ""."""
         statuses = await peer_statuses(rpc, self.addresses())
         short = [name for name, status in statuses.items() if status["no_space"]]
@@ -629,7 +633,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Raise `ClusterError` if no controller could store the first configuration."""
         statuses = await peer_statuses(rpc, self.addresses(0))
         if len(statuses) == len(manifest.controllers) and all(status["no_space"] for status in statuses.values()):
-            raise ClusterError(f"the cluster cannot be used{await self._short_of_space(rpc)}")
+            raise ClusterError(f"the cluster cannot be used{await self._full_disks_text(rpc)}")
 
     async def down(self) -> list[str]:
         """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are
@@ -639,9 +643,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if not self.manifest.local:
             async with open_cluster(self.manifest) as remote:
                 return await remote.stop(await remote.addresses())
-        async with self._in_turn():
+        async with self._wait_for_lock():
             names = self.running()
-            await self._end(names)
+            await self._stop_peers(names)
             remove_unused_below(self.folder)  # of the peers that were killed earlier
         return names
 
@@ -652,7 +656,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         for process in list(self.processes.values()):
             await process.wait_ended(END_S)
 
-    async def _end(self, names: Sequence[str]) -> None:
+    async def _stop_peers(self, names: Sequence[str]) -> None:
         """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL. A peer that is saving its
         deleted files is not killed; `ProcessError` says so."""
         if not names:
@@ -699,7 +703,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             answers = await peer_statuses(remote.rpc, asked, denied=denied)
         found = []
         for name, address in addresses.items():
-            gid, peer = split_name(name) or self._numbers(name)
+            gid, peer = split_name(name) or self._gid_and_peer(name)
             row = peer_row(gid, peer, address, answers.get(name), denied.get(name))
             row["pid"] = self.process(name).pid()
             if row["pid"] is None:
@@ -746,7 +750,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def kill(self, name: str) -> None:
         """`kill -9` one peer."""
-        await self._running(name).kill()
+        await self._running_process(name).kill()
 
     async def stop(self, name: str) -> None:
         """Let one peer hand over leadership and end."""
@@ -759,13 +763,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     while await peer_status(remote.rpc, address) is not None:
                         await trio.sleep(ASK_AGAIN_S)
             return
-        self._running(name)
-        await self._end([name])
+        self._running_process(name)
+        await self._stop_peers([name])
 
     async def start(self, name: str, limit_s: float = USABLE_S, *, fork: bool = False) -> None:
         """Start one peer, and wait until it listens. `fork` is faster for a process that has started peers before."""
-        async with self._in_turn():
-            gid, _ = self._numbers(name)
+        async with self._wait_for_lock():
+            gid, _ = self._gid_and_peer(name)
             if not self.manifest.local:
                 raise ClusterError(
                     f"{name} is started by `{command('shardkv serve', name + '.toml')}` on its own machine"
@@ -777,7 +781,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 raise ClusterError(
                     f"group {gid} was removed: unless it was given up, `{add}` starts its peers, and it joins"
                 )
-            self._must_have_floor([name])
+            self._check_version_floor([name])
             report = UpReport()
             self.start_one(name, report, fork=fork, wait=fork)
             if report.running:
@@ -789,20 +793,20 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 raise ClusterError(report.troubles[name])
         await self.process(name).wait_event("listening", limit_s)
 
-    def _must_have_floor(self, names: Sequence[str]) -> None:
+    def _check_version_floor(self, names: Sequence[str]) -> None:
         """Raise `ClusterError` if one of these peers would start, and might give out the versions of the exported cluster."""
         if self.manifest.origin.kind == "import" and not set(names) <= set(self.running()):
             raise ClusterError(f"{self.folder}: its imported peers have no floor of versions yet: run `shardkv up`")
 
     def pause(self, name: str) -> None:
         """Stop the process of a peer for a while (SIGSTOP)."""
-        self._running(name).signal(signal.SIGSTOP)
+        self._running_process(name).signal(signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
         """Continue the process of a peer (SIGCONT)."""
-        self._running(name).signal(signal.SIGCONT)
+        self._running_process(name).signal(signal.SIGCONT)
 
-    def _running(self, name: str) -> PeerProcess:
+    def _running_process(self, name: str) -> PeerProcess:
         process = self.process(name)
         if not self.manifest.local:
             raise ClusterError(f"{name} is run by `shardkv serve` on its own machine: only `stop` works from here")
@@ -817,7 +821,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         then finishes a join that was cancelled halfway."""
         await self._refuse_retired(gid)
         with ExitStack() as held:
-            async with self._in_turn():
+            async with self._wait_for_lock():
                 manifest, report = self._start_group(gid, replicas)
                 held.enter_context(self._task_lock(f"group-{gid}", fcntl.LOCK_SH))  # the join may not have arrived yet
             async with open_cluster(manifest) as remote:
@@ -827,7 +831,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s, and was not asked to join")
                 self.tell(f"group {gid} joins")
                 try:
-                    await reach(joined(remote.controllers, gid, manifest.groups[gid].addresses), limit_s)
+                    await reach_goal(join_goal(remote.controllers, gid, manifest.groups[gid].addresses), limit_s)
                 except (Maybe, Unavailable) as late:
                     raise ClusterError(f"group {gid} has not joined: {late}") from None
                 try:
@@ -852,7 +856,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             advice = unfinished_copy(manifest.source) or "run `shardkv up`"
             raise ClusterError(f"{self.folder}: not a running cluster on this machine: {advice}")
         if gid in manifest.groups and manifest.groups[gid].active:
-            self._must_have_floor(manifest.names(gid))
+            self._check_version_floor(manifest.names(gid))
         if gid not in manifest.groups:
             Layout(replicas=replicas)
             refuse_unlisted(self.folder, manifest, gid)
@@ -868,8 +872,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def remove_group(self, gid: int, limit_s: float = USABLE_S) -> None:
         """Let a group leave, then end its peers. The directories stay, so it can be added again. May be repeated."""
-        async with self._in_turn():
-            await catch_up(self.folder)
+        async with self._wait_for_lock():
+            await refresh_manifest(self.folder)
         manifest = self.manifest
         if gid == 0 or gid not in manifest.groups:
             known = ", ".join(str(known) for known in manifest.groups if known)
@@ -881,19 +885,19 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 raise ClusterError(f"group {gid} is the only one: its shards have nowhere to go")
             self.tell(f"group {gid} leaves")
             try:
-                await reach(left(client, gid), limit_s)
+                await reach_goal(leave_goal(client, gid), limit_s)
             except (Maybe, Unavailable) as late:
                 raise ClusterError(f"group {gid} has not left, and its peers keep running: {late}") from None
             with trio.move_on_after(DELETED_S):
                 while (status := await client.status())["cleaned"] < status["current"] or status["left"]:
                     await trio.sleep(ASK_AGAIN_S)
-            async with self._in_turn():
+            async with self._wait_for_lock():
                 adding = f"adds group {gid} again, so its peers keep running"
                 with self._task_lock(f"group-{gid}", fcntl.LOCK_EX, adding) if manifest.local else ExitStack():
-                    await require_reached(left(client, gid), LOCK_S / 2)
+                    await require_reached(leave_goal(client, gid), LOCK_S / 2)
                     manifest = self.manifest
                     write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
-                    await self._end(self.running(gid))
+                    await self._stop_peers(self.running(gid))
 
     async def peer(self, name: str) -> PeerStatus | None:
         """The state of one peer. None if it does not answer."""
@@ -901,7 +905,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             return await peer_status(rpc, self.address(name))
 
 
-def _last_made(manifest: Manifest, name: str) -> str:
+def _last_created_path(manifest: Manifest, name: str) -> str:
     """The part of a peer's directory that is created last, and without which the peer never starts."""
     return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
 
@@ -912,5 +916,5 @@ def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:
     return groups if manifest.join or manifest.published else {min(groups): groups[min(groups)]}
 
 
-def _not_usable(why: str, report: UpReport) -> str:
+def _unusable_text(why: str, report: UpReport) -> str:
     return "; ".join([f"the cluster cannot be used: {why}", *report.troubles.values()])

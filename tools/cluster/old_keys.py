@@ -29,7 +29,7 @@ StartGroups = Callable[[], Awaitable[Sequence[int]]]
 """Starts the shard groups. Returns those that have a majority, when each of them has a leader."""
 
 
-class Source:
+class KeySource:
     """The keys for a new cluster with `shards` shards. `hash` is for `Manifest.source`. `LocalCluster.up` calls the methods
     in their order here, and again if it was interrupted. `rpc` has the cluster's secret."""
 
@@ -58,7 +58,7 @@ def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None 
     for grant in [grant for grant in kept or () if grant.verifier == own]:
         tokens += f"It is the old token {grant.name}, which may now do everything and cannot be revoked. "
     others = kept and [grant for grant in kept if grant.verifier != own]
-    tokens += revived_text(others) or "No other token was taken over: make new ones with `shardkv token add`"
+    tokens += restored_tokens_text(others) or "No other token was taken over: make new ones with `shardkv token add`"
     tokens += f" (old tokens left out: {left_out})" * bool(left_out)
     encrypt = None if manifest.secret is None else manifest.secret.encrypt
     if encrypt:
@@ -72,7 +72,7 @@ def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None 
     return [tokens, f"TLS of the new cluster {tls}"]
 
 
-def revived_text(kept: Sequence[Grant] | None) -> str:
+def restored_tokens_text(kept: Sequence[Grant] | None) -> str:
     """Names each token that comes back with old data; "" if there is none. None: they are not known."""
     if kept is None:
         return "Old tokens may work, even if they were removed since: see `shardkv token list`"
@@ -89,7 +89,7 @@ def refuse_half_restored(manifest: Manifest) -> None:
         raise Refused(PENDING_WORK_TEXT["restore"])
 
 
-def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
+def in_process_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
     """A controller in this process, on the records of the cluster's controllers. It needs the secret, and waits forever."""
     from shardkv.client.api import make_group_client
     from shardkv.ctrler.config_store import RemoteStore
@@ -108,7 +108,7 @@ def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
     )
 
 
-class Exports(Source):
+class Exports(KeySource):
     """The keys of peers that `shardkv inspect import` has made. `fill` may take `limit_s`."""
 
     def __init__(self, limit_s: float) -> None:
@@ -120,14 +120,14 @@ class Exports(Source):
         from shardkv.ctrler.upgrade import GROUP_S, raise_group
         from shardkv.peer.replica import wall_ms
         from shardkv.tools.backup.floor import floor_for
-        from shardkv.tools.backup.restore import give_floor
+        from shardkv.tools.backup.restore import raise_version_floor
 
         gids = await start_groups()
         self._floor = floor_for(manifest.origin.number, 0, wall_ms())
         for gid in gids:
             group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
             await raise_group(group, features.FLOORS, GROUP_S)  # it may be behind its controllers
-            await give_floor(group, self._floor)
+            await raise_version_floor(group, self._floor)
 
     async def fill(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Tell) -> None:
         """The groups have their shards already. Let the configuration skip to a number that fits the floor. Raises
@@ -137,7 +137,7 @@ class Exports(Source):
         from shardkv.peer.replica import wall_ms
         from shardkv.tools.backup.restore import end_import
 
-        controller = outside_controller(rpc, manifest)
+        controller = in_process_controller(rpc, manifest)
         active = [controller.directory.group_at(gid, tuple(addresses)) for gid, addresses in groups.items()]
         with trio.fail_after(self._limit_s):
             await end_import(controller, active, manifest.origin.number, self._floor, wall_ms)

@@ -28,35 +28,35 @@ class ProcessTrap:
         self._since = process.log_file.stat().st_size if process.log_file.exists() else 0
 
     def has_struck(self) -> bool:
-        """See `shardkv.tools.testkit.harness.crash_points.Trap`."""
+        """See `shardkv.tools.testkit.harness.crash_points.CrashTrap`."""
         events = self.process.events(self._since)
         return any(event.get("event") == "failpoint" and event.get("point") == self.point for event in events)
 
 
-def last_point(process: PeerProcess) -> str:
+def fatal_failpoint(process: PeerProcess) -> str:
     """The failpoint that has ended the latest start of a peer, or is ending it now. Empty if there is none."""
     return str((process.event("failpoint") or {}).get("point", ""))
 
 
 @asynccontextmanager
-async def trap_set(local: LocalCluster, trap: ProcessTrap, traps: list[ProcessTrap]) -> AsyncIterator[ProcessTrap]:
+async def armed_trap(local: LocalCluster, trap: ProcessTrap, traps: list[ProcessTrap]) -> AsyncIterator[ProcessTrap]:
     """While the block runs, the peer has the failpoint, and it is in `traps` for the next start. Raises `ClusterError`."""
     traps.append(trap)
     try:
-        await _tell(local, trap.process, trap.setting)
+        await _send_failpoint(local, trap.process, trap.setting)
         try:
             yield trap
         finally:
             with trio.CancelScope(shield=True):
                 if not trap.has_struck():
-                    await _tell(local, trap.process, f"{trap.point}=off")
-                if last_point(trap.process):
+                    await _send_failpoint(local, trap.process, f"{trap.point}=off")
+                if fatal_failpoint(trap.process):
                     await trap.process.wait_ended(END_S)
     finally:
         traps.remove(trap)
 
 
-async def _tell(local: LocalCluster, process: PeerProcess, setting: str) -> None:
+async def _send_failpoint(local: LocalCluster, process: PeerProcess, setting: str) -> None:
     """Give a peer a setting, unless it is down, or ends meanwhile."""
     manifest, fails = local.manifest, f"{process.name} cannot take the failpoint {setting}"
     if process.is_paused():

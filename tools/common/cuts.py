@@ -89,20 +89,20 @@ class CutLinks(set[Link]):
         return {link for link in self if name in link}
 
 
-def across(sides: Iterable[Iterable[str]]) -> set[Link]:
+def links_across(sides: Iterable[Iterable[str]]) -> set[Link]:
     """All links between hosts of different sides."""
     parts = [list(side) for side in sides]
     return {link for one, other in combinations(parts, 2) for link in between(one, other)}
 
 
-def partitioned(sides: Iterable[Iterable[str]], everybody: Iterable[str], others: str) -> set[Link]:
+def partition_links(sides: Iterable[Iterable[str]], everybody: Iterable[str], others: str) -> set[Link]:
     """The links that `partition` cuts in both simulated networks. A host that is on no side keeps all of its links if
     `others` is "connected", and loses all if it is "cut"."""
     if others not in ("connected", "cut"):
         raise ValueError(f'others is "connected" or "cut", not {others!r}')
     parts = [list(side) for side in sides]
     named = {name for part in parts for name in part}
-    return across([*parts, *([name] for name in everybody if others == "cut" and name not in named)])
+    return links_across([*parts, *([name] for name in everybody if others == "cut" and name not in named)])
 
 
 def _isolate(hosts: Hosts, rng: Random) -> set[Link]:
@@ -130,12 +130,12 @@ def _one_way(hosts: Hosts, rng: Random) -> set[Link]:
     return {(other, hosts.peer) if hears_nobody else (hosts.peer, other) for other in others}
 
 
-def _split(hosts: Hosts, rng: Random) -> set[Link]:
+def _random_split(hosts: Hosts, rng: Random) -> set[Link]:
     side = [name for name in hosts.everybody if rng.random() < 0.5]
     return between(side, [name for name in hosts.everybody if name not in side])
 
 
-def _clients(hosts: Hosts, rng: Random) -> set[Link]:
+def _cut_off_clients(hosts: Hosts, rng: Random) -> set[Link]:
     names = list(hosts.group) if rng.random() < 0.3 else rng.sample(hosts.group, max(len(hosts.group) - 1, 1))
     requests, replies = rng.choice(((True, True), (True, False), (False, True)))
     links = [(client, name) for client in hosts.clients for name in names]
@@ -146,9 +146,9 @@ ISOLATE = Cut("isolate", "one peer is cut off from its group, or from everybody"
 MINORITY = Cut("minority", "a peer and a minority of its group are cut off from the rest of the group", _minority)
 RING = Cut("ring", "each peer of a group reaches a majority of it, and each a different one", _ring)
 ONE_WAY = Cut("one-way", "a peer does not hear its group, or its group does not hear it", _one_way)
-SPLIT = Cut("split", "all hosts, clients too, are on one of two sides", _split)
+SPLIT = Cut("split", "all hosts, clients too, are on one of two sides", _random_split)
 CLIENTS = Cut(
-    "clients", "clients are cut off from a group, or from all but one of its peers, one way or both", _clients
+    "clients", "clients are cut off from a group, or from all but one of its peers, one way or both", _cut_off_clients
 )
 
 CUTS = {cut.name: cut for cut in (ISOLATE, MINORITY, RING, ONE_WAY, SPLIT, CLIENTS)}

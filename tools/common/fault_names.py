@@ -20,20 +20,20 @@ OF_CONNECTIONS = ("reset", "silent-links", "clogged-links", "unreachable", "dns-
 """A test that asks for the kind of fault "connections" gets these faults."""
 
 
-def name_in(name: str, known: Collection[str]) -> str:
+def resolve_alias(name: str, known: Collection[str]) -> str:
     """The one of `known` that stands for the same fault. If there is none, `name` itself."""
     return next((other for same in SAME if name in same for other in same if other in known), name)
 
 
-def kinds_in(kinds: Iterable[str], known: Collection[str]) -> tuple[str, ...]:
+def resolve_fault_kinds(kinds: Iterable[str], known: Collection[str]) -> tuple[str, ...]:
     """The faults that a user has named, by their names in `known`. As in `chaos`, "partition" stands for all cuts.
     "connections" stands for the faults of connections, and "all" for all that are known. Raises `ValueError`."""
     groups: dict[str, Iterable[str]] = {"partition": CUTS, "connections": OF_CONNECTIONS, "all": known}
     found: list[str] = []
     for kind in [kinds] if isinstance(kinds, str) else kinds:
-        found += groups[kind] if kind in groups and set(groups[kind]) <= set(known) else [name_in(kind, known)]
+        found += groups[kind] if kind in groups and set(groups[kind]) <= set(known) else [resolve_alias(kind, known)]
     if unknown := [kind for kind in found if kind not in known]:
-        names = (name_in(name, [same[0] for same in SAME]) for name in known)
+        names = (resolve_alias(name, [same[0] for same in SAME]) for name in known)
         usable = ", ".join(name for name, group in groups.items() if set(group) <= set(known))
         raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(names)}, and the groups {usable}")
     return tuple(found)

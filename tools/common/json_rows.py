@@ -50,11 +50,11 @@ def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
             if last == "value_base64":
                 return key.encode(), a2b_base64(value, strict_mode=True), expires_ms
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, StopIteration):
-        return _row_of(_decoded(line))
-    return _row_of(pairs if end == len(line) else _decoded(line))
+        return _row_of(_decode_json(line))
+    return _row_of(pairs if end == len(line) else _decode_json(line))
 
 
-def _decoded(line: str) -> Any:
+def _decode_json(line: str) -> Any:
     try:
         return _DECODER.decode(line)
     except json.JSONDecodeError as error:
@@ -71,13 +71,13 @@ def _row_of(pairs: Any) -> tuple[bytes, bytes, int | None]:
     if len(row) < len(pairs):
         raise BadText("the object has the same field twice")
     if not _FIELDS.issuperset(row):
-        raise BadText(_why_unknown(row))
+        raise BadText(_unknown_field_message(row))
     expires_ms = row.get("expires_ms")
     if type(expires_ms) is float and expires_ms.is_integer():  # pandas writes a column with gaps like this
         expires_ms = int(expires_ms)
     if expires_ms is not None and type(expires_ms) is not int:
         raise BadText("expires_ms must be a whole number of milliseconds since 1970")
-    return _bytes_in(row, "key", "key_base64"), _bytes_in(row, "value", "value_base64"), expires_ms
+    return _field_bytes(row, "key", "key_base64"), _field_bytes(row, "value", "value_base64"), expires_ms
 
 
 def from_base64(name: str, text: str) -> bytes:
@@ -88,14 +88,14 @@ def from_base64(name: str, text: str) -> bytes:
         raise BadText(f"{name} is not valid base64") from None
 
 
-def _why_unknown(row: dict[str, Any]) -> str:
+def _unknown_field_message(row: dict[str, Any]) -> str:
     if any(row.keys() >= fields for fields in ({"peer", "at"}, {"shard", "bytes"}, {"shown", "next"})):
         return "this is output of `inspect scan --json`, which does not keep keys and values exactly: run it with --at"
     name = without_secrets(min(row.keys() - _FIELDS))
     return f"unknown field {name!r:.60}; a row has key or key_base64, value or value_base64, and optionally expires_ms"
 
 
-def _bytes_in(row: dict[str, Any], plain: str, encoded: str) -> bytes:
+def _field_bytes(row: dict[str, Any], plain: str, encoded: str) -> bytes:
     if (plain in row) == (encoded in row):
         raise BadText(f"the row has both {plain} and {encoded}" if plain in row else f"the row has no {plain}")
     name = plain if plain in row else encoded

@@ -4,7 +4,7 @@ A page says *what* it shows, in the words of this module. The files `page*` besi
 
     Page         a headline, a verdict, incidents, a chart over time, and the other blocks in tabs
     Card         an incident, or a lesser item beside it, with its place on the chart and its details
-    Lanes        rows over a common axis, most often time, with a legend; what is in a row is a `Span` of some `Kind`
+    Lanes        rows over a common axis, most often time, with a legend; what is in a row is a `Span` of some `SpanKind`
     Grid         a table; if its rows have times, a list of events that can be searched
     Widget       a block that brings its own markup, such as the log browser
     Bars, Lines  charts; `svg` writes them as a file of their own
@@ -45,7 +45,7 @@ Colour = int | str
 BAD, QUIET, INK, LEAD, CALM = "bad", "quiet", "ink", "lead", "calm"
 
 
-def _paint(colour: Colour) -> str:
+def _css_colour(colour: Colour) -> str:
     """In the words of CSS."""
     return COLOURS[colour % len(COLOURS)] if isinstance(colour, int) else f"var(--{colour})"
 
@@ -63,7 +63,7 @@ def number(value: float) -> str:
 _TIME_STEPS_S = (10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 28800, 86400)
 
 
-def _utc(zero_ms: int, after_s: float) -> str:
+def _format_utc(zero_ms: int, after_s: float) -> str:
     seconds, ms = divmod(zero_ms + round(1000 * after_s), 1000)
     return f"{datetime.fromtimestamp(min(seconds, 1e11), UTC):%Y-%m-%d %H:%M:%S}.{ms:03}"
 
@@ -99,24 +99,24 @@ class Axis:
             powers = range(math.ceil(math.log10(self.begin) - 1e-9), math.floor(math.log10(self.end) + 1e-9) + 1)
             return [(self.at(10.0**power), number(10.0**power)) for power in powers]
         least = (self.end - self.begin) / most or 1.0
-        step = self._step(least if self.unit in ("", "s") else max(least, 1.0))
+        step = self._tick_step(least if self.unit in ("", "s") else max(least, 1.0))
         shift = self.zero_ms % (1000 * step) / 1000
         first, last = math.ceil((self.begin + shift) / step - 1e-9), math.floor((self.end + shift) / step + 1e-9)
         values = (step * count - shift for count in range(first, last + 1))
-        return [(self.at(value), self._text(value, step)) for value in values]
+        return [(self.at(value), self._tick_label(value, step)) for value in values]
 
-    def _step(self, least: float) -> float:
+    def _tick_step(self, least: float) -> float:
         if self.unit == "s" and least > _TIME_STEPS_S[0]:
             days = 86400.0 * math.ceil(least / 86400)
             return next((float(step) for step in _TIME_STEPS_S if step >= least), days)
         power = 10.0 ** math.floor(math.log10(least))
         return next(power * factor for factor in (1, 2, 5, 10) if power * factor >= least * (1 - 1e-9))
 
-    def _text(self, value: float, step: float) -> str:
+    def _tick_label(self, value: float, step: float) -> str:
         if self.unit != "s":
             return f"{self.unit} {value:g}" if self.unit else number(value)
         if self.zero_ms:
-            text = _utc(self.zero_ms, value)
+            text = _format_utc(self.zero_ms, value)
             if step >= 7200:
                 return text[:16]  # the date, hours and minutes
             return text[11:19] if step >= 1 else text[11:]  # the time of day, without or with a fraction
@@ -130,7 +130,7 @@ class Axis:
 # --- lanes -----------------------------------------------------------------------------------------------------------
 
 
-class Kind(NamedTuple):
+class SpanKind(NamedTuple):
     """What a span stands for. `means` is its line in the legend.
 
     `look` is one of block, half, faint and dashed (a bar), thin and dotted (a line along the lane), over and under (one
@@ -196,7 +196,7 @@ class Lanes:
     form: ClassVar[str] = "lanes"
     title: str
     lanes: Sequence[Lane]
-    kinds: Sequence[Kind]
+    kinds: Sequence[SpanKind]
     axis: Axis
     text: str = ""
     timed: bool = False
@@ -204,11 +204,11 @@ class Lanes:
     folds: bool = False
     tab: str = ""
 
-    def legend(self) -> list[tuple[Kind, str]]:
+    def legend(self) -> list[tuple[SpanKind, str]]:
         """The kinds that occur here, with their colours."""
         there = {span.kind for lane in self.lanes for span in lane.spans}
         there |= {name for lane in self.lanes if lane.chart for name in lane.chart.series}
-        return [(kind, _paint(kind.colour)) for kind in self.kinds if kind.name in there]
+        return [(kind, _css_colour(kind.colour)) for kind in self.kinds if kind.name in there]
 
     def rows(self) -> Iterator[dict[str, Any]]:
         """Every lane as the template draws it."""
@@ -216,10 +216,10 @@ class Lanes:
         width = (self.axis.end - self.axis.begin) / SPANS_MAX
         drawn = [lane.spans for lane in self.lanes]
         while sum(map(len, drawn)) > SPANS_MAX and width < self.axis.end - self.axis.begin:
-            drawn = [_joined(lane.spans, width) for lane in self.lanes]
+            drawn = [_merge_narrow_spans(lane.spans, width) for lane in self.lanes]
             width *= 2
         for lane, spans in zip(self.lanes, drawn, strict=True):
-            levels = _levels(spans) if lane.apart else [0] * len(spans)
+            levels = _stack_levels(spans) if lane.apart else [0] * len(spans)
             yield {
                 "lane": lane,
                 "levels": max(levels, default=0) + 1,
@@ -234,16 +234,16 @@ class Lanes:
         """The `rows` under their headings."""
         return [(name, list(rows)) for name, rows in groupby(self.rows(), lambda row: row["lane"].group)]
 
-    def _style(self, span: Span, kind: Kind, level: int) -> str:
+    def _style(self, span: Span, kind: SpanKind, level: int) -> str:
         left = 100 * self.axis.at(span.begin)
         style = f"left:{left:.4g}%"
         if span.end is not None:
             style += f";width:{100 * self.axis.at(span.end) - left:.4g}%"
         colour = kind.colour if span.colour is None else span.colour
-        return style + (f";--c:{_paint(colour)}" if colour != INK else "") + (f";--level:{level}" if level else "")
+        return style + (f";--c:{_css_colour(colour)}" if colour != INK else "") + (f";--level:{level}" if level else "")
 
 
-def _joined(spans: Sequence[Span], width: float) -> list[Span]:
+def _merge_narrow_spans(spans: Sequence[Span], width: float) -> list[Span]:
     """Neighbours of one kind become one span if together they are not wider than this."""
     groups: list[list[Span]] = []
     open_: dict[str, list[Span]] = {}
@@ -254,16 +254,16 @@ def _joined(spans: Sequence[Span], width: float) -> list[Span]:
         else:
             open_[span.kind] = [span]
             groups.append(open_[span.kind])
-    return [group[0] if len(group) == 1 else _one(group) for group in groups]
+    return [group[0] if len(group) == 1 else _merge_spans(group) for group in groups]
 
 
-def _one(group: list[Span]) -> Span:
+def _merge_spans(group: list[Span]) -> Span:
     first, last = group[0], group[-1]
     end = None if first.end is None else max(span.until for span in group)
     return first._replace(end=end, text=f"{first.text} ... {last.text} ({len(group)} together)", label="")
 
 
-def _levels(spans: Sequence[Span]) -> list[int]:
+def _stack_levels(spans: Sequence[Span]) -> list[int]:
     """For each span the first row of its lane that is free."""
     free: list[float] = []
     levels = []
@@ -277,19 +277,19 @@ def _levels(spans: Sequence[Span]) -> list[int]:
 # --- lanes of peers --------------------------------------------------------------------------------------------------
 
 ROLES = (
-    Kind("leader", "leads", colour=LEAD, told=True),
-    Kind("candidate", "asks for votes", "half", CALM, minor=True),
-    Kind("follower", "follows", "thin", CALM),
+    SpanKind("leader", "leads", colour=LEAD, told=True),
+    SpanKind("candidate", "asks for votes", "half", CALM, minor=True),
+    SpanKind("follower", "follows", "thin", CALM),
 )
 _DOES = {"leader": "leads", "candidate": "asks for votes", "follower": "follows"}
 
 
-def roles(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: int = 0) -> Iterator[Span]:
+def role_spans(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: int = 0) -> Iterator[Span]:
     """What a peer was from when to when, in the kinds `ROLES`. A change is (time, role, term), with the role "" when
     the peer goes down. `end` is where the lane ends. For `zero_ms` see `Axis`."""
     for (begin, role, term), (until, _, _) in pairwise([*changes, (end, "", 0)]):
         if role:
-            when = " to ".join(_utc(zero_ms, at)[11:] if zero_ms else f"{at:.3f}" for at in (begin, until))
+            when = " to ".join(_format_utc(zero_ms, at)[11:] if zero_ms else f"{at:.3f}" for at in (begin, until))
             text = f"{_DOES[role]} in term {term} ({when} {'UTC' if zero_ms else 's'})"
             yield Span(
                 role, begin, until, text, {"leader": f"leads term {term}", "candidate": "asks for votes"}.get(role, "")
@@ -365,7 +365,7 @@ class Bars:
             for at, value in enumerate(row):
                 known = value is not None and math.isfinite(value)
                 text = f"{number(value)} {self.unit}" if value is not None and known else self.missing
-                bars.append((y + 18 + 13 * at, 80 * axis.at(value or 0.0) if known else 0.0, _paint(at + 2), text))
+                bars.append((y + 18 + 13 * at, 80 * axis.at(value or 0.0) if known else 0.0, _css_colour(at + 2), text))
             y += 30 + 13 * len(row)
         return {"height": y, "labels": labels, "bars": bars}
 
@@ -385,7 +385,7 @@ class Lines:
     filled: bool = False
     height: int = 240
 
-    def drawn(self, across: Axis | None = None, kinds: Mapping[str, Kind] | None = None) -> dict[str, Any]:
+    def drawn(self, across: Axis | None = None, kinds: Mapping[str, SpanKind] | None = None) -> dict[str, Any]:
         """As the template draws it. In a lane, the axis and the colours are those of the lanes."""
         height = self.height
         points = [point for found in self.series.values() for point in found]
@@ -397,7 +397,7 @@ class Lines:
             if self.filled and places:
                 places = [(places[0][0], height), *places, (places[-1][0], height)]
             curves.append(
-                (" ".join(f"{x:.1f},{y:.1f}" for x, y in places), _paint(kinds[name].colour if kinds else at + 2))
+                (" ".join(f"{x:.1f},{y:.1f}" for x, y in places), _css_colour(kinds[name].colour if kinds else at + 2))
             )
         return {
             "height": height if across else height + 40,
@@ -415,16 +415,16 @@ class Lines:
 Chart = Bars | Lines
 
 
-def _titled(chart: Chart) -> dict[str, Any]:
+def _titled_chart(chart: Chart) -> dict[str, Any]:
     """A chart with its title and its legend, and the height of both in a file."""
     names = list(chart.series) if len(chart.series) > 1 else []
-    legend = [(name, _paint(at + 2)) for at, name in enumerate(names)]
+    legend = [(name, _css_colour(at + 2)) for at, name in enumerate(names)]
     return {"title": chart.title, "legend": legend, "drawn": chart.drawn(), "top": 26 + 16 * math.ceil(len(names) / 2)}
 
 
 def svg(charts: Sequence[Chart]) -> str:
     """Charts below each other as one SVG file."""
-    text = _template().render(charts=[_titled(chart) for chart in charts])
+    text = _template().render(charts=[_titled_chart(chart) for chart in charts])
     return "".join(f"{line}\n" for line in text.splitlines() if line.strip())
 
 
@@ -518,10 +518,10 @@ class Page:
             if is_unranked
             else self
         )
-        return _template().render(page=page, main=main, tabs=tabs, titled=_titled, unfolded=UNFOLDED).lstrip()
+        return _template().render(page=page, main=main, tabs=tabs, titled=_titled_chart, unfolded=UNFOLDED).lstrip()
 
 
-def _source(name: str) -> str:
+def _read_asset(name: str) -> str:
     return Path(__file__).with_name(name).read_text(encoding="utf-8")
 
 
@@ -531,4 +531,4 @@ def _template() -> Template:
     from jinja2 import Environment, StrictUndefined
 
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
-    return environment.from_string(_source("page.html"), {"source": _source})
+    return environment.from_string(_read_asset("page.html"), {"source": _read_asset})

@@ -39,13 +39,13 @@ def backup_source(began_ms: int) -> str:
     return time.strftime("the backup of %Y-%m-%d %H:%M:%S UTC", time.gmtime(min(began_ms / 1000, 1e11)))
 
 
-def part(shards: Collection[int], source: str) -> str:
+def format_shard_source(shards: Collection[int], source: str) -> str:
     """Say that these shards come from the source with this name."""
     more = f" and {len(shards) - _NAMED}{_MORE}" if len(shards) > _NAMED else ""
     return f"shard{'s' if len(shards) != 1 else ''} {', '.join(map(str, sorted(shards)[:_NAMED]))}{more}{_FROM}{source}"
 
 
-class Taken(NamedTuple):
+class ShardOrigin(NamedTuple):
     """A shard came from a log of group `gid` up to `last`, from a backup, or from no copy. With none of these, the text
     does not tell."""
 
@@ -55,35 +55,35 @@ class Taken(NamedTuple):
     is_empty: bool = False
 
 
-def may_have(text: str, shard: int) -> bool:
+def may_include_shard(text: str, shard: int) -> bool:
     """Whether the shard is among those that were recovered, or may be among the unnamed ones."""
     return any(one["more"] or str(shard) in one["shards"].split(", ") for one in _PART.finditer(text))
 
 
-def named_in(text: str) -> list[int]:
+def named_shards(text: str) -> list[int]:
     """The shards whose sources the text names."""
     return [int(shard) for one in _PART.finditer(text) for shard in one["shards"].split(", ")]
 
 
-def held_in(text: str) -> list[int]:
+def shards_from_live_groups(text: str) -> list[int]:
     """The named shards that came from a living group."""
     parts = re.findall(r"shards? ([\d, ]+?)(?: and \d+ more)? from group ", text)
     return [int(shard) for one in parts for shard in one.split(", ")]
 
 
-def source_of(text: str, shard: int) -> Taken | None:
+def source_of(text: str, shard: int) -> ShardOrigin | None:
     """None if the shard was not recovered, or came from a living group."""
     found = next((one for one in _PART.finditer(text) if str(shard) in one["shards"].split(", ")), None)
     if found is None:
         if _MORE + _FROM not in text:
             return None
         if text.count(_FROM) > 1 or (found := _PART.search(text)) is None:
-            return Taken()
+            return ShardOrigin()
     if found["time"]:
-        return Taken(backup_ms=int(datetime.fromisoformat(found["time"]).replace(tzinfo=UTC).timestamp() * 1000))
+        return ShardOrigin(backup_ms=int(datetime.fromisoformat(found["time"]).replace(tzinfo=UTC).timestamp() * 1000))
     if found["empty"]:
-        return Taken(is_empty=True)
-    return Taken(int(found["gid"]), LogId(int(found["term"]), int(found["index"])))
+        return ShardOrigin(is_empty=True)
+    return ShardOrigin(int(found["gid"]), LogId(int(found["term"]), int(found["index"])))
 
 
 class BegunRecovery(NamedTuple):

@@ -16,19 +16,19 @@ def pool(jobs: int | None, *, tasks_per_child: int | None = None) -> ProcessPool
     return ProcessPoolExecutor(
         jobs or os.cpu_count() or 1,
         mp_context=get_context("spawn"),
-        initializer=end_with,
+        initializer=exit_with_parent,
         initargs=(os.getpid(),),
         max_tasks_per_child=tasks_per_child,
     )
 
 
-def end_with(parent: int) -> None:
+def exit_with_parent(parent: int) -> None:
     """Let this process end when it is no longer a child of `parent`. Otherwise a worker would wait for work for ever
     if its pool was killed: the worker itself keeps the other end of its pipe open."""
-    Thread(target=_watch, args=(parent,), daemon=True).start()
+    Thread(target=_watch_parent, args=(parent,), daemon=True).start()
 
 
-def _watch(parent: int) -> None:
+def _watch_parent(parent: int) -> None:
     while os.getppid() == parent:
         sleep(LOOK_S)
     os._exit(1)

@@ -47,7 +47,7 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network, 
 from shardkv.tools.common.page import Card
 from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
 from shardkv.tools.inspect.report.verdict_page import Report, traces_of
-from shardkv.tools.inspect.timeline.merge_events import Event, place_crash
+from shardkv.tools.inspect.timeline.merge_events import Event, set_crash_time
 from shardkv.tools.inspect.verdict.run_checks import findings, judge
 from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 from shardkv.user_files import write_private
@@ -121,14 +121,14 @@ class DemoRun:
     copy_to: Path | None = None
     """Where to put a copy of the killed peer's directory, as the kill left it."""
 
-    async def counted(self) -> dict[str, int]:
+    async def request_counts(self) -> dict[str, int]:
         """How many requests each running peer has sent. This question itself is not counted."""
         statuses = await peer_statuses(self.rpc, self.cluster.addresses())
         return {name: status["requests_sent"] for name, status in statuses.items() if status}
 
 
 @asynccontextmanager
-async def stage(folder: Path, layout: Layout, tell: Tell, outcome: DemoResult) -> AsyncIterator[DemoRun]:
+async def demo_cluster(folder: Path, layout: Layout, tell: Tell, outcome: DemoResult) -> AsyncIterator[DemoRun]:
     """A new cluster with clients. All its processes are ended afterwards, whatever happens."""
     begun = time.monotonic()
     cluster = LocalCluster(folder, lambda line: None)
@@ -179,7 +179,7 @@ async def run_demo(
     layout = Layout(ctrl_peers=peers, groups=2, replicas=3, store=store, join=False, lease_reads=lease_reads)
     try:
         tell(f"Starting {peers} controller{'s' * (peers > 1)}, and groups 1 and 2 with 3 processes each.")
-        async with stage(folder, layout, tell, outcome) as at:
+        async with demo_cluster(folder, layout, tell, outcome) as at:
             at.copy_to = copy_to
             first = await at.ctl.query()
             shards = first.shards
@@ -189,7 +189,7 @@ async def run_demo(
             await (_kvsrv_scenario if store == "kvsrv" else _raft_scenario)(at)
             outcome.findings += await at.cluster.damage()
             await at.cluster.down()
-        _verify(folder, outcome, tell)
+        _verify_disks(folder, outcome, tell)
         outcome.passed = not outcome.findings and outcome.recovered
     except* (DemoFailed, Exception) as group:  # noqa: BLE001  # tidy: every error is a part of the result
         outcome.error = "; ".join(f"{type(e).__name__}: {e}" for e in leaves(group))
@@ -201,7 +201,7 @@ def _directories(folder: Path) -> list[Path]:
     return peer_directories(folder)
 
 
-def _verify(folder: Path, outcome: DemoResult, tell: Tell) -> None:
+def _verify_disks(folder: Path, outcome: DemoResult, tell: Tell) -> None:
     directories = _directories(folder)
     found = findings(directories)
     wrong = [f"{place}: {finding}" for place, told in found.items() for finding in told]
@@ -210,14 +210,14 @@ def _verify(folder: Path, outcome: DemoResult, tell: Tell) -> None:
     tell(f"Stopped the cluster, checked all {len(directories)} disks, and {result}.")
 
 
-class _Kill(str):
+class _KillMessage(str):
     """The line that tells of a kill."""
 
     peer: str
 
 
-def _kill(peer: str, more: str) -> _Kill:
-    line = _Kill(f"Killed {peer} with kill -9. {more}")
+def _kill_message(peer: str, more: str) -> _KillMessage:
+    line = _KillMessage(f"Killed {peer} with kill -9. {more}")
     line.peer = peer
     return line
 
@@ -226,11 +226,11 @@ def _with_steps(found: list[Event], told: Sequence[tuple[int, str]]) -> list[Eve
     """Add the steps of the scenario to the events that were found on the disks."""
     for time_ms, line in told:
         found.append(Event(time_ms, "clients", 0, "client", 0, line))
-        if isinstance(line, _Kill):  # the disks show only the last sign of life
+        if isinstance(line, _KillMessage):  # the disks show only the last sign of life
             text = "is killed by the test (kill -9)"
-            if not place_crash(found, line.peer, time_ms, text):  # a kvsrv keeps no journal
+            if not set_crash_time(found, line.peer, time_ms, text):  # a kvsrv keeps no journal
                 found.append(Event(time_ms, line.peer, 0, "crash", 0, text))
-    return sorted(found, key=Event.place)
+    return sorted(found, key=Event.sort_time)
 
 
 def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], problems: Sequence[str] = ()) -> None:
@@ -255,42 +255,42 @@ def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], proble
 
 
 @dataclass(frozen=True)
-class Ready:
+class Baseline:
     """When the cluster was ready, and how many requests the set-up had taken."""
 
     at_s: float
     requests: int
 
     @classmethod
-    async def now(cls, at: DemoRun) -> Ready:
+    async def now(cls, at: DemoRun) -> Baseline:
         """The cluster is ready now."""
-        requests = await _requests(at)
+        requests = await _total_requests(at)
         return cls(time.monotonic(), requests)
 
-    async def until_now(self, at: DemoRun, lost: int) -> None:
+    async def record_totals(self, at: DemoRun, lost: int) -> None:
         """Stop both clocks. `lost` is the number of requests of the killed peer, which cannot be asked any more."""
         now, outcome = time.monotonic() - at.uncounted_s, at.outcome
         outcome.seconds, outcome.ready_seconds = now - at.begun, now - self.at_s
-        outcome.rpcs = await _requests(at) + lost - at.uncounted_requests
+        outcome.rpcs = await _total_requests(at) + lost - at.uncounted_requests
         outcome.ready_rpcs = outcome.rpcs - self.requests
 
 
-async def _requests(at: DemoRun) -> int:
+async def _total_requests(at: DemoRun) -> int:
     """All requests of the running peers and the clients so far."""
-    return sum((await at.counted()).values()) + at.kv.requests_sent + at.ctl.requests_sent
+    return sum((await at.request_counts()).values()) + at.kv.requests_sent + at.ctl.requests_sent
 
 
 @asynccontextmanager
-async def _uncounted(at: DemoRun) -> AsyncIterator[None]:
+async def _pause_measuring(at: DemoRun) -> AsyncIterator[None]:
     """Stop the clocks and the count of requests for a step that the original test does not have."""
-    began, requests = time.monotonic(), await _requests(at)
+    began, requests = time.monotonic(), await _total_requests(at)
     yield
     await trio.sleep(STATUS_S)  # a status may be this old
-    at.uncounted_requests += await _requests(at) - requests
+    at.uncounted_requests += await _total_requests(at) - requests
     at.uncounted_s += time.monotonic() - began
 
 
-async def spread(at: DemoRun) -> None:
+async def spread_puts(at: DemoRun) -> None:
     """60 puts of new keys, and a get of each."""
     for number in range(KEYS):
         if await at.kv.put(f"k{number}", value_of(number), 0) != 1:
@@ -299,7 +299,7 @@ async def spread(at: DemoRun) -> None:
     at.tell(f"A client wrote {KEYS} keys and read them back.")
 
 
-async def choose(at: DemoRun) -> tuple[str, str]:
+async def choose_victim(at: DemoRun) -> tuple[str, str]:
     """The controller to kill, and the one that leads."""
     leader = await at.cluster.leader(0)
     followers = [name for name in at.cluster.addresses(0) if name != leader]
@@ -338,28 +338,28 @@ async def _snapshot_and_change(at: DemoRun) -> None:
     with trio.fail_after(15):  # a peer stores that an entry is committed with the next entry: that of the cleanup
         while (await at.ctl.status())["cleaned"] < num:
             await trio.sleep(0.01)
-    await _same_state(at)
+    await _check_same_state(at)
     at.tell(f"The controllers saved a snapshot, and then logged configuration {num}, which moves no shard.")
 
 
 async def _raft_scenario(at: DemoRun) -> None:
     outcome, cluster, tell = at.outcome, at.cluster, at.tell
-    victim, leader = await choose(at)
-    ready = await Ready.now(at)
-    await spread(at)
-    async with _uncounted(at):
+    victim, leader = await choose_victim(at)
+    ready = await Baseline.now(at)
+    await spread_puts(at)
+    async with _pause_measuring(at):
         await _snapshot_and_change(at)
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await cluster.kill(victim)
     outcome.killed = victim
     tell(
-        _kill(
+        _kill_message(
             victim,
             "It was the controllers' leader." if victim == leader else "It was a controller, but not their leader.",
         )
     )
     await join_and_leave(at)
-    await ready.until_now(at, last_count)
+    await ready.record_totals(at, last_count)
     await _recover(at, victim)
 
 
@@ -383,7 +383,7 @@ async def _recover(at: DemoRun, victim: str) -> None:
             raise DemoFailed(f"{victim} recovered {key} {said.get(key)}, its dead directory had {dead.get(key)}")
     note_recovery(at.outcome, dead)
     tell(at.outcome.recovery())
-    await _same_state(at)
+    await _check_same_state(at)
     at.outcome.recovery_seconds = time.monotonic() - began
     num = (await at.ctl.query()).num
     tell(f"{victim} caught up to configuration {num}, and now has the same state as the other controllers.")
@@ -391,7 +391,7 @@ async def _recover(at: DemoRun, victim: str) -> None:
     for other in others:
         await cluster.kill(other)
         needed = f", so there is no majority without {victim}" if other == others[-1] else ""
-        tell(_kill(other, f"{len(cluster.running(0))} of {at.outcome.peers} controllers are left{needed}."))
+        tell(_kill_message(other, f"{len(cluster.running(0))} of {at.outcome.peers} controllers are left{needed}."))
     await at.ctl.query(deadline_s=20)
     if await at.ctl.join({1: list(cluster.addresses(1).values())}) != num + 1:
         raise DemoFailed("the change after the recovery is not the next configuration")
@@ -422,7 +422,7 @@ async def _recovered_event(cluster: LocalCluster, name: str) -> dict[str, Any]:
     return events[order.index("recovered")]
 
 
-async def _same_state(at: DemoRun) -> None:
+async def _check_same_state(at: DemoRun) -> None:
     """All running controllers must have the same state hash at the same position."""
     addresses = {n: at.cluster.address(n) for n in at.cluster.running(0)}
     with trio.move_on_after(15):
@@ -442,12 +442,12 @@ async def _kvsrv_scenario(at: DemoRun) -> None:
     """The same with a single server. It is killed, and the join and the query wait until it is back."""
     outcome, cluster, tell = at.outcome, at.cluster, at.tell
     (victim,) = cluster.addresses(0)
-    ready = await Ready.now(at)
-    await spread(at)
+    ready = await Baseline.now(at)
+    await spread_puts(at)
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await cluster.kill(victim)
     outcome.killed = victim
-    tell(_kill(victim, "It was the only controller, so the next change has to wait for its restart."))
+    tell(_kill_message(victim, "It was the only controller, so the next change has to wait for its restart."))
     restart_at = trio.current_time() + KVSRV_DOWN_S
 
     async def come_back() -> None:
@@ -467,5 +467,5 @@ async def _kvsrv_scenario(at: DemoRun) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(come_back)
         await join_and_leave(at)
-    await ready.until_now(at, last_count)
+    await ready.record_totals(at, last_count)
     outcome.recovered = True

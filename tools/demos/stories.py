@@ -67,7 +67,7 @@ class Accident:
     seed: int = 1
 
 
-def make(name: str, folder: Path) -> list[Path]:
+def write_story(name: str, folder: Path) -> list[Path]:
     """Play the accident, and write the directories to `folder`, which must not exist. Returns the directories. Raises
     `KeyError` if there is no such accident, and `FileExistsError`."""
     story = STORIES[name]
@@ -80,7 +80,7 @@ def make(name: str, folder: Path) -> list[Path]:
             cluster.start_group(gid)
         cluster.store.start()
         await cluster.controller_client().init({1: cluster._servers(1), 2: cluster._servers(2)}, deadline_s=30.0)
-        await puts(cluster, "morning", 20)
+        await put_keys(cluster, "morning", 20)
         await trio.sleep(1.0)
         await story.play(world, cluster)
         return write_directories(cluster._raft_groups(), folder)
@@ -94,12 +94,12 @@ LIMITS = NodeLimits(batch_operations=1, flush_idle_s=0.1)
 """Each operation gets its own entry, and its effect is soon in the state. So the logs are easy to read."""
 
 
-async def puts(cluster: SimCluster, prefix: str, count: int, deadline_s: float = 10.0) -> int:
+async def put_keys(cluster: SimCluster, prefix: str, count: int, deadline_s: float = 10.0) -> int:
     """Put `prefix-0`, `prefix-1` and so on, one after another. Returns how many were acknowledged."""
-    return await _puts_of(cluster.client(deadline_s=deadline_s), prefix, count)
+    return await _put_keys_with(cluster.client(deadline_s=deadline_s), prefix, count)
 
 
-async def _puts_of(client: Client, prefix: str, count: int) -> int:
+async def _put_keys_with(client: Client, prefix: str, count: int) -> int:
     acknowledged = 0
     for number in range(count):
         with suppress(KvError):
@@ -108,7 +108,7 @@ async def _puts_of(client: Client, prefix: str, count: int) -> int:
     return acknowledged
 
 
-async def _get_ready(client: Client) -> None:
+async def _warm_up_client(client: Client) -> None:
     """Let a client ask what it asks before its first write to each shard. A leader without a majority would not tell it."""
     assert client._session is not None
     for shard in range(await client._shards(None)):
@@ -116,17 +116,17 @@ async def _get_ready(client: Client) -> None:
         await client._session.of(await finder.start()).enter(finder, urgent=False)
 
 
-def names(gid: int = GROUP) -> list[str]:
+def host_names(gid: int = GROUP) -> list[str]:
     """The hosts of a group."""
     return [server_name(gid, peer) for peer in PEERS]
 
 
-def cut(world: SimWorld, name: str) -> None:
+def isolate_peer(world: SimWorld, name: str) -> None:
     """Cut a peer off from everybody, in both directions."""
     world.net.isolate(name, [other for other in world.net.hosts if other != name])
 
 
-def hold_back(group: SimGroup, peer: int) -> None:
+def delay_candidacy(group: SimGroup, peer: int) -> None:
     """Let another peer win the next election, as the pages in docs/inspecting tell it."""
     node = group.peers[peer].node
     state = node.core.state
@@ -146,7 +146,7 @@ def stop_all(cluster: SimCluster) -> None:
         group.crash()
 
 
-async def until(holds: Callable[[], bool], within_s: float = 20.0) -> None:
+async def wait_until(holds: Callable[[], bool], within_s: float = 20.0) -> None:
     """Wait until `holds` is true. Raises `trio.TooSlowError`."""
     with trio.fail_after(within_s):
         while not holds():
@@ -162,22 +162,22 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
     group = cluster.group(GROUP)
     old = await group.wait_leader()
     others = [peer for peer in PEERS if peer != old]
-    backup = {place: disk.copy() for place, disk in world._disks.items() if place[0] in names()}
-    cut(world, group.names[old])
-    hold_back(group, others[1])
-    await until(lambda: any(peer in group.leaders() for peer in others))
-    await puts(cluster, "noon", 8)
-    await until(lambda: old not in group.leaders())
+    backup = {place: disk.copy() for place, disk in world._disks.items() if place[0] in host_names()}
+    isolate_peer(world, group.names[old])
+    delay_candidacy(group, others[1])
+    await wait_until(lambda: any(peer in group.leaders() for peer in others))
+    await put_keys(cluster, "noon", 8)
+    await wait_until(lambda: old not in group.leaders())
     second = next(peer for peer in others if peer in group.leaders())
     voter = next(peer for peer in others if peer != second)
     group.crash(voter)
     world._disks |= {place: disk for place, disk in backup.items() if place[0] == group.names[voter]}
     group.start(voter)
     world.net.rejoin(group.names[old])
-    cut(world, group.names[second])
-    hold_back(group, old)
-    await until(lambda: any(peer in group.leaders() for peer in (old, voter)))
-    await puts(cluster, "evening", 8)
+    isolate_peer(world, group.names[second])
+    delay_candidacy(group, old)
+    await wait_until(lambda: any(peer in group.leaders() for peer in (old, voter)))
+    await put_keys(cluster, "evening", 8)
     stop_all(cluster)
 
 
@@ -193,13 +193,13 @@ async def full_disk(world: SimWorld, cluster: SimCluster) -> None:
     for peer in short:
         group.peers[peer].node.no_space = True
     await trio.sleep(0.5)
-    await puts(cluster, "refused", 4, deadline_s=0.5)
+    await put_keys(cluster, "refused", 4, deadline_s=0.5)
     client = cluster.client()
     for number in range(10):
         await client.delete(f"morning-{number}")
     group.peers[short[0]].node.no_space = False
     await trio.sleep(0.5)
-    await puts(cluster, "evening", 6)
+    await put_keys(cluster, "evening", 6)
     await trio.sleep(0.5)
     stop_all(cluster)
 
@@ -214,14 +214,14 @@ async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
     old = await group.wait_leader()
     others = [peer for peer in PEERS if peer != old]
     client = cluster.client(deadline_s=0.1)
-    await _get_ready(client)
+    await _warm_up_client(client)
     for peer in others:
         world.net.block(group.names[old], group.names[peer])
         world.net.block(group.names[peer], group.names[old])
-    hold_back(group, others[1])
-    await _puts_of(client, "lost", 4)
-    await until(lambda: any(peer in group.leaders() for peer in others))
-    await puts(cluster, "evening", 10)
+    delay_candidacy(group, others[1])
+    await _put_keys_with(client, "lost", 4)
+    await wait_until(lambda: any(peer in group.leaders() for peer in others))
+    await put_keys(cluster, "evening", 10)
     await trio.sleep(0.5)
     stop_all(cluster)
 
@@ -237,17 +237,17 @@ async def killed_in_a_move(world: SimWorld, cluster: SimCluster) -> None:
     assert isinstance(leader.machine, GroupMachine)
     machine, node = leader.machine, leader.node
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_leave, cluster)
-        await until(lambda: any(shard.state == "frozen" for shard in machine.shard_table(node.rsm.view)))
-        for controller in names(0):
-            for server in names(1):
+        nursery.start_soon(_leave_group, cluster)
+        await wait_until(lambda: any(shard.state == "frozen" for shard in machine.shard_table(node.rsm.view)))
+        for controller in host_names(0):
+            for server in host_names(1):
                 world.net.block(controller, server)
         await trio.sleep(1.0)
         stop_all(cluster)
         nursery.cancel_scope.cancel()
 
 
-async def _leave(cluster: SimCluster) -> None:
+async def _leave_group(cluster: SimCluster) -> None:
     with suppress(KvError):
         await cluster.controller_client().leave([2], deadline_s=30.0)
 
@@ -255,14 +255,14 @@ async def _leave(cluster: SimCluster) -> None:
 # --- a flipped bit ---------------------------------------------------------------------------------------------------
 
 
-async def quiet_evening(world: SimWorld, cluster: SimCluster) -> None:
+async def run_without_faults(world: SimWorld, cluster: SimCluster) -> None:
     """Nothing happens in the cluster. The damage comes later, on the disk."""
-    await puts(cluster, "evening", 10)
+    await put_keys(cluster, "evening", 10)
     await trio.sleep(1.0)
     stop_all(cluster)
 
 
-def one_bit(folder: Path) -> None:
+def corrupt_last_put(folder: Path) -> None:
     """Flip a bit in a log entry of one peer: the last put."""
     environment = folder / server_name(GROUP, 2) / "log"
     engine = LmdbEngine.open_readonly(environment, LOG_TABLES)
@@ -284,6 +284,6 @@ STORIES = {
         "a leader is cut off from its group, and goes on taking writes", partitioned_leader, seed=5
     ),
     "killed-in-a-move": Accident("the power fails while shards move", killed_in_a_move),
-    "flipped-bit": Accident("a bit of a log entry flips on one disk", quiet_evening, one_bit),
+    "flipped-bit": Accident("a bit of a log entry flips on one disk", run_without_faults, corrupt_last_put),
 }
 """The accidents by name."""

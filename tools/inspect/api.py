@@ -20,25 +20,31 @@ from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_con
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.inspect.checks.doubts import DisksAtHand, remarks
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Finding
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.cluster.group_history import groups_of
-from shardkv.tools.inspect.cluster.peer_cache import Peers
-from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_traces, one_cluster, read_trace, readable_traces
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.group_history import group_histories
+from shardkv.tools.inspect.cluster.peer_cache import PeerCache
+from shardkv.tools.inspect.cluster.peer_traces import (
+    PeerTrace,
+    check_same_cluster,
+    old_disk_traces,
+    read_trace,
+    readable_traces,
+)
 from shardkv.tools.inspect.cluster.reader_client import ask, log_lines
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand, end_of_logs, heading_of
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, last_entry_time, read_peer_summary
 from shardkv.tools.inspect.lost_writes.search import LostWrites, lost_writes
 from shardkv.tools.inspect.messages.configs import shard_config_of
-from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.messages.peer_starts import Start
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.messages.time_query import KeyRange
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.tools.inspect.text.time_parser import parse_time
-from shardkv.tools.inspect.timeline.event import end_of, selected
-from shardkv.tools.inspect.timeline.merge_events import configurations, events
+from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
+from shardkv.tools.inspect.timeline.merge_events import configurations, timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
 
 
@@ -47,7 +53,7 @@ class DiskError(Exception):
 
 
 @contextmanager
-def _disk_errors() -> Iterator[None]:
+def _as_disk_errors() -> Iterator[None]:
     try:
         yield
     except (Failure, CodecError) as error:
@@ -141,23 +147,23 @@ class Peer:
         `DiskError`.
         """
         first, last = operator.index(first), None if last is None else operator.index(last)
-        with _disk_errors():
-            peer = AtHand(self.directory)
-            known, gaps = peer.reach(first) if first > 0 else ({}, [])
-            known |= peer.options(None)
+        with _as_disk_errors():
+            peer = PeerWithSiblings(self.directory)
+            known, gaps = peer.log_range_options(first) if first > 0 else ({}, [])
+            known |= peer.query_options(None)
             for gap in gaps:
                 logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, gap)
             for block in log_lines(self.directory, "jsonl", first=first, last=last, in_hex=True, exact=True, **known):
                 for line in block["text"].splitlines():
-                    yield _entry(json.loads(line), peer)
+                    yield _parse_entry(json.loads(line), peer)
 
     def starts(self) -> tuple[Start, ...]:
         """Return what each start has recovered, oldest first, as far back as the peer's last 4,096 events.
 
         Raises `DiskError`, also for a folder or a kvsrv, which record no starts.
         """
-        with _disk_errors():
-            return tuple(typed(Start, row) for row in ask("starts", self.directory))
+        with _as_disk_errors():
+            return tuple(from_json(Start, row) for row in ask("starts", self.directory))
 
     def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
         """Return the state after the entry at `index`, committed or not; by default after all that are certainly committed.
@@ -168,11 +174,11 @@ class Peer:
         prefix = prefix.encode() if isinstance(prefix, str) else prefix
         if index is not None and (index := operator.index(index)) < 0:
             raise ValueError(f"an index is 0 or more, not {index}")
-        with _disk_errors():
-            head = heading_of(self.directory)
+        with _as_disk_errors():
+            head = read_peer_summary(self.directory)
             has_log = head.store != "kvsrv"
             is_controller = _is_controller(head)
-            options = AtHand(self.directory).options(None, through_log=has_log)
+            options = PeerWithSiblings(self.directory).query_options(None, through_log=has_log)
             # A controller is read whole: the records of its configurations are needed whatever the prefix.
             # The limit means all rows. The reader takes one more to see if any is left, and `islice` allows `sys.maxsize`.
             options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
@@ -189,7 +195,9 @@ class Peer:
             values = {bytes.fromhex(row["key"]): (bytes.fromhex(row["value"]), row["version"]) for row in rows}
             wanted = MappingProxyType({key: versioned for key, versioned in values.items() if key.startswith(prefix)})
             # `at` is [term, index], or None for a kvsrv.
-            return State(heading["at"] and heading["at"][1], wanted, *_configurations(values if is_controller else {}))
+            return State(
+                heading["at"] and heading["at"][1], wanted, *_parse_configurations(values if is_controller else {})
+            )
 
 
 def _is_controller(head: PeerSummary) -> bool:
@@ -198,28 +206,28 @@ def _is_controller(head: PeerSummary) -> bool:
     return bool(head.gid == 0 and head.cluster.strip("0"))
 
 
-def _entry(row: Row, peer: AtHand) -> Entry:
-    operations = tuple(map(_operation, row.get("operations", ())))
-    committed = {"yes": True, "no": False, "unknown": None}[peer.fate(row["term"], row["index"])]
+def _parse_entry(row: Row, peer: PeerWithSiblings) -> Entry:
+    operations = tuple(map(_parse_operation, row.get("operations", ())))
+    committed = {"yes": True, "no": False, "unknown": None}[peer.commit_status(row["term"], row["index"])]
     text = row.get("text") or "\n".join(operation.text for operation in operations)
     return Entry(row["index"], row["term"], row["time_ms"] or None, row["kind"], committed, operations, text)
 
 
-def _operation(row: Row) -> Operation:
-    keys = tuple(dict.fromkeys(_keys([row])))
+def _parse_operation(row: Row) -> Operation:
+    keys = tuple(dict.fromkeys(_keys_in_parts([row])))
     value = bytes.fromhex(row["value"]) if row["command"] == "put" else None
     return Operation(row["command"], keys, value, row.get("client"), row.get("seq"), row.get("token"), row["text"])
 
 
-def _keys(parts: Iterable[Row]) -> Iterator[bytes]:
+def _keys_in_parts(parts: Iterable[Row]) -> Iterator[bytes]:
     for part in parts:
         if "key" in part:
             yield bytes.fromhex(part["key"])
         for name in ("checks", "steps", "otherwise"):
-            yield from _keys(part.get(name, ()))
+            yield from _keys_in_parts(part.get(name, ()))
 
 
-def _configurations(records: Mapping[bytes, tuple[bytes, int]]) -> tuple[ShardConfig | None, ShardConfig | None]:
+def _parse_configurations(records: Mapping[bytes, tuple[bytes, int]]) -> tuple[ShardConfig | None, ShardConfig | None]:
     current, change = records.get(CURRENT.encode()), records.get(NEXT.encode())
     config = None if current is None else unpack_config(current[0])
     goal = None if change is None else unpack_change(change[0]).config
@@ -296,15 +304,15 @@ class Disks:
         read.
         """
         places = [peer.directory for peer in self.peers.values() if peer.gid == 0]
-        with _disk_errors():
+        with _as_disk_errors():
             traces = readable_traces(places) or [*map(read_trace, places)]  # which raises the reason
         if not any(_is_controller(trace.head) for trace in traces):
             raise DiskError(f"{self.directory} has no controller that can be read")
         self._warn_of_doubts(0)
-        return tuple(shard_config_of(one) for one in configurations(groups_of(traces)) if one.finished)
+        return tuple(shard_config_of(one) for one in configurations(group_histories(traces)) if one.finished)
 
     def _warn_of_doubts(self, gid: int | None) -> None:
-        for remark in remarks(DisksAtHand(scope_of([self.directory])).of_given(gid)):
+        for remark in format_doubts(AvailableDisks(discover_peers([self.directory])).given_peer_doubts(gid)):
             logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, remark)
 
     def timeline(
@@ -320,26 +328,28 @@ class Disks:
         ``shardkv`` warns of disks and entries that cannot be read. Raises `DiskError` if no peer, or none of that group, can.
         """
         gid = None if gid is None else operator.index(gid)
-        with _disk_errors():
-            traces, old = self._traces()
+        with _as_disk_errors():
+            traces, old = self._read_traces()
         if not any(gid in (None, trace.gid) for trace in (*traces, *old)):
             of_group = "" if gid is None else f" of group {gid}"
             raise DiskError(f"{self.directory} has no peer{of_group} that can be read")
         self._warn_of_doubts(gid)
-        found = events(traces, old)
-        found = selected(found, _bound(since, end_of(found)), _bound(until, end_of(found)), gid)
+        found = timeline_events(traces, old)
+        found = filter_events(
+            found, _time_bound_ms(since, last_event_time(found)), _time_bound_ms(until, last_event_time(found)), gid
+        )
         return tuple(Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
 
-    def _traces(self) -> tuple[list[PeerTrace], list[PeerTrace]]:
+    def _read_traces(self) -> tuple[list[PeerTrace], list[PeerTrace]]:
         """Read the present disks and the old ones, and warn of what is missing."""
-        scope = scope_of([self.directory])
+        scope = discover_peers([self.directory])
         traces, old = readable_traces(scope.places), readable_traces(scope.aside)
         unread = {*scope.places, *scope.lost, *scope.aside} - {trace.place for trace in (*traces, *old)}
         gaps = [f"{place} cannot be read" for place in sorted(unread)]
-        gaps += (gap for group in groups_of(traces).values() for gap in group.gaps(damaged=True))
+        gaps += (gap for group in group_histories(traces).values() for gap in group.gaps(damaged=True))
         for gap in gaps:
             logging.getLogger("shardkv").warning("shardkv: %s: the timeline may be incomplete: %s", self.directory, gap)
-        return traces, old_traces(old, traces)
+        return traces, old_disk_traces(old, traces)
 
     def verdict(self) -> Verdict:
         """Check every record, and compare the peers. What cannot be read is a finding, not an error."""
@@ -354,16 +364,16 @@ class Disks:
         `others` are more directories of its peers. What cannot be read is among the limits. Raises `DiskError` if nothing
         can be read, or without temporary space.
         """
-        with _disk_errors():
+        with _as_disk_errors():
             return lost_writes([self.directory, *map(Path, others)])
 
 
-def _bound(time: datetime | float | str | None, end_ms: int) -> int | None:
+def _time_bound_ms(time: datetime | float | str | None, end_ms: int) -> int | None:
     """Return a bound of a range in ms. Raises `ValueError` if it is no date, such as milliseconds in place of seconds."""
     return None if time is None else parse_time(time, lambda: end_ms) or end_ms
 
 
-def _peer(place: Path, head: PeerSummary) -> Peer:
+def _make_peer(place: Path, head: PeerSummary) -> Peer:
     snapshot = None if head.without_state else head.applied.index
     vote = None if head.vote is None else peer_name(head.gid, head.vote)
     return Peer(place.name, place, head.gid, head.running, head.term, head.last.index, snapshot, vote)
@@ -371,24 +381,24 @@ def _peer(place: Path, head: PeerSummary) -> Peer:
 
 def open_peer(directory: Path) -> Peer:
     """Open the peer in this directory. Raises `DiskError`."""
-    with _disk_errors():
-        return _peer(directory, heading_of(directory))
+    with _as_disk_errors():
+        return _make_peer(directory, read_peer_summary(directory))
 
 
 def open(directory: str | os.PathLike[str]) -> Disks:
     """Open the directory of a cluster, of one peer, or of `shardkv.open`. Raises `DiskError` if it is none of these, or has
     peers of several clusters. Peers that are damaged or missing are no error: they are in `Disks.unreadable`."""
     path = Path(directory).absolute()
-    scope = scope_of([path])
+    scope = discover_peers([path])
     found = [*scope.lost, *scope.places]
     last = {place.name: place for place in found}
     keys = {place: place.name if last[place.name] == place else str(place.relative_to(path)) for place in found}
-    read = Peers(scope)
+    read = PeerCache(scope)
     if path in read.errors and not any((path / part).is_dir() for part in ("log", "state")):
         raise DiskError(read.errors[path].message)
-    with _disk_errors():
-        one_cluster(list(read.heads.values()), 0)
-    peers = {keys[place]: _peer(place, head) for place, head in read.heads.items()}
+    with _as_disk_errors():
+        check_same_cluster(list(read.heads.values()), 0)
+    peers = {keys[place]: _make_peer(place, head) for place, head in read.heads.items()}
     unreadable = {keys[lost]: f"{lost} is missing or empty" for lost in scope.lost}
     unreadable |= {keys[place]: error.message for place, error in read.errors.items()}
     return Disks(path, MappingProxyType(peers), MappingProxyType(unreadable), (*scope.aside, *scope.beside))
@@ -424,8 +434,8 @@ def cluster_state(
     keys = KeyRange().within(prefix.encode() if isinstance(prefix, str) else prefix)
     values, expiries = {}, {}
     places = [Path(path).absolute() for path in paths]
-    at_ms = parse_time(at, lambda: end_of_logs(places))
-    with _disk_errors(), cluster_at(places, at_ms, keys) as found:
+    at_ms = parse_time(at, lambda: last_entry_time(places))
+    with _as_disk_errors(), cluster_at(places, at_ms, keys) as found:
         for row in found.rows():
             values[row.key] = row.value, row.version
             if row.expires_ms:

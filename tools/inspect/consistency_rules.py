@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple
 
-from shardkv.tools.inspect.messages.disk_facts import Shard
+from shardkv.tools.inspect.messages.disk_facts import ShardFacts
 
 
-def contradiction(
+def log_contradiction(
     term: int, committed_by: float | None, other_term: int, other_committed: bool
 ) -> Literal["both committed", "one term", "later leader"] | None:
     """Return why no crash explains that another log differs from an entry of `term`.
@@ -27,7 +27,7 @@ def contradiction(
     return "later leader" if committed_by is not None and other_term > committed_by else None
 
 
-class RequiredStep(NamedTuple):
+class RequiredMoveStep(NamedTuple):
     """The last step that a group must have done for a shard: change `num` gave it the shard (`gains`), or took it. The proof
     is that group `served_by` serves the shard; if that is 0, that the change is in force."""
 
@@ -44,23 +44,23 @@ class RequiredStep(NamedTuple):
         return reached < (self.num, True) and (self.gains or had_it)
 
 
-def required_steps(
-    changes: Iterable[tuple[int, int, int, int]], current: int | None, happened: Mapping[int, Mapping[int, Shard]]
-) -> dict[int, dict[int, RequiredStep]]:
+def required_move_steps(
+    changes: Iterable[tuple[int, int, int, int]], current: int | None, happened: Mapping[int, Mapping[int, ShardFacts]]
+) -> dict[int, dict[int, RequiredMoveStep]]:
     """Return the last step that each group must have done, by group and shard.
 
     A step of a change begins only when the one before it is committed. `changes` has (change, shard, old group, new
     group) for each move, oldest first. `current` is the change in force (None without controllers), and `happened` has the
     shards of each group.
     """
-    steps: dict[int, dict[int, RequiredStep]] = {}
+    steps: dict[int, dict[int, RequiredMoveStep]] = {}
     owners: dict[int, int] = {}
     for num, shard, old, new in changes:
         # `changes` also has those of uncommitted entries. Only a change in force proves that its steps were done.
         if num <= (current or 0):
             owners[shard] = new
-            steps.setdefault(new, {})[shard] = RequiredStep(num, True)
-            steps.setdefault(old, {})[shard] = RequiredStep(num, False)
+            steps.setdefault(new, {})[shard] = RequiredMoveStep(num, True)
+            steps.setdefault(old, {})[shard] = RequiredMoveStep(num, False)
     # A group serves a shard only after the old owner has frozen it. That proves steps of changes that are not in force yet.
     for gid, held in happened.items():
         for shard, record in held.items():
@@ -77,5 +77,5 @@ def required_steps(
                 earlier = steps.get(other, {}).get(shard)
                 # Only the latest step is kept, because it implies the earlier ones.
                 if is_source and record.brought_by > (earlier.num if earlier else 0):
-                    steps.setdefault(other, {})[shard] = RequiredStep(record.brought_by, False, gid)
+                    steps.setdefault(other, {})[shard] = RequiredMoveStep(record.brought_by, False, gid)
     return steps

@@ -18,7 +18,7 @@ _ERRORS = {*_SPACE, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EACCES, errn
 _SENT_BY_OTHERS = {signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGXCPU, signal.SIGXFSZ}
 
 
-def is_shortage(error: BaseException | None) -> bool:
+def is_resource_error(error: BaseException | None) -> bool:
     """Return whether this error, or one that has caused it, is the reader's own trouble."""
     while error is not None:
         number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)  # LMDB's have a code
@@ -28,7 +28,7 @@ def is_shortage(error: BaseException | None) -> bool:
     return False
 
 
-def why_killed(number: int, reader: str = "the reader") -> tuple[str, int]:
+def explain_signal(number: int, reader: str = "the reader") -> tuple[str, int]:
     """Return the message and the exit code after this signal has ended a reader."""
     name = signal.Signals(number).name
     if number in _SENT_BY_OTHERS:
@@ -37,7 +37,7 @@ def why_killed(number: int, reader: str = "the reader") -> tuple[str, int]:
     return f"reading it killed {reader} with {name}: it is damaged", NEGATIVE
 
 
-def why_failed(last_line: str) -> tuple[str, int]:
+def explain_traceback(last_line: str) -> tuple[str, int]:
     """Return the message and the exit code for the last line of a reader's traceback.
 
     Peers of all releases send that line.

@@ -6,7 +6,7 @@ that file at all. But then a peer that starts does not know of the reader, and m
 It cannot do so unnoticed (`shardkv.store.read_guard`). The same goes for a running peer whose lock.mdb is not the reader's.
 
 **The rule**: the guard is made before anything is read, and nothing that was read counts until the guard was seen to hold
-afterwards. `watching` looks at its end, and `verbs` before each line of an answer.
+afterwards. `guard_against_start` looks at its end, and `verbs` before each line of an answer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from shardkv.tools.common.failure import UNREACHABLE, Failure
 _watched: list[list[ReadGuard]] = []
 
 
-class Started(Failure):
+class PeerStarted(Failure):
     """A peer has started while it was read. It is not a `StoreError`, so that nobody takes it for damage."""
 
     def __init__(self, directory: Path) -> None:
@@ -33,28 +33,28 @@ class Started(Failure):
         )
 
 
-def _check(guards: list[ReadGuard]) -> None:
+def _check_guards(guards: list[ReadGuard]) -> None:
     for guard in guards:
-        if not guard.holds():
-            raise Started(guard.path.parent)
+        if not guard.is_valid():
+            raise PeerStarted(guard.path.parent)
 
 
-def check_all() -> None:
-    """Raise `Started` unless all that this process has read while `watching` is valid."""
+def check_still_stopped() -> None:
+    """Raise `PeerStarted` unless all that this process has read within `guard_against_start` is valid."""
     for guards in _watched:
-        _check(guards)
+        _check_guards(guards)
 
 
 def guard_of(path: Path) -> ReadGuard:
-    """Return the guard of this environment of the innermost `watching`."""
+    """Return the guard of this environment of the innermost `guard_against_start`."""
     return next(guard for guard in _watched[-1] if guard.path == path)
 
 
 @contextmanager
-def watching(paths: Iterable[Path]) -> Iterator[bool]:
+def guard_against_start(paths: Iterable[Path]) -> Iterator[bool]:
     """Yield whether these environments of one peer are stopped.
 
-    They may be read in this block, with the locks that `guard_of` asks for. It raises `Started` at its end if that
+    They may be read in this block, with the locks that `guard_of` asks for. It raises `PeerStarted` at its end if that
     was not safe, also instead of another error.
     """
     paths = list(paths)
@@ -67,9 +67,9 @@ def watching(paths: Iterable[Path]) -> Iterator[bool]:
     try:
         yield is_stopped
     except Exception:  # tidy: it is raised again, unless it may come from pages that were overwritten
-        _check(guards)
+        _check_guards(guards)
         raise
     else:
-        _check(guards)
+        _check_guards(guards)
     finally:
         _watched.remove(guards)

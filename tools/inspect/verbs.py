@@ -8,7 +8,7 @@ a verb, write its function and give it a line in `VERBS`. An object may have the
 says what the answer lacks. The key `cut_off` has such a line too, and makes it an error after the last object.
 
 If the function raises, the last line is {error, exit}: `exit` is 3 if there is nothing to read, 1 if the contents are
-wrong. A damaged file may also kill the process: `reader`, which starts it, expects that.
+wrong. A damaged file may also kill the process: `reader_client`, which starts it, expects that.
 
 A running peer has this process forked with `--viewer` before the verb, for a caller without access to the files
 (PEER_VIEW in `shardkv.peer.admin`). Then it answers only verbs that read, and runs at a lower priority.
@@ -29,10 +29,10 @@ from typing import Any, NamedTuple, NoReturn
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import FormatMismatch, StoreError
-from shardkv.tools.inspect.disk.peer_directory import NotThere
-from shardkv.tools.inspect.messages.json_lines import NOTHING, REFUSED, WRONG, fail, line_of, say
-from shardkv.tools.inspect.reader_failures import is_shortage
-from shardkv.tools.inspect.stopped_peer_guard import Started
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead
+from shardkv.tools.inspect.messages.json_lines import NOTHING, REFUSED, WRONG, encode_line, write_error, write_object
+from shardkv.tools.inspect.reader_failures import is_resource_error
+from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.text.formatting import Row
 
 SPOOL_BYTES = 4 << 20
@@ -45,7 +45,7 @@ class Verb(NamedTuple):
     """A question. `function` answers it, as "module:function" of this folder. With `complete`, nothing is written
     before the whole answer is there: a view pins pages of a running peer, and the reader of the answer may be slow.
     `over_network`: running peers answer it too. `watches`: the function itself sees to it that it yields nothing
-    wrong if a stopped peer starts (see `stopped`)."""
+    wrong if a stopped peer starts (see `stopped_peer_guard`)."""
 
     function: str
     complete: bool = False
@@ -54,44 +54,44 @@ class Verb(NamedTuple):
 
 
 VERBS = {
-    "each": Verb("verbs:each", over_network=False),
+    "each": Verb("verbs:answer_each", over_network=False),
     "info": Verb("queries.peer_info:info"),
-    "heading": Verb("queries.peer_info:who"),
+    "heading": Verb("queries.peer_info:summary_with_shard_count"),
     "starts": Verb("queries.peer_info:starts", over_network=False),
-    "log": Verb("queries.dump_log:log"),
-    "cut_log": Verb("queries.dump_cut_entries:cut_log", over_network=False),
-    "kept": Verb("disk.entry_source:kept"),
-    "sums": Verb("queries.range_checksums:sums", over_network=False),
-    "skim": Verb("queries.log_fingerprints:skim", over_network=False),
+    "log": Verb("queries.dump_log:dump_log"),
+    "cut_log": Verb("queries.dump_cut_entries:dump_cut_entries", over_network=False),
+    "kept": Verb("disk.entry_source:retained_range"),
+    "sums": Verb("queries.range_checksums:range_checksums", over_network=False),
+    "skim": Verb("queries.log_fingerprints:fingerprint_logs", over_network=False),
     "follow": Verb("queries.follow_log:follow", watches=True),
     "verify": Verb("disk.verify:verify"),
-    "shape": Verb("disk.read_facts:shape"),
-    "survey": Verb("disk.read_facts:survey"),
-    "sketch": Verb("queries.event_trace:sketch"),
-    "trace": Verb("queries.event_trace:trace"),
+    "shape": Verb("disk.read_facts:read_log_shape"),
+    "survey": Verb("disk.read_facts:read_facts"),
+    "sketch": Verb("queries.event_trace:digest_rows"),
+    "trace": Verb("queries.event_trace:read_event_trace"),
     "get": Verb("disk.stored_state:get"),
     "scan": Verb("disk.stored_state:scan", complete=True),
     "sessions": Verb("disk.stored_state:sessions", complete=True),
     "history": Verb("queries.key_operations:history", complete=True),
     "write_counts": Verb("queries.write_counts:write_counts", complete=True),
-    "activity": Verb("queries.request_counts:activity"),
-    "batches": Verb("queries.write_counts:batches", over_network=False),
-    "counts": Verb("queries.shard_history:counts", over_network=False),
-    "outline": Verb("queries.move_summary:outline", over_network=False),
-    "writes": Verb("queries.shard_history:writes", over_network=False),
+    "activity": Verb("queries.request_counts:count_requests"),
+    "batches": Verb("queries.write_counts:put_batch_times", over_network=False),
+    "counts": Verb("queries.shard_history:shard_change_counts", over_network=False),
+    "outline": Verb("queries.move_summary:summarize_moves", over_network=False),
+    "writes": Verb("queries.shard_history:shard_history", over_network=False),
     "tokens": Verb("queries.key_operations:token_names", over_network=False),
-    "access": Verb("queries.key_operations:access", over_network=False),
+    "access": Verb("queries.key_operations:describe_access", over_network=False),
     "replay": Verb("queries.state_at_index:replay", complete=True),
     "disk_end": Verb("queries.state_at_time:disk_end", over_network=False),
-    "controllers": Verb("queries.state_at_time:controllers", over_network=False),
-    "handovers": Verb("queries.state_at_time:handovers", over_network=False),
+    "controllers": Verb("queries.state_at_time:controllers_at", over_network=False),
+    "handovers": Verb("queries.state_at_time:shard_handovers", over_network=False),
     "group_at": Verb("queries.state_at_time:group_at", over_network=False),
     "export": Verb("copies.export:export_peer", over_network=False),
     "import": Verb("copies.export:restore_peer", over_network=False),
     "move": Verb("copies.export:import_peer", over_network=False),
     "copy": Verb("copies.export:copy_peer", over_network=False),
     "repair": Verb("copies.repair:repair_peer", over_network=False),
-    "probe": Verb("disk.peer_directory:probe", over_network=False),
+    "probe": Verb("disk.peer_directory:probe_records", over_network=False),
 }
 
 FILES = ("export", "machine")
@@ -114,7 +114,7 @@ def prepare(arguments: Sequence[str]) -> None:
             _function_of(asked)
 
 
-def each(*directories: Path, questions: dict[str, Row]) -> Iterable[Row]:
+def answer_each(*directories: Path, questions: dict[str, Row]) -> Iterable[Row]:
     """Yield for each directory the answers by verb. `questions` has the options of verbs that answer with one object."""
     for directory in directories:
         yield {verb: _function_of(verb)(directory, **options) for verb, options in questions.items()}
@@ -127,46 +127,48 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
         found = function(*map(Path, places), **options)
         objects = [found] if isinstance(found, dict) else found
         if VERBS[verb].complete:
-            _say_when_complete(objects)
+            _write_when_complete(objects)
         else:
             for one in objects:
-                say(one, checked=VERBS[verb].watches)
-    except Started as started:
-        return fail(started.message, NOTHING)
+                write_object(one, checked=VERBS[verb].watches)
+    except PeerStarted as started:
+        return write_error(started.message, NOTHING)
     except (StoreError, CodecError) as error:
-        is_own = VERBS[verb].function.startswith("read.") and is_shortage(error)
-        return fail(str(error), NOTHING if is_own or isinstance(error, NotThere | FormatMismatch) else WRONG)
+        is_own = VERBS[verb].function.startswith("read.") and is_resource_error(error)
+        return write_error(
+            str(error), NOTHING if is_own or isinstance(error, NothingToRead | FormatMismatch) else WRONG
+        )
     return 0
 
 
-def _say_when_complete(objects: Iterable[Row]) -> None:
+def _write_when_complete(objects: Iterable[Row]) -> None:
     with SpooledTemporaryFile(SPOOL_BYTES, "w+", encoding="utf-8") as file:
         for one in objects:
             if "progress" in one:  # it would be useless later
-                say(one)
+                write_object(one)
             else:
-                file.write(line_of(one))
+                file.write(encode_line(one))
         file.seek(0)
         sys.stdout.writelines(file)
 
 
-def view(words: list[str]) -> int:
+def answer_remote_caller(words: list[str]) -> int:
     """Answer a caller over the network, who may name no file and no code: `words` are verb, options and the peer's
     directory. Returns the exit code."""
     os.nice(NICENESS)
-    signal.signal(signal.SIGTERM, _end)
+    signal.signal(signal.SIGTERM, _exit_on_signal)
     if len(words) != 3 or words[0] not in VERBS or not VERBS[words[0]].over_network:
-        return fail(f"running peers do not answer {words[0]!r:.40}: name the peer's directory", REFUSED)
-    options = _object(words[1])
+        return write_error(f"running peers do not answer {words[0]!r:.40}: name the peer's directory", REFUSED)
+    options = _parse_json_object(words[1])
     if options is None:
-        return fail(f"the options are not a JSON object: {words[1]!r:.40}", REFUSED)
+        return write_error(f"the options are not a JSON object: {words[1]!r:.40}", REFUSED)
     for name in FILES:
         if options.get(name) is not None:
-            return fail(f"--{name} names a file: it needs the peer's directory, not its address", REFUSED)
+            return write_error(f"--{name} names a file: it needs the peer's directory, not its address", REFUSED)
     return answer(words[0], options, [words[2]])
 
 
-def _object(text: str) -> Row | None:
+def _parse_json_object(text: str) -> Row | None:
     try:
         found = json.loads(text)
     except ValueError:
@@ -174,7 +176,7 @@ def _object(text: str) -> Row | None:
     return found if isinstance(found, dict) else None
 
 
-def _end(number: int, frame: object) -> NoReturn:
+def _exit_on_signal(number: int, frame: object) -> NoReturn:
     """End with an exception, so that temporary files are removed."""
     sys.exit(128 + number)
 
@@ -183,7 +185,7 @@ def main(arguments: list[str]) -> int:
     """Do what the arguments say. Returns the exit code."""
     gc.set_threshold(100_000)  # reading makes no cycles, and looking for them takes a sixth of the time
     if arguments[0] == "--viewer":
-        return view(arguments[1:])
+        return answer_remote_caller(arguments[1:])
     verb, options, *places = arguments
     return answer(verb, json.loads(options), places)
 

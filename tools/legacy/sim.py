@@ -48,12 +48,12 @@ class GroupClient(client.GroupClient):
         if not group._world.net._real:  # real peers do not know it
             self._method = OLD_SUBMIT
 
-    def _decoded(self, reply: Any) -> OperationOutcome:
-        return old_outcome(reply) if self._method == OLD_SUBMIT else super()._decoded(reply)
+    def _decode_reply(self, reply: Any) -> OperationOutcome:
+        return old_outcome(reply) if self._method == OLD_SUBMIT else super()._decode_reply(reply)
 
     async def once(self, command: bytes) -> OperationOutcome:  # type: ignore[override]
         """`Applied`, `NotLeader`, `NotTaken` or `Unknown`."""
-        return await self._outcome(plain(command))
+        return await self._try_one_peer(plain(command))
 
 
 async def trouble(

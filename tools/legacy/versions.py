@@ -14,13 +14,13 @@ from shardkv.tools.testkit.history.history import Op
 from shardkv.tools.testkit.history.linearizability import MISSING, State, VersionedModel, VersionedSearch
 from shardkv.tools.testkit.history.search import (
     IMPOSSIBLE,
+    ClassifiedOps,
     Impossible,
     Node,
-    Place,
     Search,
-    Sorted,
+    SearchFrame,
     Verdict,
-    with_one_more,
+    increment_count,
 )
 
 
@@ -34,7 +34,7 @@ def judge_by_old_rule(ops: Sequence[Op], model: VersionedModel, today: Verdict, 
         by_key[op.key].append(op)
     found = []
     for key in dict.fromkeys(one.key for one in (*today.failed, *today.keys)):
-        found.append(old._search(key, by_key[key], steps_max).run())
+        found.append(old._new_search(key, by_key[key], steps_max).run())
         if found[-1].verdict == "illegal":
             break
     return Verdict(sorted(found, key=lambda one: one.key))
@@ -43,12 +43,12 @@ def judge_by_old_rule(ops: Sequence[Op], model: VersionedModel, today: Verdict, 
 class OldVersionedModel(VersionedModel):
     """Keys whose versions begin again after a delete."""
 
-    def _step(self, state: State, op: Op) -> State | Impossible:
+    def _apply_known(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
         if op.op == "get" and op.result != "no key":
             right = state.version > 0 and state.value == op.value and op.now in (None, state.version)
             return state if right else IMPOSSIBLE
-        after = IMPOSSIBLE if op.op == "get" else self._effect(state, op)
+        after = IMPOSSIBLE if op.op == "get" else self._apply_unknown(state, op)
         if after is not IMPOSSIBLE:
             told = state.version if op.op == "delete" else after.version
             return after if op.result == "ok" and op.now in (None, told) else IMPOSSIBLE
@@ -57,7 +57,7 @@ class OldVersionedModel(VersionedModel):
         right = op.result == "mismatch" and state.version > 0 and op.now in (None, state.version)
         return state if right else IMPOSSIBLE
 
-    def _effect(self, state: State, op: Op) -> State | Impossible:
+    def _apply_unknown(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
         if op.version not in (None, state.version):
             return IMPOSSIBLE
@@ -65,32 +65,32 @@ class OldVersionedModel(VersionedModel):
             return MISSING if state.version > 0 else IMPOSSIBLE
         return State(op.value, state.version + 1)
 
-    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
         """See `Model`. A put that needs a missing key gives version 1."""
-        found = super()._sort_out(ops)
+        found = super()._classify_ops(ops)
         for number, one in enumerate(found.known):
             if (one.op.op, one.op.result, one.op.version, one.op.now) == ("put", "ok", 0, None):
                 found.known[number] = one._replace(op=replace(one.op, now=1))
         return found
 
-    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+    def _new_search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """See `Model`."""
         return _OldSearch(self, key, ops, steps_max)
 
 
 class _OldSearch(VersionedSearch):
     def step(self, state: State, op: Op) -> State | Impossible:
-        after = self.model._step(state, op)
-        return IMPOSSIBLE if after is IMPOSSIBLE else self._plain(after)
+        after = self.model._apply_known(state, op)
+        return IMPOSSIBLE if after is IMPOSSIBLE else self._mask_unread_value(after)
 
-    def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
+    def relevant_counts(self, counts: tuple[int, ...]) -> tuple[int, ...]:
         """After a delete, a write that needs a version is possible again."""
-        return counts if self.deletes else super().used(counts)
+        return counts if self.deletes else super().relevant_counts(counts)
 
-    def unknown(self, place: Place) -> list[tuple[Op, Node]]:
+    def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
         """If all versions are known: a put only if the next operation needs a higher version, a delete if a lower one."""
         low, bits, counts, state = place.node
-        wanted = [_needs(state, self.known[index].op) for index in self.open(low, bits)[0]]
+        wanted = [_needs(state, self.known[index].op) for index in self.next_known_ops(low, bits)[0]]
         versions = [version for version in wanted if version is not None]
         lower = any(version < state.version for version in versions)
         if lower:
@@ -101,9 +101,9 @@ class _OldSearch(VersionedSearch):
             count, ops = counts[number], self.classes[number]
             if count == len(ops) or ops[count].start > place.until or (self.lazy and not helps[ops[count].op]):
                 continue
-            after = self.model._effect(state, ops[count])
+            after = self.model._apply_unknown(state, ops[count])
             if after is not IMPOSSIBLE:
-                found.append((ops[count], (low, bits, with_one_more(counts, number), self._plain(after))))
+                found.append((ops[count], (low, bits, increment_count(counts, number), self._mask_unread_value(after))))
         return found
 
 

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from shardkv.tools.common.json_rows import from_base64
-from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow, Notes
+from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow, InputWarnings
 from shardkv.user_files import BadLine, BadText, without_secrets
 
 DELIMITERS = ",;\t|"
@@ -46,14 +46,14 @@ class _Header(NamedTuple):
 
     def column(self, name: str) -> int | None:
         """The position of the column with this name, plain or in base64."""
-        found = [at for at, own in enumerate(self.names) if own in _spellings(name)]
+        found = [at for at, own in enumerate(self.names) if own in _column_spellings(name)]
         if len(found) > 1:
             raise BadText(f"line {self.line}: the header has {len(found)} columns for {name!r}")
         return found[0] if found else None
 
 
 def csv_rows(
-    lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: Notes
+    lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: InputWarnings
 ) -> Iterator[InputRow]:
     """The rows below the header. `lines` have their ends, and begin at line `first`. Raises `BadText`."""
     csv.field_size_limit(LINE_CHARACTERS)
@@ -65,26 +65,31 @@ def csv_rows(
         notes.add(header.line, f"these columns are not loaded: {names:.200}; see --key-column and --value-column")
     key_name, value_name = header.names[key_at], header.names[value_at]
     to_key, to_value = (_decoder(name, header.line, notes) for name in (key_name, value_name))
-    table = _Table(header, quoting, key_at, value_at, notes)
+    table = _TableParser(header, quoting, key_at, value_at, notes)
     try:
         for cells in table.rows(lines):
             key, value = cells[key_at], cells[value_at]
             if key != key.strip() or key[0] == "\ufeff":
                 raise BadText("the key begins or ends with white space: remove it, or use JSON Lines to keep it")
-            if key.lower() == key_name and _name(value) == value_name:
+            if key.lower() == key_name and _column_name(value) == value_name:
                 raise BadText("the header is repeated: remove this line")
-            yield table.line, to_key(key), to_value(value), None if expiry_at is None else _expiry(cells[expiry_at])
+            yield (
+                table.line,
+                to_key(key),
+                to_value(value),
+                None if expiry_at is None else _parse_expiry(cells[expiry_at]),
+            )
     except BadLine:  # it is from `lines`, which reads ahead
         raise
     except BadText as error:
-        hint = f"; {_OPEN_HEADER}" if not quoting and _is_open(header.text) else ""
+        hint = f"; {_OPEN_HEADER}" if not quoting and _has_open_quote(header.text) else ""
         raise BadText(f"line {table.line}: {error}{hint}") from None
 
 
-class _Table:
+class _TableParser:
     """Divides lines into fields, and notes what is dropped or could be read in another way."""
 
-    def __init__(self, header: _Header, quoting: str | None, key_at: int, value_at: int, notes: Notes) -> None:
+    def __init__(self, header: _Header, quoting: str | None, key_at: int, value_at: int, notes: InputWarnings) -> None:
         self.header, self.quoting, self.key_at, self.value_at, self.notes = header, quoting, key_at, value_at, notes
         self.line = header.line + 1
         """Where the current row begins."""
@@ -98,7 +103,8 @@ class _Table:
         if not self.is_doubtful:
             notes.muted.add(_QUOTES)
         self.ends_in_lf = not header.text.endswith(("\r", "\r\n"))
-        self.fields = len(_cells(header.text.rstrip("\r\n") + "x", header.delimiter))  # with the empty ones at its end
+        # With the empty ones at its end.
+        self.fields = len(_split_cells(header.text.rstrip("\r\n") + "x", header.delimiter))
 
     def rows(self, lines: Iterator[str]) -> Iterator[list[str]]:
         """The rows that are not empty. Raises `BadText`."""
@@ -106,10 +112,12 @@ class _Table:
         delimiter, unnamed = header.delimiter, [at for at, name in enumerate(header.names) if not name]
         style: dict[str, Any] = {"quotechar": None, "escapechar": "\\"} if self.is_plain else {}
         is_spaced = header.is_spaced and not self.is_plain
-        reader = csv.reader(self._source(lines), delimiter=delimiter, skipinitialspace=is_spaced, strict=True, **style)
+        reader = csv.reader(
+            self._escaped_lines(lines), delimiter=delimiter, skipinitialspace=is_spaced, strict=True, **style
+        )
         try:
             for cells in reader:
-                if (len(cells) == width and cells[self.key_at].strip()) or self._fit(cells):
+                if (len(cells) == width and cells[self.key_at].strip()) or self._fit_to_header(cells):
                     if unnamed and any(cells[at] for at in unnamed):
                         self._note("a column without a name is not loaded: name it for --key-column or --value-column")
                     self._check("".join(raw), cells)
@@ -125,7 +133,7 @@ class _Table:
     def _note(self, text: str) -> None:
         self.notes.add(self.line, text)
 
-    def _source(self, lines: Iterator[str]) -> Iterator[str]:
+    def _escaped_lines(self, lines: Iterator[str]) -> Iterator[str]:
         """Without quotes, `csv` gets a backslash before each character that it must not interpret."""
         for line in lines:
             self.raw.append(line)
@@ -136,7 +144,7 @@ class _Table:
                 line += "" if self.raw[-1].endswith(("\r", "\n")) else "\n"
             yield line
 
-    def _fit(self, cells: list[str]) -> bool:
+    def _fit_to_header(self, cells: list[str]) -> bool:
         """Make the cells fit the header, or raise `BadText`. False for an empty row."""
         width, delimiter = len(self.header.names), self.header.delimiter
         is_export = self.is_doubtful or self.quoting == "none"
@@ -232,7 +240,7 @@ def _may_hide_rows(cells: list[str], header: _Header) -> bool:
     )
 
 
-def _decoder(name: str, line: int, notes: Notes) -> Callable[[str], bytes]:
+def _decoder(name: str, line: int, notes: InputWarnings) -> Callable[[str], bytes]:
     if not name.endswith("_base64"):
         return str.encode
     if name not in ("key_base64", "value_base64"):
@@ -242,22 +250,22 @@ def _decoder(name: str, line: int, notes: Notes) -> Callable[[str], bytes]:
     return lambda text: from_base64(name, text)
 
 
-def _expiry(cell: str) -> int | None:
+def _parse_expiry(cell: str) -> int | None:
     try:
         return int(cell.removesuffix(".0")) if cell.strip() else None
     except ValueError:
         raise BadText(f"expires_ms must be a whole number of milliseconds since 1970, not {cell!r:.24}") from None
 
 
-def _name(cell: str) -> str:
+def _column_name(cell: str) -> str:
     return cell.strip().lower()
 
 
-def _spellings(name: str) -> tuple[str, str]:
-    return _name(name), f"{_name(name)}_base64"
+def _column_spellings(name: str) -> tuple[str, str]:
+    return _column_name(name), f"{_column_name(name)}_base64"
 
 
-def _cells(line: str, delimiter: str) -> list[str]:
+def _split_cells(line: str, delimiter: str) -> list[str]:
     """The fields of one line, without the empty ones at its end."""
     cells: list[str] = []
     with suppress(csv.Error):
@@ -267,22 +275,24 @@ def _cells(line: str, delimiter: str) -> list[str]:
     return cells
 
 
-def _is_open(text: str) -> bool:
+def _has_open_quote(text: str) -> bool:
     """Whether it ends within a quoted field."""
     return text.count('"') % 2 == 1 and bool(re.search(rf'(?:^|[{DELIMITERS}]) *"(?:[^"]|"")*+\Z', text))
 
 
-def _find_header(lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: Notes) -> _Header:
+def _find_header(
+    lines: Iterator[str], first: int, columns: Columns, quoting: str | None, notes: InputWarnings
+) -> _Header:
     above: list[tuple[int, str]] = []
     numbered = enumerate(islice(lines, HEADER_LINES), first)
     for number, line in numbered:
-        while quoting == "csv" and _is_open(line) and (more := next(numbered, None)):
+        while quoting == "csv" and _has_open_quote(line) and (more := next(numbered, None)):
             number, line = more[0], line + more[1]
         for delimiter in DELIMITERS:
-            names = [*map(_name, _cells(line, delimiter))]
-            if all(set(_spellings(name)) & set(names) for name in columns):
+            names = [*map(_column_name, _split_cells(line, delimiter))]
+            if all(set(_column_spellings(name)) & set(names) for name in columns):
                 _check_titles(above, number, delimiter, notes)
-                if not quoting and _is_open(line):
+                if not quoting and _has_open_quote(line):
                     notes.add(number, _OPEN_HEADER)
                 spaces = sum(unquoted.count(f"{delimiter} ") for unquoted in line.split('"')[::2])
                 return _Header(number, delimiter, spaces >= max(len(names) - 1, 1), names, line)
@@ -293,12 +303,12 @@ def _find_header(lines: Iterator[str], first: int, columns: Columns, quoting: st
     )
 
 
-def _check_titles(above: list[tuple[int, str]], header_line: int, delimiter: str, notes: Notes) -> None:
+def _check_titles(above: list[tuple[int, str]], header_line: int, delimiter: str, notes: InputWarnings) -> None:
     """A title is one cell. More may be data: sorting a sheet can move its header down."""
     for number, line in above:
-        filled = sum(bool(cell.strip()) for cell in _cells(line, delimiter))
+        filled = sum(bool(cell.strip()) for cell in _split_cells(line, delimiter))
         if filled > 1:
-            advice = "use --quoting csv if it is part of the header" if _is_open(line) else "move or remove it"
+            advice = "use --quoting csv if it is part of the header" if _has_open_quote(line) else "move or remove it"
             raise BadText(f"line {number} may be data, but the header is in line {header_line}: {advice}")
         if filled and not line.startswith("sep="):  # Excel's hint
             notes.add(number, "text above the header is not loaded")

@@ -6,14 +6,14 @@ import re
 from collections.abc import Iterator
 from typing import BinaryIO, cast
 
-from shardkv.tools.loading.rows import LINE_CHARACTERS, Notes
+from shardkv.tools.loading.rows import LINE_CHARACTERS, InputWarnings
 from shardkv.user_files import BadLine, exact_lines
 
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"BZh": "bzip2", b"\xfd7zXZ": "xz", b"\x28\xb5\x2f\xfd": "zstd", b"PK\3\4": "zip"}
 _MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 
-class _Source:
+class _SniffingStream:
     """A stream that remembers its first bytes. With `as_latin`, each byte becomes the character with its number."""
 
     def __init__(self, stream: BinaryIO, as_latin: bool) -> None:
@@ -27,9 +27,9 @@ class _Source:
         return data.decode("latin-1").encode() if data and self._as_latin else data
 
 
-def decoded_lines(stream: BinaryIO, encoding: str | None, notes: Notes) -> Iterator[str]:
+def decoded_lines(stream: BinaryIO, encoding: str | None, notes: InputWarnings) -> Iterator[str]:
     """Each line with its end. `encoding` must extend ASCII; None is Unicode. Raises `BadLine` and `OSError`."""
-    source = _Source(stream, encoding is not None)
+    source = _SniffingStream(stream, encoding is not None)
     lines = exact_lines(cast(BinaryIO, source), LINE_CHARACTERS)
     try:
         yield from lines if encoding is None else _recoded(lines, encoding, notes)
@@ -41,7 +41,7 @@ def decoded_lines(stream: BinaryIO, encoding: str | None, notes: Notes) -> Itera
         raise
 
 
-def _recoded(lines: Iterator[str], encoding: str, notes: Notes) -> Iterator[str]:
+def _recoded(lines: Iterator[str], encoding: str, notes: InputWarnings) -> Iterator[str]:
     for number, line in enumerate(lines, 1):
         data = line.encode("latin-1")
         try:

@@ -41,7 +41,7 @@ class Preview:
             for key, found in (await kv.get_many(keys[first : first + PREVIEW_KEYS])).items():
                 results[key] = int(isinstance(found, NoKey) or not keep_existing)
                 if not isinstance(found, Versioned):
-                    self._missing(key, found)
+                    self._record_missing_key(key, found)
                 elif keep_existing:
                     continue
                 elif found.value == rows[key][2]:
@@ -52,13 +52,13 @@ class Preview:
             changes = await call_each(same_value, lambda key: self._expiry_change(kv, key, rows[key][3]))
             for key, change in changes.items():
                 if isinstance(change, KvError):  # it may have expired just now
-                    self._missing(key, change)
+                    self._record_missing_key(key, change)
                 elif change:
                     self.other_expiry += 1
                     self.show_key(key, change)
         return results
 
-    def _missing(self, key: bytes, error: KvError) -> None:
+    def _record_missing_key(self, key: bytes, error: KvError) -> None:
         if not isinstance(error, NoKey):
             raise error
         self.created += 1

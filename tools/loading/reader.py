@@ -9,12 +9,12 @@ from typing import BinaryIO
 from shardkv.tools.common.json_rows import parse_row
 from shardkv.tools.loading.csv_rows import Columns, csv_rows
 from shardkv.tools.loading.decoding import decoded_lines
-from shardkv.tools.loading.rows import BLANK, InputRow, Notes, batches_of
+from shardkv.tools.loading.rows import BLANK, InputRow, InputWarnings, batches_of
 from shardkv.user_files import BadText
 
 
 def read_batches(
-    stream: BinaryIO, columns: Columns, notes: Notes, quoting: str | None = None, encoding: str | None = None
+    stream: BinaryIO, columns: Columns, notes: InputWarnings, quoting: str | None = None, encoding: str | None = None
 ) -> Iterator[list[InputRow]]:
     """`notes` is told what is dropped or ambiguous. Raises `BadText`, which names the line, and `OSError`."""
     lines = decoded_lines(stream, encoding, notes)
@@ -31,11 +31,11 @@ def read_batches(
     if sign == "{":
         yield from batches_of(_json_rows(lines, number))
     else:
-        lines = _checked_end(lines, number, not stream.seekable(), notes)
+        lines = _warn_if_truncated(lines, number, not stream.seekable(), notes)
         yield from batches_of(csv_rows(lines, number, columns, quoting, notes))
 
 
-def _checked_end(lines: Iterator[str], first: int, is_pipe: bool, notes: Notes) -> Iterator[str]:
+def _warn_if_truncated(lines: Iterator[str], first: int, is_pipe: bool, notes: InputWarnings) -> Iterator[str]:
     """A CSV row that is cut off still parses. That is no error, because some spreadsheets omit the last line break."""
     for number, line in enumerate(lines, first):
         if line[-1] in "\r\n":

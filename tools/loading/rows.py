@@ -18,7 +18,7 @@ BLANK = " \t\r\n\x1a\ufeff"
 """A line of only these is empty. Some Windows programs end a file with Ctrl-Z."""
 
 
-class Notes:
+class InputWarnings:
     """The warnings about one input. Each text is reported once, with its first line and a count."""
 
     def __init__(self) -> None:

@@ -48,7 +48,7 @@ from shardkv.tools.migration.old_settings import (
     peer_paths,
     peer_settings,
     read_old_manifest,
-    with_data,
+    with_groups_from_data,
 )
 
 KEPT = "before-upgrade"
@@ -63,22 +63,22 @@ def migrate(folder: Path, tell: Tell, *, accept_loss: bool = False) -> list[str]
     `SettingsError`, `StoreError` and `OSError`; the original is never lost."""
     folder = folder.resolve()
     with LocalCluster(folder).locked(), ExitStack() as stack:
-        _undo(folder)
-        if _is_decided(folder):
+        _roll_back(folder)
+        if _is_committed(folder):
             tell("finishing an upgrade that was interrupted")
         elif not needs_migration(folder):
             return [f"{folder}: its upgrade is finished"]
         else:
             _keep_stopped(stack, folder)
-            stack.callback(_undo, folder)
+            stack.callback(_roll_back, folder)
             _prepare(folder, tell, accept_loss)
             if (manifest := read_old_manifest(folder)) is not None:  # again, since reading may have taken hours
                 _refuse_listening(folder, manifest)
-            _decide(folder)
+            _commit(folder)
         return _put_in_place(folder)
 
 
-def _is_decided(folder: Path) -> bool:
+def _is_committed(folder: Path) -> bool:
     return (folder / WORK / "result").exists() and not (folder / WORK / "old").exists()
 
 
@@ -137,7 +137,7 @@ def _prepare(folder: Path, tell: Tell, accept_loss: bool) -> None:
                     f"acknowledged writes could be lost, so nothing was changed: {'; '.join(old.doubts)}. Put the "
                     f"directories into {folder}, or give --accept-loss to migrate what there is"
                 )
-            manifest = with_data(manifest, old)
+            manifest = with_groups_from_data(manifest, old)
             write_peers(new, manifest, old, tell)
         verify(new, manifest, old.totals, tell)
         lines = [f"{folder}: {old.totals.rows} keys and {len(old.history)} configurations are migrated and verified"]
@@ -187,7 +187,7 @@ def _next_steps(folder: Path, manifest: Manifest) -> Iterator[str]:
         yield "copy each peer's file to its machine. If the peers have data there, gather it here and upgrade again"
 
 
-def _decide(folder: Path) -> None:
+def _commit(folder: Path) -> None:
     """Take the old directories out of use, and copy the old files. Then make the one rename that decides."""
     work, old = folder / WORK, folder / WORK / "old"
     for path in (folder / MANIFEST_FILE, *peer_paths(folder, ".toml")):
@@ -195,7 +195,7 @@ def _decide(folder: Path) -> None:
             sync_file(Path(shutil.copy(path, old)))
     sync_directory(old)
     moved = [path for path in (*peer_paths(folder), folder / LOGS_FOLDER) if os.path.lexists(path)]
-    links = _keep_links(folder, moved)
+    links = _make_links_absolute(folder, moved)
     _move(moved, old)
     names = (KEPT if number == 1 else f"{KEPT}-{number}" for number in count(1))
     kept = next(folder / name for name in names if not os.path.lexists(folder / name))
@@ -206,7 +206,7 @@ def _decide(folder: Path) -> None:
     sync_directory(work)
 
 
-def _keep_links(folder: Path, moved: list[Path]) -> list[str]:
+def _make_links_absolute(folder: Path, moved: list[Path]) -> list[str]:
     """Make the links that lead out of `moved` absolute, so that they stay valid. Returns a line about each."""
     real = [path for path in moved if not path.is_symlink()]
     lines = []
@@ -223,10 +223,10 @@ def _keep_links(folder: Path, moved: list[Path]) -> list[str]:
     return lines
 
 
-def _undo(folder: Path) -> None:
+def _roll_back(folder: Path) -> None:
     """Go back from a migration that was not decided."""
     work, old = folder / WORK, folder / WORK / "old"
-    if not work.exists() or _is_decided(folder):
+    if not work.exists() or _is_committed(folder):
         return
     (work / "result").unlink(missing_ok=True)  # before WORK/old goes: a result alone means that it was decided
     sync_directory(work)

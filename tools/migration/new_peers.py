@@ -14,7 +14,7 @@ from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.service import create_controller
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
-from shardkv.machine.versioned import Contents, encode_row
+from shardkv.machine.versioned import ShardContents, encode_row
 from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import storage
@@ -54,7 +54,7 @@ class _NewPeer:
         )
         self._state = engine if self._kvsrv else storage.SlotEngine(engine, self._machine.tables, 0)
 
-    def serve(self, config: ShardConfig) -> None:
+    def create_owned_shards(self, config: ShardConfig) -> None:
         """Give it the shards that its group owns, empty."""
         with self._state.write() as txn:
             for shard in config.shards_of(self._settings.gid):
@@ -65,7 +65,7 @@ class _NewPeer:
         """Add rows, by shard. A shard's number of changes must reach its highest version, or a version would come twice."""
         with self._state.write() as txn:
             for shard, some in rows.items():
-                contents = Contents(shard, self._machine.record(txn, shard))
+                contents = ShardContents(shard, self._machine.record(txn, shard))
                 for key, payload in some:
                     contents.replace(txn, key, None, payload)
                     contents.changes = max(contents.changes, int.from_bytes(payload[:8]))
@@ -120,7 +120,7 @@ def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: Tell) -> N
         for peer in groups[0]:
             peer.add({0: _controller_rows(manifest, old.history)})
         for peer in (peer for gid in config.groups for peer in groups[gid]):
-            peer.serve(config)
+            peer.create_owned_shards(config)
         done, total, told = 0, old.totals.rows, time.monotonic()
         for batch in _batches(heapq.merge(*(copy.rows() for copy in old.copies))):
             parts: dict[int, dict[int, list[Row]]] = {}

@@ -44,7 +44,7 @@ class _OldLog:
     membership: Membership
     complete: bool
 
-    def follows(self, at: LogId) -> bool:
+    def has_position(self, at: LogId) -> bool:
         """Whether it has this position, and so all entries after it."""
         return at == self.base or any(one.id == at for one in storage.read_entries(self.txn, at.index, at.index))
 
@@ -136,7 +136,7 @@ def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGrou
     ways: list[tuple[LogId, _OldPeer, _OldLog | None]] = [(peer.applied, peer, None) for peer in states]
     # The nameless peer is the empty state: a log that was never compacted is enough by itself.
     for peer in (*states, _OldPeer("")):
-        ways += [(log.last, peer, log) for log in logs if log.follows(peer.applied)]
+        ways += [(log.last, peer, log) for log in logs if log.has_position(peer.applied)]
     # The way that reaches farthest comes first, and among those the one with the least to replay.
     for end, peer, log in sorted(ways, key=lambda way: (way[0], way[1].applied), reverse=True):
         # An earlier turn of this loop has found its state damaged.
@@ -151,11 +151,11 @@ def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGrou
             for op in decode_operations(entry.data) if entry.kind is EntryKind.COMMAND else ():
                 machine.apply(op)
         voters = (peer.membership if log is None else log.membership).voters
-        return _OldGroup(machine.shards, len(voters), _doubt(gid, peers, voters, end))
-    return _OldGroup({}, 0, _doubt(gid, peers, (), ZERO))
+        return _OldGroup(machine.shards, len(voters), _why_writes_may_be_lost(gid, peers, voters, end))
+    return _OldGroup({}, 0, _why_writes_may_be_lost(gid, peers, (), ZERO))
 
 
-def _doubt(gid: int, peers: list[_OldPeer], voters: tuple[Member, ...], end: LogId) -> str:
+def _why_writes_may_be_lost(gid: int, peers: list[_OldPeer], voters: tuple[Member, ...], end: LogId) -> str:
     """Each acknowledged write is in the logs of a majority. So the logs of half the voters are enough."""
     troubles = {peer_name(gid, member.id): "it is missing" for member in voters}
     sound = 0
@@ -284,7 +284,7 @@ def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig
     return manifest.shards
 
 
-def _configuration(text: str | bytes) -> ShardConfig:
+def _parse_configuration(text: str | bytes) -> ShardConfig:
     checked_shards(len(json.loads(text)["Shards"]))
     return ShardConfig.from_json(text)
 
@@ -292,16 +292,16 @@ def _configuration(text: str | bytes) -> ShardConfig:
 def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastConfig]]:
     """Those that have been in force, and the one that a running change leads to, if there is one."""
     records = {key.decode(): array(loads_stored(row[8:]))[1:] for key, row in store.rows()}
-    current = _configuration(records["current"][0]).num if "current" in records else 0
+    current = _parse_configuration(records["current"][0]).num if "current" in records else 0
     pasts = [
-        PastConfig(_configuration(record[0]), *record[1:])
+        PastConfig(_parse_configuration(record[0]), *record[1:])
         for key, record in records.items()
         if key.startswith("config/")
     ]
     if "next" in records:
         text, request, _, begun_ms = records["next"]
         # Configurations count from 1, so a lower number is in `pasts` already.
-        if (config := _configuration(text)).num > len(pasts):
+        if (config := _parse_configuration(text)).num > len(pasts):
             pasts.append(PastConfig(config, request, begun_ms, time.time_ns() // 1_000_000))
     return pasts[:current], pasts[current:]
 

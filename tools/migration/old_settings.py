@@ -47,13 +47,13 @@ def read_old_manifest(folder: Path) -> Manifest | None:
     found = TomlTable.read(folder / MANIFEST_FILE)
     found.integer("format", FORMAT, FORMAT)
     local, groups = found.boolean("local", True), {}
-    for gid, table in found.numbered("groups", 1 << 16).items():
+    for gid, table in found.numbered_tables("groups", 1 << 16).items():
         fresh = GroupSpec.fresh(table.addresses("addresses"))
         groups[gid] = replace(fresh, created=table.boolean("created", False), active=table.boolean("active", True))
     if 0 not in groups:
-        raise found.wrong("groups", "group 0, the controllers, is missing")
+        raise found.key_error("groups", "group 0, the controllers, is missing")
     for table in map(TomlTable.read, files):  # a group may have been added by hand
-        addresses = tuple(peer.text("address") for peer in table.numbered("peers", MAX_GROUP_PEERS).values())
+        addresses = tuple(peer.text("address") for peer in table.numbered_tables("peers", MAX_GROUP_PEERS).values())
         gid, peer = table.integer("gid", 0, (1 << 31) - 1), table.integer("peer", 0, (1 << 31) - 1)
         group = groups.setdefault(gid, GroupSpec.fresh(addresses))
         if not local and (own := _addresses_in(table).get(peer)):  # a peer has gone by its own file
@@ -70,14 +70,16 @@ def read_old_manifest(folder: Path) -> Manifest | None:
         published=found.boolean("published", False),
         join=found.boolean("join", True),
         lease_reads=found.boolean("lease_reads", False),
-        keep_exports=_keep_exports(found, 0),
+        keep_exports=_read_keep_exports(found, 0),
         secret=read_token(folder / SECRET_FILE) or new_token(encrypt),
         token=read_token(folder / TOKEN_FILE) or replace(operators_token(), encrypt=encrypt),
     )
 
 
 def _addresses_in(file: TomlTable) -> dict[int, Address]:
-    return {number: table.address("address") for number, table in file.numbered("peers", MAX_GROUP_PEERS).items()}
+    return {
+        number: table.address("address") for number, table in file.numbered_tables("peers", MAX_GROUP_PEERS).items()
+    }
 
 
 def known_addresses(folder: Path, manifest: Manifest) -> dict[Address, str]:
@@ -90,7 +92,7 @@ def known_addresses(folder: Path, manifest: Manifest) -> dict[Address, str]:
         if "listen" in file:
             host, port = file.address("listen")
             found[{"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port] = path.stem
-    for gid, table in TomlTable.read(folder / MANIFEST_FILE).numbered("groups", 1 << 16).items():
+    for gid, table in TomlTable.read(folder / MANIFEST_FILE).numbered_tables("groups", 1 << 16).items():
         for peer, text in enumerate(table.addresses("addresses")):
             found.setdefault(parse_address(text), peer_name(gid, peer))
     return found
@@ -101,11 +103,11 @@ def data_directories(folder: Path) -> dict[str, Path]:
     return {path.stem: folder / TomlTable.read(path).text("data") for path in peer_paths(folder, ".toml")}
 
 
-def _keep_exports(found: TomlTable, default: int) -> int:
+def _read_keep_exports(found: TomlTable, default: int) -> int:
     return found.integer("retain_bases" if "retain_bases" in found else "keep_exports", 0, MAX_EXPORTS, default)
 
 
-def with_data(manifest: Manifest | None, old: OldCluster) -> Manifest:
+def with_groups_from_data(manifest: Manifest | None, old: OldCluster) -> Manifest:
     """The manifest with all groups of the data. Imported peers without settings become a new cluster on this machine."""
     manifest = manifest or Manifest(new_cluster_id(), store=old.store)
     used = {parse_address(at)[1] for group in manifest.groups.values() for at in group.addresses}
@@ -132,7 +134,7 @@ def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> Peer
     old = TomlTable.read(path)
     peers = _addresses_in(old)
     if peers.keys() != settings.peers.keys():
-        raise old.wrong("peers", f"group {gid} has other peers in {MANIFEST_FILE}")
+        raise old.key_error("peers", f"group {gid} has other peers in {MANIFEST_FILE}")
     settings = replace(
         settings,
         directory=folder / old.text("data"),
@@ -141,7 +143,7 @@ def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> Peer
         controllers=old.addresses("controllers"),
         routes=old.routes("routes"),
         lease_reads=old.boolean("lease_reads", False),
-        keep_exports=_keep_exports(old, 0),
+        keep_exports=_read_keep_exports(old, 0),
     )
     if settings.cert is None and settings.secret is not None and not is_loopback(settings.listen[0]):
         return replace(settings, secret=replace(settings.secret, encrypt=False))

@@ -10,7 +10,7 @@ pytest loads this package in every environment in which shardkv is installed. **
 
 * It imports only pytest and the standard library. The fixtures import the rest when a test uses them.
 * It uses only what pytest 6.2 with pluggy 0.13 has: no stash, and `hookwrapper` instead of `wrapper`.
-* A name does not show that a fixture or an option is ours. Ask `items.uses` and `options.given`.
+* A name does not show that a fixture or an option is ours. Ask `items.uses_fixture` and `options.option_value`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from shardkv.tools.pytest_plugin.fixtures import shardkv_cluster as shardkv_clus
 from shardkv.tools.pytest_plugin.fixtures import shardkv_seed as shardkv_seed
 from shardkv.tools.pytest_plugin.fixtures import shardkv_sim as shardkv_sim
 from shardkv.tools.pytest_plugin.fixtures import world as world
-from shardkv.tools.pytest_plugin.items import is_simulated, seed_id, state_if_any, uses
+from shardkv.tools.pytest_plugin.items import is_simulated, seed_id, state_if_any, uses_fixture
 from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_of, seeds_to_run
 
 pytest_plugins = (
@@ -61,7 +61,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
     """Add the options when the project has added its own."""
     use_installed_bytecode(early_config)  # before a conftest.py imports shardkv
     if (options := options_of(early_config)) is not None:
-        options.hide_values(args)
+        options.hide_values_from_pytest(args)
     yield
     if options is not None:
         options.start()
@@ -99,7 +99,7 @@ def pytest_report_collectionfinish(config: pytest.Config, items: list[pytest.Ite
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Make one test per seed of each simulated test, if there are several seeds."""
     test = metafunc.definition
-    if is_simulated(test) and not uses(test, "shardkv_both") and (seeds := seeds_to_run(metafunc)):
+    if is_simulated(test) and not uses_fixture(test, "shardkv_both") and (seeds := seeds_to_run(metafunc)):
         metafunc.parametrize("shardkv_seed", seeds, ids=[seed_id(seed) for seed in seeds], indirect=True)
 
 

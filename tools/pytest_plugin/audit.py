@@ -11,13 +11,13 @@ import pytest
 from shardkv.tools.pytest_plugin.items import state_if_any, state_of
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.audit.results import Results
+    from shardkv.tools.testkit.audit.results import AuditResults
 
 RESTARTS = "shardkv_restarts"
 """The attribute of a test's last report with its counts. Unlike the test's state, a report comes back from xdist."""
 
 
-def _results(item: pytest.Item) -> list[Results]:
+def _audit_results(item: pytest.Item) -> list[AuditResults]:
     """Return the results of each cluster that the test has started."""
     state = state_if_any(item)
     return [] if state is None else [found for find in state.audits if (found := find()) is not None]
@@ -27,7 +27,7 @@ def _results(item: pytest.Item) -> list[Results]:
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Check the restarts. pytest gets here only if the test itself has passed."""
     __tracebackhide__ = True
-    for results in _results(item):
+    for results in _audit_results(item):
         results.check()
 
 
@@ -38,12 +38,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     if outcome.excinfo is not None or state_if_any(item) is None:
         return
     report, state = outcome.get_result(), state_of(item)
-    if report.failed and (lines := [line for results in _results(item) for line in results.take_failure()]):
+    if report.failed and (lines := [line for results in _audit_results(item) for line in results.take_failure()]):
         report.sections.append(("shardkv restarts", "\n".join(lines)))
     if report.when != "teardown":
         return
-    state.restarts.update((one.extent, one.gap) for results in _results(item) for one in results.restarts)
-    for results in _results(item):
+    state.restarts.update((one.extent, one.gap) for results in _audit_results(item) for one in results.restarts)
+    for results in _audit_results(item):
         state.restarts.update(results.checks)
     state.audits.clear()  # they keep whole worlds in memory
     if state.reported and state.restarts:  # the runs of a sweep add up until its last one

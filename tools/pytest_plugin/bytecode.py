@@ -23,7 +23,7 @@ class _SkipRewriting:
         if not name.startswith("shardkv.") or name.startswith(f"{__package__}.") or self not in sys.meta_path:
             return None
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            if _rewrites(finder) or not hasattr(finder, "find_spec"):
+            if _is_assertion_rewriter(finder) or not hasattr(finder, "find_spec"):
                 continue
             if (spec := finder.find_spec(name, path, target)) is not None:
                 return spec
@@ -35,13 +35,13 @@ class _SkipRewriting:
             sys.meta_path.remove(self)
 
 
-def _rewrites(finder: object) -> bool:
+def _is_assertion_rewriter(finder: object) -> bool:
     return type(finder).__name__ == "AssertionRewritingHook"
 
 
 def use_installed_bytecode(config: pytest.Config) -> None:
     """Keep pytest from rewriting shardkv's modules until this run ends."""
-    places = [place for place, finder in enumerate(sys.meta_path) if _rewrites(finder)]
+    places = [place for place, finder in enumerate(sys.meta_path) if _is_assertion_rewriter(finder)]
     if places:  # there is none with --assert=plain
         ours = _SkipRewriting()
         sys.meta_path.insert(places[0], ours)

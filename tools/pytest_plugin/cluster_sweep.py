@@ -12,13 +12,20 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import Verdict, command, half_of, state_if_any, state_of, uses
-from shardkv.tools.pytest_plugin.options import given, spelled
+from shardkv.tools.pytest_plugin.items import (
+    SweepVerdict,
+    real_or_sim_case,
+    repro_command,
+    state_if_any,
+    state_of,
+    uses_fixture,
+)
+from shardkv.tools.pytest_plugin.options import option_name, option_value
 from shardkv.tools.pytest_plugin.replay import replay
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, Run
-    from shardkv.tools.testkit.world.sweeps.sweep import Ending
+    from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
+    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 NOT_TRIED = "no crash was tried"
 USAGE = (
@@ -34,38 +41,38 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
     marker = item.get_closest_marker("sim_cluster_sweep")
     if marker is None or item.config.getoption("setuponly", False):
         return
-    from shardkv.tools.testkit.sim_cluster.point_sweep import Crash, Run
+    from shardkv.tools.testkit.sim_cluster.point_sweep import PlannedCrash, PointSweepRun
 
     state = state_of(item)
-    if half_of(item).kind == "real":
-        state.verdict = Verdict(f"{NOT_TRIED}: only the simulated half is swept")
-    elif not (uses(item, "world") or uses(item, "shardkv_sim")):
+    if real_or_sim_case(item).kind == "real":
+        state.verdict = SweepVerdict(f"{NOT_TRIED}: only the simulated half is swept")
+    elif not (uses_fixture(item, "world") or uses_fixture(item, "shardkv_sim")):
         problem = "sim_cluster_sweep needs the fixture `world` or `shardkv_sim`. For real processes, use `crash_at`."
-        state.verdict = Verdict(NOT_TRIED, problem)
+        state.verdict = SweepVerdict(NOT_TRIED, problem)
     elif item.get_closest_marker("sim_sweep") is not None:
-        state.verdict = Verdict(NOT_TRIED, "sim_sweep and sim_cluster_sweep cannot be combined: write two tests.")
-    elif _is_stacked(item):
+        state.verdict = SweepVerdict(NOT_TRIED, "sim_sweep and sim_cluster_sweep cannot be combined: write two tests.")
+    elif _has_duplicate_markers(item):
         problem = "A test takes one sim_cluster_sweep. Give it several peers, groups and points, or write two tests."
-        state.verdict = Verdict(NOT_TRIED, problem)
-    elif (sweep := _sweep_of(marker)) is None:
-        state.verdict = Verdict(NOT_TRIED, USAGE)
-    elif (crash := given(item.config, "--sim-crash")) is not None:
-        state.cluster_run = Run(Crash.parse(crash), down_s=sweep.down_s)
-        state.verdict = Verdict(f"only {crash} was tried, as asked for")
-    elif given(item.config, "--sim-points") not in (None, "all"):
-        state.cluster_run, state.verdict = Run(), Verdict(f"{NOT_TRIED}, as asked for")
+        state.verdict = SweepVerdict(NOT_TRIED, problem)
+    elif (sweep := _parse_marker(marker)) is None:
+        state.verdict = SweepVerdict(NOT_TRIED, USAGE)
+    elif (crash := option_value(item.config, "--sim-crash")) is not None:
+        state.cluster_run = PointSweepRun(PlannedCrash.parse(crash), down_s=sweep.down_s)
+        state.verdict = SweepVerdict(f"only {crash} was tried, as asked for")
+    elif option_value(item.config, "--sim-points") not in (None, "all"):
+        state.cluster_run, state.verdict = PointSweepRun(), SweepVerdict(f"{NOT_TRIED}, as asked for")
     else:
         state.verdict = None  # of an earlier run of this item
-        state.verdict = _swept(item, sweep)
+        state.verdict = _run_sweep(item, sweep)
 
 
-def _is_stacked(item: pytest.Item) -> bool:
+def _has_duplicate_markers(item: pytest.Item) -> bool:
     """Whether two markers stand in one place. A test's own marker overrides that of its class or module, as usual."""
     closest, *others = (node for node, _ in item.iter_markers_with_node("sim_cluster_sweep"))
     return closest in others
 
 
-def _sweep_of(marker: Any) -> PointSweep | None:
+def _parse_marker(marker: Any) -> PointSweep | None:
     """None if the marker has wrong arguments."""
     from shardkv.tools.testkit.sim_cluster.point_sweep import MOST_CRASHES, PointSweep
 
@@ -83,45 +90,45 @@ def _sweep_of(marker: Any) -> PointSweep | None:
     return PointSweep(marker.args or ["server-*"], points, most, down_s) if is_right else None
 
 
-def _swept(item: pytest.Item, sweep: PointSweep) -> Verdict:
-    from shardkv.tools.testkit.sim_cluster.point_sweep import Run
+def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
+    from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweepRun
 
     state = state_of(item)
-    reports: dict[Run, pytest.TestReport] = {}
+    reports: dict[PointSweepRun, pytest.TestReport] = {}
 
-    def test(run: Run) -> Ending:
+    def test(run: PointSweepRun) -> RunOutcome:
         state.cluster_run = run
         ending, report = replay(item)
         if report is not None:
             reports[run] = report
         return ending
 
-    if given(item.config, "--sim-points") == "all":
+    if option_value(item.config, "--sim-points") == "all":
         sweep.most = sweep.most_failures = None
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
     sweep.run(test)
-    verdict = Verdict(sweep.summary(), sweep.problem, _failure_lines(item, sweep))
-    state.cluster_run = Run()
+    verdict = SweepVerdict(sweep.summary(), sweep.problem, _failure_lines(item, sweep))
+    state.cluster_run = PointSweepRun()
     if sweep.failures and not sweep.problem:  # an expected failure must not hide an unexpected one
         state.cluster_run = min((run for run, _ in sweep.failures), key=lambda run: not reports[run].failed)
         verdict.fails_in = str(reports[state.cluster_run].when)
     elif sweep.first.error or sweep.first.skipped:
         verdict.fails_in = str(next(iter(reports.values())).when)
     if sweep.is_sample:
-        verdict.summary += f"; for all: {spelled(item.config, '--sim-points')} all"
+        verdict.summary += f"; for all: {option_name(item.config, '--sim-points')} all"
     return verdict
 
 
 def _failure_lines(item: pytest.Item, sweep: PointSweep) -> list[str]:
     """Each error once, with its first crash."""
-    by_error: dict[str, list[Run]] = {}
+    by_error: dict[str, list[PointSweepRun]] = {}
     for run, ending in sweep.failures:
         by_error.setdefault(ending.error, []).append(run)
     lines = []
     for error, (run, *others) in by_error.items():
         assert run.crash is not None and run.seed is not None
-        state_of(item).cluster_run = run  # which `command` names
-        lines += [run.crash.in_words(), f"    {error}", f"    {command(item, run.seed)}"]
+        state_of(item).cluster_run = run  # which `repro_command` names
+        lines += [run.crash.describe(), f"    {error}", f"    {repro_command(item, run.seed)}"]
         if others:
             lines.append(f"    the same error after: {' '.join(str(other.crash) for other in others)}")
     return lines

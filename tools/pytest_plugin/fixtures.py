@@ -13,12 +13,18 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import half_of, limit_of, reproduce, state_of, why_not_both
-from shardkv.tools.pytest_plugin.options import given, seeds_of
+from shardkv.tools.pytest_plugin.items import (
+    both_fixture_error,
+    format_repro_hint,
+    real_or_sim_case,
+    state_of,
+    time_limit_of,
+)
+from shardkv.tools.pytest_plugin.options import option_value, seeds_of
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
-    from shardkv.tools.testkit.audit.results import Results
+    from shardkv.tools.testkit.audit.results import AuditResults
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
     from shardkv.tools.testkit.sim_cluster.world import Simulation
@@ -33,7 +39,7 @@ def shardkv_seed(request: pytest.FixtureRequest) -> int:
     """The seed of this test's simulations."""
     if (marker := request.node.get_closest_marker("sim_world")) is not None:
         return int(marker.args[0])
-    if (seed := half_of(request.node).seed) is not None:
+    if (seed := real_or_sim_case(request.node).seed) is not None:
         return seed
     return int(getattr(request, "param", seeds_of(request.config)[0]))
 
@@ -48,10 +54,10 @@ def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[S
         text = "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
         pytest.fail(text, False)
     item = request.node
-    simulation = Simulation(shardkv_seed, limit_of(item))
-    state_of(item).notes.append(lambda: [*simulation._story(), reproduce(item, shardkv_seed)])
+    simulation = Simulation(shardkv_seed, time_limit_of(item))
+    state_of(item).notes.append(lambda: [*simulation._story(), format_repro_hint(item, shardkv_seed)])
     state_of(item).audits.append(lambda: simulation._audit)
-    state_of(item).remarks.append(lambda: _remarks_in(simulation._world))
+    state_of(item).remarks.append(lambda: _cluster_remarks(simulation._world))
     yield simulation
 
 
@@ -92,18 +98,19 @@ def shardkv_both(
 ) -> Iterator[ClusterFactory]:
     """Runs an `async def` test on real processes and in a simulation: `async with shardkv_both(groups=1) as cluster`."""
     item, state = request.node, state_of(request.node)
-    if why := why_not_both(item):
+    if why := both_fixture_error(item):
         pytest.fail(why, False)
     _check_trio()
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
 
     factory = state.factory = ClusterFactory()
     factory._seed = shardkv_seed
-    factory._folder = tmp_path_factory.mktemp(f"{half_of(item).kind}-cluster-")  # `tmp_path` may go with its test
+    # `tmp_path` may go with its test.
+    factory._folder = tmp_path_factory.mktemp(f"{real_or_sim_case(item).kind}-cluster-")
     state.notes.append(factory._report)
     state.remarks.append(factory._faults.remarks.copy)
-    if half_of(item).kind == "real":
-        state.audits.append(lambda: _real_restarts(factory))
+    if real_or_sim_case(item).kind == "real":
+        state.audits.append(lambda: _real_cluster_audit(factory))
         yield factory
     else:
         import shardkv.tools.testkit.sim_cluster.fixture_cluster  # noqa: F401  # inside the world it would see stand-ins
@@ -113,7 +120,7 @@ def shardkv_both(
         with closing(_new_world(item, shardkv_seed)) as made, pytest.MonkeyPatch.context() as patch:
             patch.setenv("SHARDKV_TOKEN", TOKENS[Role.ADMIN].text)  # where clients of a real cluster find theirs
             factory._world = made
-            state.notes.append(lambda: [made.report()[0], reproduce(item, shardkv_seed)])
+            state.notes.append(lambda: [made.report()[0], format_repro_hint(item, shardkv_seed)])
             yield factory
     state.factory = None
     if failed := factory._close():
@@ -126,8 +133,8 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     _check_trio()
     item = request.node
     with closing(_new_world(item, shardkv_seed)) as made:
-        state_of(item).notes.append(lambda: [*_peers_down(made), *made.report(), reproduce(item, shardkv_seed)])
-        state_of(item).remarks.append(lambda: _remarks_in(made._guest))
+        state_of(item).notes.append(lambda: [*_peers_down(made), *made.report(), format_repro_hint(item, shardkv_seed)])
+        state_of(item).remarks.append(lambda: _cluster_remarks(made._guest))
         yield made
         for text in made.net._blocked.leaks.values():
             warnings.warn(text, stacklevel=1)
@@ -136,7 +143,7 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
             cluster_world._check_faults()
 
 
-def _real_restarts(factory: ClusterFactory) -> Results | None:
+def _real_cluster_audit(factory: ClusterFactory) -> AuditResults | None:
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
     return factory._cluster._audit.results() if isinstance(factory._cluster, ProcessCluster) else None
@@ -146,15 +153,15 @@ def _new_world(item: pytest.Item, seed: int) -> World:
     from shardkv.tools.testkit.world import World
 
     state = state_of(item)
-    plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
-    made = state.world = World(seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
+    plan, limit_s = state.plan or (_plan_from_marker(item), time_limit_of(item))
+    made = state.world = World(seed, limit_s=limit_s, plan=plan, strict=option_value(item.config, "--sim-strict"))
     state.audits.append(lambda: getattr(made._guest, "_audit", None))
     if state.play is not None:
         made._attach(state.play)
     return made
 
 
-def _remarks_in(cluster_world: Any) -> list[str]:
+def _cluster_remarks(cluster_world: Any) -> list[str]:
     """Return the remarks about a simulated cluster, if the test has started one."""
     return [] if cluster_world is None else list(cluster_world._faults.remarks)
 
@@ -162,10 +169,10 @@ def _remarks_in(cluster_world: Any) -> list[str]:
 def _peers_down(world: World) -> list[str]:
     """Of a simulated cluster in the world, if it has one."""
     cluster_world: Any = world._guest
-    return [] if cluster_world is None else cluster_world._down_lines(world.limit_s)
+    return [] if cluster_world is None else cluster_world._format_down_peers(world.limit_s)
 
 
-def _marked_plan(item: pytest.Item) -> Plan | None:
+def _plan_from_marker(item: pytest.Item) -> Plan | None:
     from shardkv.tools.testkit.world.faults import Fault, Plan
 
     marker = item.get_closest_marker("sim_world")

@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardkv import shell
 from shardkv.tools.legacy.names import legacy_options
-from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
+from shardkv.tools.pytest_plugin.options import LIMIT_S, option_name, option_value
 
 if TYPE_CHECKING:
     import pytest
 
-    from shardkv.tools.testkit.audit.results import Results
+    from shardkv.tools.testkit.audit.results import AuditResults
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
-    from shardkv.tools.testkit.sim_cluster.point_sweep import Run
+    from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweepRun
     from shardkv.tools.testkit.world import World
     from shardkv.tools.testkit.world.faults import Plan
-    from shardkv.tools.testkit.world.sweeps.sweep import Cause
-    from shardkv.tools.testkit.world.sweeps.sweep_run import Play
+    from shardkv.tools.testkit.world.sweeps.sweep import FailureCause
+    from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
 HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")
@@ -31,28 +31,28 @@ HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")
 
 
 @dataclass
-class Verdict:
-    """What the report of the last play of a sweep has to say."""
+class SweepVerdict:
+    """What the report of the last run of a sweep has to say."""
 
     summary: str = "no point was tried"
     problem: str = ""
     """It makes the test fail, also one that is expected to."""
     failures: Sequence[str] = ()
     fails_in: str = ""
-    """The phase in which the last play has failed before."""
-    causes: Sequence[Cause] = ()
+    """The phase in which the last run has failed before."""
+    causes: Sequence[FailureCause] = ()
 
 
 @dataclass
-class State:
+class ItemState:
     """It is an attribute of the test, because pytest 6 has no stash."""
 
     notes: list[Callable[[], list[str]]] = field(default_factory=list)
     """Functions that give further lines for the report of the test. They are called only if it fails."""
-    audits: list[Callable[[], Results | None]] = field(default_factory=list)
+    audits: list[Callable[[], AuditResults | None]] = field(default_factory=list)
     """Functions that give the audited restarts of each of its clusters, or None if that was not started."""
     restarts: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The restarts of all its plays, counted by how far they were audited, and why not further; also `Results.checks`."""
+    """The restarts of all its runs, counted by how far they were audited, and why not further; also `AuditResults.checks`."""
     remarks: list[Callable[[], list[str]]] = field(default_factory=list)
     """Functions that give the remarks about each of its clusters, for pytest's summary."""
     world: World | None = None
@@ -60,69 +60,69 @@ class State:
     factory: ClusterFactory | None = None
     """Its fixture `shardkv_both`."""
     plan: tuple[Plan, float] | None = None
-    """The faults and the limit with which it is to be played, instead of its own."""
-    play: Play | None = None
+    """The faults and the limit with which it is to be run, instead of its own."""
+    play: SweepRun | None = None
     """Where it is to crash, if it has the marker `sim_sweep`."""
-    cluster_run: Run | None = None
+    cluster_run: PointSweepRun | None = None
     """Where its cluster is to crash, if it has the marker `sim_cluster_sweep`."""
-    verdict: Verdict | None = None
+    verdict: SweepVerdict | None = None
     swept_faults: list[str] = field(default_factory=list)
-    """The first faults on disks that an unreported play of its sweep has left."""
+    """The first faults on disks that an unreported run of its sweep has left."""
     reported: bool = True
-    """False in the plays of a sweep but the last."""
+    """False in the runs of a sweep but the last."""
 
 
-def state_of(item: pytest.Item) -> State:
+def state_of(item: pytest.Item) -> ItemState:
     """The state of a test that uses the plugin. The first call makes it."""
-    found: State = vars(item).setdefault("_shardkv_state", State())
+    found: ItemState = vars(item).setdefault("_shardkv_state", ItemState())
     return found
 
 
-def state_if_any(item: pytest.Item) -> State | None:
+def state_if_any(item: pytest.Item) -> ItemState | None:
     """None for a test that has not used the plugin."""
     return vars(item).get("_shardkv_state")
 
 
-def is_ours(fixturedef: Any) -> bool:
+def is_plugin_fixture(fixturedef: Any) -> bool:
     """Whether a fixture is the plugin's, and not another one of the same name."""
     return getattr(fixturedef.func, "__module__", None) == FIXTURES_MODULE
 
 
-class Half(NamedTuple):
+class RealOrSimCase(NamedTuple):
     """One case of a test with `shardkv_both`: "real" or "sim", with its seed if there are several."""
 
     kind: str
     seed: int | None = None
 
 
-def half_of(item: object) -> Half:
+def real_or_sim_case(item: object) -> RealOrSimCase:
     """Its `kind` is empty for a test without `shardkv_both`."""
     found = getattr(getattr(item, "callspec", None), "params", {}).get("shardkv_both")
-    return found if isinstance(found, Half) else Half("")
+    return found if isinstance(found, RealOrSimCase) else RealOrSimCase("")
 
 
-def uses(item: object, name: str, *, by_name: bool = False) -> bool:
+def uses_fixture(item: object, name: str, *, by_name: bool = False) -> bool:
     """Whether a test gets our fixture of this name, also through one that overrides it and asks for it. The simulated half
     of `shardkv_both` has a `world`, although not `by_name`."""
-    if name == "world" and not by_name and half_of(item).kind == "sim":
+    if name == "world" and not by_name and real_or_sim_case(item).kind == "sim":
         return True
     if name not in getattr(item, "fixturenames", ()):
         return False
     for fixturedef in reversed(getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {}).get(name, ())):
-        if is_ours(fixturedef):
+        if is_plugin_fixture(fixturedef):
             return True
         if name not in fixturedef.argnames:
             break
     return False
 
 
-def why_not_both(item: Any) -> str:
+def both_fixture_error(item: Any) -> str:
     """Why this test cannot have the fixture. Empty if it can."""
-    if not half_of(item).kind:
+    if not real_or_sim_case(item).kind:
         return "shardkv_both must be an argument of the test or of a fixture: `getfixturevalue` comes too late"
     if not any(map(item.config.pluginmanager.hasplugin, ("trio", "pytest_trio.plugin"))):
         return "shardkv_both needs the plugin pytest-trio"
-    others = [name for name in ("world", "shardkv_sim", "shardkv_cluster") if uses(item, name, by_name=True)]
+    others = [name for name in ("world", "shardkv_sim", "shardkv_cluster") if uses_fixture(item, name, by_name=True)]
     others += [name for name in ("mock_clock", "autojump_clock") if name in item.fixturenames]
     others += [name for name in ("sim_sweep", "anyio", "asyncio") if item.get_closest_marker(name)]
     if others:
@@ -136,10 +136,10 @@ def why_not_both(item: Any) -> str:
 
 def is_simulated(item: object) -> bool:
     """Whether a test has a seed of ours."""
-    if kind := half_of(item).kind:
+    if kind := real_or_sim_case(item).kind:
         return kind == "sim"
     names = ("shardkv_seed", "shardkv_sim", "world")
-    return "shardkv_seed" in getattr(item, "fixturenames", ()) and any(uses(item, name) for name in names)
+    return "shardkv_seed" in getattr(item, "fixturenames", ()) and any(uses_fixture(item, name) for name in names)
 
 
 def file_of(item: Any) -> Path:
@@ -147,42 +147,44 @@ def file_of(item: Any) -> Path:
     return Path(item.path if hasattr(item, "path") else item.fspath)
 
 
-def limit_of(item: pytest.Item) -> float:
+def time_limit_of(item: pytest.Item) -> float:
     """How much virtual time a test may take, in seconds."""
-    if (limit := given(item.config, "--sim-limit")) is not None:
+    if (limit := option_value(item.config, "--sim-limit")) is not None:
         return float(limit)
     marker = item.get_closest_marker("sim_limit")
     return LIMIT_S if marker is None else float(marker.args[0])
 
 
-def reproduce(item: pytest.Item, seed: int) -> str:
+def format_repro_hint(item: pytest.Item, seed: int) -> str:
     """The end of a report: the command that repeats the test, and what else that may take."""
     advice = "If it does not repeat, set PYTHONHASHSEED, for example to 0, and try the seeds again: it orders sets."
-    return command(item, seed) + ("" if HASH_SEED else f"\n{advice}")
+    return repro_command(item, seed) + ("" if HASH_SEED else f"\n{advice}")
 
 
-def command(item: pytest.Item, seed: int, points: str = "") -> str:
+def repro_command(item: pytest.Item, seed: int, points: str = "") -> str:
     """The same command for a shell, perhaps with other crash points."""
-    return (f"PYTHONHASHSEED={HASH_SEED} " if HASH_SEED else "") + shell.command(command_words(item, seed, points))
+    return (f"PYTHONHASHSEED={HASH_SEED} " if HASH_SEED else "") + shell.command(repro_argv(item, seed, points))
 
 
-def command_words(item: pytest.Item, seed: int, points: str = "") -> list[str]:
+def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
     """What repeats a test with its seed, from the directory in which pytest was started."""
     config = item.config
     path = os.path.relpath(file_of(item), config.invocation_params.dir)
     path = f"./{path}" if path.startswith(("-", "@")) else path  # or pytest reads it as an option, or a file of options
     name = str(item.nodeid).partition("::")[2]
-    words = ["pytest", f"{path}::{without_seed(name, seed)}", spelled(config, "--sim-seed"), str(seed)]
-    if (limit := given(config, "--sim-limit")) is not None:
-        words += [spelled(config, "--sim-limit"), f"{limit:g}"]
-    if given(config, "--sim-strict"):
-        words.append(spelled(config, "--sim-strict"))
-    if (play := state_of(item).play) is not None and (points := points or str(play) or given(config, "--sim-points")):
-        words += [spelled(config, "--sim-points"), points]
+    words = ["pytest", f"{path}::{without_seed(name, seed)}", option_name(config, "--sim-seed"), str(seed)]
+    if (limit := option_value(config, "--sim-limit")) is not None:
+        words += [option_name(config, "--sim-limit"), f"{limit:g}"]
+    if option_value(config, "--sim-strict"):
+        words.append(option_name(config, "--sim-strict"))
+    if (play := state_of(item).play) is not None and (
+        points := points or str(play) or option_value(config, "--sim-points")
+    ):
+        words += [option_name(config, "--sim-points"), points]
     elif (run := state_of(item).cluster_run) is not None and run.crash is not None:
-        words += [spelled(config, "--sim-crash"), str(run.crash)]
+        words += [option_name(config, "--sim-crash"), str(run.crash)]
     elif run is not None and points:
-        words += [spelled(config, "--sim-points"), points]
+        words += [option_name(config, "--sim-points"), points]
     return [*words, *legacy_options("-p")]
 
 

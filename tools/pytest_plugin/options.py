@@ -25,7 +25,7 @@ LIMIT_S = 3600.0
 GROUP = ("shardkv", "simulated tests (shardkv)")
 
 
-def seed_range(text: str) -> range:
+def parse_seed_range(text: str) -> range:
     """Read a range of seeds: `5` means 1 to 5, `10-12` means 10 to 12."""
     first, dash, last = text.partition("-")
     try:
@@ -39,7 +39,7 @@ def seed_range(text: str) -> range:
     return found
 
 
-def crash_points(text: str) -> str:
+def parse_crash_points(text: str) -> str:
     """Check a choice of crash points. The losses and faults are those of `testkit.world`, which must not be imported yet."""
     cut = "[1-9][0-9]*:(lost|kept|torn[123]|state[1-9][0-9]*)"
     fault = "f?[1-9][0-9]*:(reset|silent-links|clogged-links|unreachable|dns-error|cancel)"
@@ -52,8 +52,8 @@ def crash_points(text: str) -> str:
     return text
 
 
-def cluster_crash(text: str) -> str:
-    """Check the text of a `shardkv.tools.testkit.sim_cluster.point_sweep.Crash`."""
+def parse_cluster_crash(text: str) -> str:
+    """Check the text of a `shardkv.tools.testkit.sim_cluster.point_sweep.PlannedCrash`."""
     if not re.fullmatch("server-[0-9]+-[0-9]+:[a-z.]+:[1-9][0-9]{0,8}(:group)?", text):
         raise ArgumentTypeError(f"{text!r} is not PEER:POINT:OCCURRENCE[:group], like server-0-1:move.freeze.done:2")
     return text
@@ -62,7 +62,7 @@ def cluster_crash(text: str) -> str:
 OPTIONS: dict[str, dict[str, Any]] = {
     "--sim-seed": {"type": int, "metavar": "N", "help": "run simulated tests with this seed only"},
     "--sim-seeds": {
-        "type": seed_range,
+        "type": parse_seed_range,
         "metavar": "N|A-B",
         "default": range(1, 2),
         "help": "run each simulated test once for each seed from 1 to N, or from A to B (default: 1)",
@@ -78,12 +78,12 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "help": "fail, and do not only warn, if a crash in a simulated network may lose less than a real one",
     },
     "--sim-points": {
-        "type": crash_points,
+        "type": parse_crash_points,
         "metavar": "all|none|POINT",
         "help": "where tests with the marker sim_sweep crash: at all points however many, at none, or at one, like 17:lost",
     },
     "--sim-crash": {
-        "type": cluster_crash,
+        "type": parse_cluster_crash,
         "metavar": "PEER:POINT:OCCURRENCE[:group]",
         "help": "run tests with the marker sim_cluster_sweep with only this crash, like server-0-1:move.freeze.done:2",
     },
@@ -109,16 +109,16 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-def second_name(option: str) -> str:
+def fallback_name(option: str) -> str:
     """The name that also works where a project has an option of the first name."""
     return f"--shardkv-{option.removeprefix('--')}"
 
 
-NAMES = {name: option for option in OPTIONS for name in (option, second_name(option))}
+NAMES = {name: option for option in OPTIONS for name in (option, fallback_name(option))}
 """The option that each name stands for."""
 
 
-class Options:
+class PluginOptions:
     """The names that are ours in one run of pytest."""
 
     def __init__(self, config: pytest.Config, parser: Any) -> None:
@@ -134,28 +134,28 @@ class Options:
     def value(self, option: str) -> Any:
         """What was given under one of the option's names, or its default."""
         default = OPTIONS[option].get("default")
-        for name in (second_name(option), option):
-            if (found := self._given(name)) != default:
+        for name in (fallback_name(option), option):
+            if (found := self._value_under(name)) != default:
                 return found
         return default
 
-    def _given(self, name: str) -> Any:
+    def _value_under(self, name: str) -> Any:
         default = OPTIONS[NAMES[name]].get("default")
         found = getattr(self._config.option, self._held[name].dest, default) if name in self._held else default
         return self._kept.get(name, default) if found == default else found
 
     def name(self, option: str) -> str:
         """How a user of this project writes the option."""
-        return option if option in self._held else second_name(option)
+        return option if option in self._held else fallback_name(option)
 
-    def hide_values(self, args: Sequence[str]) -> None:
+    def hide_values_from_pytest(self, args: Sequence[str]) -> None:
         """pytest does not know our options yet when it looks for the first conftest.py files. Keep it from taking their
         values for paths."""
-        names, _ = self._taken()
+        names, _ = self._taken_names()
         rest: list[str] = []
         for arg in map(str, args):
             is_value = rest and rest[-1] in NAMES.keys() - names and "action" not in OPTIONS[NAMES[rest[-1]]]
-            if is_value and not _may_name_tests(arg):
+            if is_value and not _may_be_test_path(arg):
                 rest.pop()
             else:
                 rest.append(arg)
@@ -165,27 +165,27 @@ class Options:
 
     def start(self) -> None:
         """Add the options, and from now on give way to those of others."""
-        self._offer()
+        self._add_free_names()
         getgroup = self._parser.getgroup
 
         @wraps(getgroup)
         def watched_group(*args: Any, **kwargs: Any) -> Any:
-            return self._watch(getgroup(*args, **kwargs))
+            return self._patch_group(getgroup(*args, **kwargs))
 
         self._parser.getgroup = watched_group
         for group in self._groups():
-            self._watch(group)
+            self._patch_group(group)
 
     def _groups(self) -> list[Any]:
         return [self._parser._anonymous, *self._parser._groups]
 
-    def _taken(self) -> tuple[set[str], set[str]]:
+    def _taken_names(self) -> tuple[set[str], set[str]]:
         """The names of all options, and of the attributes of `config.option` in which their values are stored."""
         options = [option for group in self._groups() for option in group.options]
         return {name for option in options for name in option.names()}, {option.dest for option in options}
 
-    def _offer(self) -> None:
-        names, dests = self._taken()
+    def _add_free_names(self) -> None:
+        names, dests = self._taken_names()
         for name, option in NAMES.items():
             if name in names:
                 continue
@@ -195,13 +195,13 @@ class Options:
             self._add(name, **attributes)
             self._held[name] = self._group.options[-1]
 
-    def _watch(self, group: Any) -> Any:
+    def _patch_group(self, group: Any) -> Any:
         for method in ("addoption", "_addoption"):
             if method not in vars(group) and hasattr(group, method):
-                setattr(group, method, self._giving_way(getattr(group, method)))
+                setattr(group, method, self._wrap_addoption(getattr(group, method)))
         return group
 
-    def _giving_way(self, add: Callable[..., None]) -> Callable[..., None]:
+    def _wrap_addoption(self, add: Callable[..., None]) -> Callable[..., None]:
         @wraps(add)
         def add_theirs(*names: str, **attributes: Any) -> None:
             dests = {attributes.get("dest"), *map(_dest, names)}
@@ -210,12 +210,12 @@ class Options:
                 self._remove(name)
             add(*names, **attributes)
             if in_the_way:
-                self._offer()
+                self._add_free_names()
 
         return add_theirs
 
     def _remove(self, name: str) -> None:
-        self._kept[name] = self._given(name)
+        self._kept[name] = self._value_under(name)
         option = self._held.pop(name)
         self._group.options.remove(option)
         vars(self._config.option).pop(option.dest, None)  # or their default would not count
@@ -228,7 +228,7 @@ def _dest(name: str) -> str:
     return name.lstrip("-").replace("-", "_")
 
 
-def _may_name_tests(arg: str) -> bool:
+def _may_be_test_path(arg: str) -> bool:
     """The project may have a flag of this name: then the next word is no value."""
     path = arg.partition("::")[0]
     try:
@@ -244,33 +244,33 @@ def add_options(parser: pytest.Parser) -> None:
         for name, option in NAMES.items():
             parser.getgroup(*GROUP).addoption(name, **OPTIONS[option])
         return
-    options = config._shardkv_options = Options(config, parser)
+    options = config._shardkv_options = PluginOptions(config, parser)
     if any(name.endswith("conftest.py") for name, _ in config.pluginmanager.list_name_plugin()):
         options.start()  # a conftest.py loads the plugin: there is no later moment
 
 
-def options_of(config: pytest.Config) -> Options | None:
+def options_of(config: pytest.Config) -> PluginOptions | None:
     """None if the options were added in the usual way."""
     return getattr(config, "_shardkv_options", None)
 
 
-def given(config: pytest.Config, option: str) -> Any:
+def option_value(config: pytest.Config, option: str) -> Any:
     """The value of our option. `config.getoption` may return that of the project's."""
     if (options := options_of(config)) is not None:
         return options.value(option)
-    found = config.getoption(second_name(option))
+    found = config.getoption(fallback_name(option))
     return config.getoption(option) if found == OPTIONS[option].get("default") else found
 
 
-def spelled(config: pytest.Config, option: str) -> str:
+def option_name(config: pytest.Config, option: str) -> str:
     """The name of our option in this project."""
     return option if (options := options_of(config)) is None else options.name(option)
 
 
 def seeds_of(config: pytest.Config) -> range:
     """The seeds of this run."""
-    one = given(config, "--sim-seed")
-    chosen: range = given(config, "--sim-seeds") if one is None else range(one, one + 1)
+    one = option_value(config, "--sim-seed")
+    chosen: range = option_value(config, "--sim-seeds") if one is None else range(one, one + 1)
     return chosen
 
 

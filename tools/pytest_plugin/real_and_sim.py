@@ -13,7 +13,15 @@ from typing import Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import Half, half_of, seed_id, state_if_any, state_of, uses, why_not_both
+from shardkv.tools.pytest_plugin.items import (
+    RealOrSimCase,
+    both_fixture_error,
+    real_or_sim_case,
+    seed_id,
+    state_if_any,
+    state_of,
+    uses_fixture,
+)
 from shardkv.tools.pytest_plugin.options import seeds_to_run
 
 REMARKS = "shardkv_remarks"
@@ -23,16 +31,16 @@ comes back from other processes, as with xdist."""
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """One real test, and a simulated one for each seed."""
-    if uses(metafunc.definition, "shardkv_both"):
-        simulated = {f"sim-{seed_id(seed)}": Half("sim", seed) for seed in seeds_to_run(metafunc)}
-        halves = {"real": Half("real"), **(simulated or {"sim": Half("sim")})}
+    if uses_fixture(metafunc.definition, "shardkv_both"):
+        simulated = {f"sim-{seed_id(seed)}": RealOrSimCase("sim", seed) for seed in seeds_to_run(metafunc)}
+        halves = {"real": RealOrSimCase("real"), **(simulated or {"sim": RealOrSimCase("sim")})}
         metafunc.parametrize("shardkv_both", list(halves.values()), ids=list(halves), indirect=True)
 
 
 def pytest_itemcollected(item: Any) -> None:
     """pytest-trio takes the first marker that has `run`."""
-    if half_of(item).kind and not why_not_both(item):
-        item.add_marker(pytest.mark.trio(run=partial(_run, item)), append=False)
+    if real_or_sim_case(item).kind and not both_fixture_error(item):
+        item.add_marker(pytest.mark.trio(run=partial(_run_simulated, item)), append=False)
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -74,11 +82,11 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
             terminalreporter.line(f"{report.nodeid}: {remark}")
 
 
-def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
+def _run_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
     __tracebackhide__ = True
     import trio
 
-    from shardkv.tools.common.exception_groups import alone
+    from shardkv.tools.common.exception_groups import unwrap_single
 
     if clock is not None or instruments:
         pytest.fail("shardkv_both takes no clock or instrument: one half has real time, the other its world's", False)
@@ -91,10 +99,10 @@ def _run(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
             patch.setattr(warnings, "showwarning", partial(_show_warning, factory._faults.missed, warnings.showwarning))
             (trio.run if factory._world is None else factory._world.run)(main)
     except BaseExceptionGroup as group:
-        error = alone(group)
+        error = unwrap_single(group)
     if error is not None:
         raise error
-    if mistakes := factory._faults.at_end():
+    if mistakes := factory._faults.take_unreported_mistakes():
         pytest.fail("\n".join(mistakes), False)
     # Judge the disks as part of the test: a timeout that struck in the hook for its report would end all of pytest.
     _ = factory._faults_on_disks

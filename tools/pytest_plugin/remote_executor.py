@@ -21,14 +21,14 @@ import pytest
 
 from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.pytest_plugin.items import is_simulated
-from shardkv.tools.pytest_plugin.options import given, second_name, seeds_of
+from shardkv.tools.pytest_plugin.options import fallback_name, option_value, seeds_of
 
 TESTS = 5
 """How many tests a task has. It takes a second to start pytest."""
 
 Reports = tuple[list[dict[str, Any]], str]
 """The reports of some tests, and what pytest printed."""
-Elsewhere = tuple[Executor, dict[str, Future[Reports]]]
+RemoteRuns = tuple[Executor, dict[str, Future[Reports]]]
 """The executor, and the task of each test, by its name."""
 _ELSEWHERE = "_shardkv_elsewhere"
 """The attribute of pytest's configuration that holds it."""
@@ -41,14 +41,14 @@ _ELSEWHERE = "_shardkv_elsewhere"
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Give the simulated tests to the executor."""
     config = session.config
-    if (name := given(config, "--sim-executor")) is None or config.option.collectonly:
+    if (name := option_value(config, "--sim-executor")) is None or config.option.collectonly:
         return
     tests = [item.nodeid for item in session.items if is_simulated(item)]
     if not tests:
         return
     # They come first. A test that runs here keeps fixtures for the next one, which therefore has to run here too.
     session.items.sort(key=lambda item: not is_simulated(item))
-    executor, options = _executor(name), _options(config)
+    executor, options = _load_executor(name), _worker_options(config)
     tasks: dict[str, Future[Reports]] = {}
     for first in range(0, len(tests), TESTS):
         part = tests[first : first + TESTS]
@@ -56,7 +56,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     setattr(config, _ELSEWHERE, (executor, tasks))
 
 
-def _executor(name: str) -> Executor:
+def _load_executor(name: str) -> Executor:
     module, _, attribute = name.partition(":")
     sys.path.insert(0, str(Path.cwd()))
     try:
@@ -69,35 +69,37 @@ def _executor(name: str) -> Executor:
     return made
 
 
-def _options(config: pytest.Config) -> list[str]:
+def _worker_options(config: pytest.Config) -> list[str]:
     """The same seeds, limits, checks and import names as here."""
     seeds = seeds_of(config)
-    found = [f"{second_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
-    if (limit := given(config, "--sim-limit")) is not None:
-        found += [f"{second_name('--sim-limit')}={limit:g}"]
-    if (crash := given(config, "--sim-crash")) is not None:
-        found += [f"{second_name('--sim-crash')}={crash}"]
-    if (points := given(config, "--sim-points")) is not None:
-        found += [f"{second_name('--sim-points')}={points}"]
-    if given(config, "--sim-strict"):
-        found += [second_name("--sim-strict")]
+    found = [f"{fallback_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
+    if (limit := option_value(config, "--sim-limit")) is not None:
+        found += [f"{fallback_name('--sim-limit')}={limit:g}"]
+    if (crash := option_value(config, "--sim-crash")) is not None:
+        found += [f"{fallback_name('--sim-crash')}={crash}"]
+    if (points := option_value(config, "--sim-points")) is not None:
+        found += [f"{fallback_name('--sim-points')}={points}"]
+    if option_value(config, "--sim-strict"):
+        found += [fallback_name("--sim-strict")]
     return [*found, *legacy_options("-p")]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
     """Wait for the reports of a test that runs elsewhere."""
-    elsewhere: Elsewhere | None = getattr(item.config, _ELSEWHERE, None)
+    elsewhere: RemoteRuns | None = getattr(item.config, _ELSEWHERE, None)
     if elsewhere is None or item.nodeid not in elsewhere[1]:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    for report in _reports(item, *elsewhere[1][item.nodeid].result()):
+    for report in _deserialize_reports(item, *elsewhere[1][item.nodeid].result()):
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
 
 
-def _reports(item: pytest.Item, found: Sequence[dict[str, Any]], output: str) -> Iterator[pytest.TestReport]:
+def _deserialize_reports(
+    item: pytest.Item, found: Sequence[dict[str, Any]], output: str
+) -> Iterator[pytest.TestReport]:
     own = [data for data in found if data["nodeid"] == item.nodeid]
     for data in own:
         yield item.config.hook.pytest_report_from_serializable(config=item.config, data=dict(data))
@@ -123,7 +125,7 @@ def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> R
     with TemporaryDirectory() as folder:
         file = Path(folder, "reports")
         file.touch()
-        own = ["-p", "no:cacheprovider", f"--rootdir={directory}", f"{second_name('--sim-reports')}={file}"]
+        own = ["-p", "no:cacheprovider", f"--rootdir={directory}", f"{fallback_name('--sim-reports')}={file}"]
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *own, *options, *tests],
             cwd=directory,
@@ -151,5 +153,5 @@ class _Reporter:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Write reports if this is a worker."""
-    if file := given(config, "--sim-reports"):
+    if file := option_value(config, "--sim-reports"):
         config.pluginmanager.register(_Reporter(config, file))

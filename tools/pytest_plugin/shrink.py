@@ -1,6 +1,6 @@
 """The option `--shrink`: the smallest world in which a test still fails, as a test of its own.
 
-A failing test is played again and again, each time with fewer random faults and hosts (`shardkv.tools.testkit.world.faults`).
+A failing test is run again and again, each time with fewer random faults and hosts (`shardkv.tools.testkit.world.faults`).
 What pytest then reports is the failure in the smallest world. That world is written into a new file beside the test, with
 the marker `sim_world`.
 """
@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.shell import command
-from shardkv.tools.pytest_plugin.items import file_of, state_of, uses
-from shardkv.tools.pytest_plugin.options import given
+from shardkv.tools.pytest_plugin.items import file_of, state_of, uses_fixture
+from shardkv.tools.pytest_plugin.options import option_value
 from shardkv.tools.pytest_plugin.world_fixture import runs_in_world
 
 if TYPE_CHECKING:
@@ -30,13 +30,13 @@ SECONDS = 60.0
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
-    """Play a test, and if it fails, the smaller worlds."""
-    if not given(item.config, "--shrink") or not uses(item, "world"):
+    """Run a test, and if it fails, the smaller worlds."""
+    if not option_value(item.config, "--shrink") or not uses_fixture(item, "world"):
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     reports = _run(item, nextitem)
-    if (failure := _failure(reports)) is not None and isinstance(item, pytest.Function):
-        reports = _shrunk(item, nextitem, reports, failure)
+    if (failure := _failure_location(reports)) is not None and isinstance(item, pytest.Function):
+        reports = _shrink(item, nextitem, reports, failure)
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
@@ -49,7 +49,7 @@ def _run(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestRep
     return runtestprotocol(item, log=False, nextitem=nextitem)
 
 
-def _failure(reports: list[pytest.TestReport]) -> tuple[Any, ...] | None:
+def _failure_location(reports: list[pytest.TestReport]) -> tuple[Any, ...] | None:
     """Where a test failed. The same place counts as the same failure, whatever the values are."""
     for report in reports:
         if report.when == "call" and report.failed:
@@ -58,11 +58,11 @@ def _failure(reports: list[pytest.TestReport]) -> tuple[Any, ...] | None:
     return None
 
 
-def _shrunk(
+def _shrink(
     item: pytest.Function, nextitem: pytest.Item | None, reports: list[pytest.TestReport], failure: tuple[Any, ...]
 ) -> list[pytest.TestReport]:
     """The reports of the smallest world, with the place of the new test."""
-    from shardkv.tools.testkit.world.faults import Plan, smallest
+    from shardkv.tools.testkit.world.faults import Plan, shrink_plan
 
     state = state_of(item)
     if (world := state.world) is None:
@@ -84,11 +84,11 @@ def _shrunk(
         if plan not in tried:
             state.plan = plan, limit_s
             tried[plan] = _run(item, nextitem)
-        return _failure(tried[plan]) == failure
+        return _failure_location(tried[plan]) == failure
 
     drawn = Plan(tuple(world.faults))
     hosts = world._made
-    plan = smallest(drawn, hosts, play) if play(drawn) else None
+    plan = shrink_plan(drawn, hosts, play) if play(drawn) else None
     state.plan = None
     if plan is None:
         lines = ["The test does not fail in the same way when it is played again. `--sim-twice` may say why."]
@@ -96,24 +96,24 @@ def _shrunk(
         reports = tried[plan]
         what = f"{len(plan.faults)} of {len(drawn.faults)} random faults"
         what += f", without the hosts {', '.join(plan.off)}" if plan.off else ""
-        lines = [f"the smallest world that fails has {what}", _written(item, world.seed, plan)]
+        lines = [f"the smallest world that fails has {what}", _write_shrunk_test(item, world.seed, plan)]
     failed = next(report for report in reports if report.failed)
     failed.sections.append(("shrunk", "\n".join(lines)))
     return reports
 
 
-def _written(item: pytest.Function, seed: int, plan: Plan) -> str:
+def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan) -> str:
     """Write the new test. Returns where it is."""
     name = f"{item.originalname}_seed_{seed}"
     path = file_of(item).with_name(f"{name}.py")
     try:
-        path.write_text("".join(f"{line}\n" for line in _lines(item, name, seed, plan)), encoding="utf-8")
+        path.write_text("".join(f"{line}\n" for line in _shrunk_test_source(item, name, seed, plan)), encoding="utf-8")
     except ValueError as error:
         return f"it is not written as a test: {error}"
     return f"the same as a test: {command('pytest', Path(os.path.relpath(path, item.config.invocation_params.dir)))}"
 
 
-def _lines(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[str]:
+def _shrunk_test_source(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[str]:
     """The new file. It calls the old test, and takes the fixtures from its file."""
     module, info = item.module.__name__, item._fixtureinfo
     fixtures = [fixture for fixture, found in info.name2fixturedefs.items() if found[-1].func.__module__ == module]
@@ -137,14 +137,14 @@ def _lines(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[
         yield f"@pytest.mark.sim_limit({limit.args[0]})"
     for parameter, value in (item.callspec.params if hasattr(item, "callspec") else {}).items():
         if parameter != "shardkv_seed":
-            yield f'@pytest.mark.parametrize("{parameter}", [{_literal(parameter, value)}])'
+            yield f'@pytest.mark.parametrize("{parameter}", [{_format_literal(parameter, value)}])'
     arguments = ", ".join(info.argnames)
     is_async = runs_in_world(item)
     yield f"{'async ' if is_async else ''}def {name}({arguments}):"
     yield f"    {'await ' if is_async else ''}{call}({arguments})"
 
 
-def _literal(parameter: str, value: object) -> str:
+def _format_literal(parameter: str, value: object) -> str:
     """A value as a program has it."""
     try:
         ast.literal_eval(text := repr(value))

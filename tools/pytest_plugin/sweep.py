@@ -1,7 +1,7 @@
-"""The marker `sim_sweep`: a test in a world is played for every point and fault (`shardkv.tools.testkit.world.sweeps.sweep`).
+"""The marker `sim_sweep`: a test in a world is run for every point and fault (`shardkv.tools.testkit.world.sweeps.sweep`).
 
-Those plays are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is one.
-So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one play.
+Those runs are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is one.
+So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one run.
 """
 
 from __future__ import annotations
@@ -14,13 +14,21 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import State, Verdict, command, is_simulated, state_if_any, state_of, uses
-from shardkv.tools.pytest_plugin.options import given, spelled
-from shardkv.tools.pytest_plugin.replay import fails_softly, replay
+from shardkv.tools.pytest_plugin.items import (
+    ItemState,
+    SweepVerdict,
+    is_simulated,
+    repro_command,
+    state_if_any,
+    state_of,
+    uses_fixture,
+)
+from shardkv.tools.pytest_plugin.options import option_name, option_value
+from shardkv.tools.pytest_plugin.replay import is_soft_failure, replay
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.sweeps.sweep import Cause, Ending
-    from shardkv.tools.testkit.world.sweeps.sweep_run import Play
+    from shardkv.tools.testkit.world.sweeps.sweep import FailureCause, RunOutcome
+    from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 MARKER = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
@@ -38,25 +46,25 @@ OWN_WORLD = (
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> None:
-    """Play the sweep, and prepare the last play."""
+    """Run the sweep, and prepare the last run."""
     marker = _marker_of(item)
     if marker is None or item.config.getoption("setuponly", False):
         return
-    if not uses(item, "world"):
-        ours = is_simulated(item) or uses(item, "shardkv_cluster")
+    if not uses_fixture(item, "world"):
+        ours = is_simulated(item) or uses_fixture(item, "shardkv_cluster")
         problem = "sim_sweep needs the fixture `world`." if ours else ""
-        verdict = Verdict("no point was tried: the test does not use the fixture `world`", problem)
-    elif not _is_right(marker):
-        verdict = Verdict(
+        verdict = SweepVerdict("no point was tried: the test does not use the fixture `world`", problem)
+    elif not _is_valid_marker(marker):
+        verdict = SweepVerdict(
             problem=f"The marker is {MARKER}: names of hosts, and `most` and `runs` are None or at least 1."
         )
     else:
         try:
             kinds = _kinds_of(marker)
         except ValueError as error:
-            verdict = Verdict(problem=f"sim_sweep: {error}.")
+            verdict = SweepVerdict(problem=f"sim_sweep: {error}.")
         else:
-            verdict = _swept(item, marker, kinds)
+            verdict = _run_sweep(item, marker, kinds)
     state_of(item).verdict = verdict
 
 
@@ -93,7 +101,7 @@ def _kinds_of(marker: Any) -> tuple[str, ...]:
     return kinds
 
 
-def _is_right(marker: Any) -> bool:
+def _is_valid_marker(marker: Any) -> bool:
     limits = [marker.kwargs.get(name) for name in ("most", "runs")]
     return (
         all(isinstance(name, str) for name in marker.args)
@@ -103,26 +111,26 @@ def _is_right(marker: Any) -> bool:
     )
 
 
-def _swept(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> Verdict:
+def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVerdict:
     from shardkv.tools.testkit.world.sweeps.sweep import Sweep
-    from shardkv.tools.testkit.world.sweeps.sweep_run import Cut, Play
+    from shardkv.tools.testkit.world.sweeps.sweep_run import PlannedFault, SweepRun
 
-    state, points = state_of(item), given(item.config, "--sim-points")
+    state, points = state_of(item), option_value(item.config, "--sim-points")
     if points not in (None, "all"):
-        cuts = [Cut.parse(cut) for cut in points.split(",") if cut != "none"]
-        state.play = Play(marker.args, cuts, kinds=kinds)
+        cuts = [PlannedFault.parse(cut) for cut in points.split(",") if cut != "none"]
+        state.play = SweepRun(marker.args, cuts, kinds=kinds)
         state.play.copies, state.play.alone = True, not cuts
-        return Verdict(f"{'only ' + points if cuts else 'no point'} was tried, as asked for")
+        return SweepVerdict(f"{'only ' + points if cuts else 'no point'} was tried, as asked for")
     sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _named_kinds(marker)})
     if points == "all":
         sweep.most = sweep.most_failures = None
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
-    if given(item.config, "--sim-twice"):
-        sweep.remarks.append(f"{spelled(item.config, '--sim-twice')} compares only the run without a fault")
-    failed: dict[Play, pytest.TestReport] = {}
-    sweep.run(partial(_play_unreported, item, failed))
-    verdict = Verdict(sweep.summary(), sweep.problem, causes=sweep.causes())
-    state.play = Play(marker.args, kinds=kinds)
+    if option_value(item.config, "--sim-twice"):
+        sweep.remarks.append(f"{option_name(item.config, '--sim-twice')} compares only the run without a fault")
+    failed: dict[SweepRun, pytest.TestReport] = {}
+    sweep.run(partial(_run_unreported, item, failed))
+    verdict = SweepVerdict(sweep.summary(), sweep.problem, causes=sweep.causes())
+    state.play = SweepRun(marker.args, kinds=kinds)
     if sweep.failures and not sweep.problem:  # one that is expected must not hide one that is not
         state.play = min((play for play, _ in sweep.failures), key=lambda play: (not failed[play].failed, play.size()))
         state.play.copies = True
@@ -131,18 +139,18 @@ def _swept(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> Verdict:
         verdict.fails_in = str(next(iter(failed.values())).when)
         verdict.failures = [f"in the first run: {sweep.first.error}"] if sweep.first.error else []
     if sweep.is_sample:
-        verdict.summary += f"; for all points: {spelled(item.config, '--sim-points')} all"
+        verdict.summary += f"; for all points: {option_name(item.config, '--sim-points')} all"
     return verdict
 
 
-def _failure_lines(item: pytest.Item, causes: Sequence[Cause]) -> list[str]:
+def _failure_lines(item: pytest.Item, causes: Sequence[FailureCause]) -> list[str]:
     lines = []
     for cause in causes:
-        lines += ["", *cause.lines(), f"  {command(item, cause.play.seed, str(cause.play))}"]
+        lines += ["", *cause.lines(), f"  {repro_command(item, cause.play.seed, str(cause.play))}"]
     return lines
 
 
-def _play_unreported(item: pytest.Item, failed: dict[Play, pytest.TestReport], play: Play) -> Ending:
+def _run_unreported(item: pytest.Item, failed: dict[SweepRun, pytest.TestReport], play: SweepRun) -> RunOutcome:
     state_of(item).play = play
     ending, report = replay(item)
     if report is not None:
@@ -150,16 +158,16 @@ def _play_unreported(item: pytest.Item, failed: dict[Play, pytest.TestReport], p
     return ending
 
 
-def _playing() -> Any:
+def _active_world() -> Any:
     """What the worlds of this process have in common. None if no test has imported them."""
-    return getattr(sys.modules.get("shardkv.tools.testkit.world.base.current"), "playing", None)
+    return getattr(sys.modules.get("shardkv.tools.testkit.world.base.current"), "active", None)
 
 
-def _of_check_crashes() -> str:
+def _check_crashes_summary() -> str:
     """What the calls of `check_crashes` in this test have tried. Under Hypothesis there are many."""
-    if (playing := _playing()) is None or not (calls := list(playing.summaries)):
+    if (active := _active_world()) is None or not (calls := list(active.summaries)):
         return ""
-    playing.summaries.clear()
+    active.summaries.clear()
     if len(calls) == 1:
         return str(calls[0][0])
     if partly := [summary for summary, is_whole in calls if not is_whole]:
@@ -172,44 +180,50 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """A test with the marker must not pass if its hosts are in a world that nobody sweeps.
 
     The marker of a class or module may be meant for its other tests, so that is only a warning."""
-    before = getattr(_playing(), "unswept", 0)
+    before = getattr(_active_world(), "unswept", 0)
     yield
-    if getattr(_playing(), "unswept", 0) != before and item.get_closest_marker("sim_sweep") and not uses(item, "world"):
-        state_of(item).verdict = Verdict(problem=OWN_WORLD)
+    if (
+        getattr(_active_world(), "unswept", 0) != before
+        and item.get_closest_marker("sim_sweep")
+        and not uses_fixture(item, "world")
+    ):
+        state_of(item).verdict = SweepVerdict(problem=OWN_WORLD)
         if all(mark.name != "sim_sweep" for mark in item.own_markers):
             with suppress(UserWarning):  # if warnings are errors, the problem stays
                 item.warn(UserWarning(OWN_WORLD))
-                state_of(item).verdict = Verdict("no point was tried; not tried: crashes in the test's own `World()`")
+                state_of(item).verdict = SweepVerdict(
+                    "no point was tried; not tried: crashes in the test's own `World()`"
+                )
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
-    """Add what the sweep has found to the report of the last play."""
+    """Add what the sweep has found to the report of the last run."""
     outcome = yield
     # Another plugin's hook has raised, so there is no report.
     if outcome.excinfo is not None:
         return
     report = outcome.get_result()
     # Any test may call `check_crashes`, also one without the marker. Of its three reports, only one gets the summary.
-    if call.when == "call" and (summary := _of_check_crashes()):
+    if call.when == "call" and (summary := _check_crashes_summary()):
         setattr(report, SUMMARY, summary)
         setattr(report, OF_CHECK_CRASHES, True)
-    # There is no verdict for an ordinary test, nor for the plays before the last one.
+    # There is no verdict for an ordinary test, nor for the runs before the last one.
     if (state := state_if_any(item)) is None or (verdict := state.verdict) is None:
         return
     problem = ""
     if report.when == "call":
         problem = verdict.problem
-        # A play that has not reached its crash point proves nothing, even if it passes.
-        if state.play is not None and (missed := state.play.missed()):
+        # A run that has not reached its crash point proves nothing, even if it passes.
+        if state.play is not None and (missed := state.play.miss_reason()):
             problem = missed
-            if not state.play.expected:  # no sweep came before it: `--sim-points` asked for this play alone
+            if not state.play.expected:  # no sweep came before it: `--sim-points` asked for this run alone
                 verdict.summary = "no point was tried"
         # A summary of `check_crashes`, set above, stays.
         vars(report).setdefault(SUMMARY, verdict.summary)
-    # The last play repeats a failed one, so it must fail in the same phase: by an exception, or softly, through a plugin
+    # The last run repeats a failed one, so it must fail in the same phase: by an exception, or softly, through a plugin
     # whose checks let the test go on.
-    if report.when == verdict.fails_in and call.excinfo is None and not fails_softly(report):
+    if report.when == verdict.fails_in and call.excinfo is None and not is_soft_failure(report):
         problem = problem or "The same run has failed before, and passes now: something outlives a run."
     # A skip or an expected failure raises without failing, and a soft failure has no traceback.
     has_own_failure = report.failed and call.excinfo is not None
@@ -221,12 +235,12 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         problem = ""  # the section need not repeat it
     if report.failed:
         lines = [verdict.summary, *filter(None, [problem]), *verdict.failures]
-        lines += _explain_last_play(item, state, verdict, report, call)
+        lines += _explain_last_run(item, state, verdict, report, call)
         report.sections.append(("crash points", "\n".join(lines)))
 
 
-def _explain_last_play(item: pytest.Item, state: State, verdict: Verdict, report: Any, call: Any) -> list[str]:
-    """Return the lines that explain a failed play. Keep its folder if it had a crash, or if the failure names it."""
+def _explain_last_run(item: pytest.Item, state: ItemState, verdict: SweepVerdict, report: Any, call: Any) -> list[str]:
+    """Return the lines that explain a failed run. Keep its folder if it had a crash, or if the failure names it."""
     if (play := state.play) is None:
         return []
     lines: list[str] = []

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import command_words, is_ours, state_if_any, state_of, uses
-from shardkv.tools.pytest_plugin.options import given, second_name
+from shardkv.tools.pytest_plugin.items import is_plugin_fixture, repro_argv, state_if_any, state_of, uses_fixture
+from shardkv.tools.pytest_plugin.options import fallback_name, option_value
 from shardkv.tools.pytest_plugin.real_and_sim import REMARKS
 
 if TYPE_CHECKING:
@@ -41,15 +41,15 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
     """Collect a test that runs in a world as one without `async`."""
     if not inspect.iscoroutinefunction(obj) or not collector.istestfunction(obj, name):
         return None
-    if not _may_get_our_world(collector, obj):
+    if not _may_use_world_fixture(collector, obj):
         return None
     owner = collector.cls or collector.obj  # pytest 6 collects methods from an object that it throws away
     own = vars(owner).get(name)
-    plain = _plain(obj)
+    plain = _as_sync_function(obj)
     setattr(owner, name, plain)  # from where pytest takes it when the test runs
     items = list(collector._genfunctions(name, plain))
-    if all(uses(item, "world") for item in items):
-        _skip_asyncio_twins(items)
+    if all(uses_fixture(item, "world") for item in items):
+        _skip_asyncio_duplicates(items)
         return items
     if own is None:  # its `world` is a parameter, so the test is none of ours
         delattr(owner, name)
@@ -58,14 +58,14 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
     return None
 
 
-def _backend_in(values: dict[str, Any]) -> object:
+def _anyio_backend_in(values: dict[str, Any]) -> object:
     """Return the name of anyio's backend among a test's parameters, or None. The parameter may be a pair of the name and
     options."""
     backend = values.get("anyio_backend")
     return backend[0] if isinstance(backend, tuple) and backend else backend
 
 
-def _skip_asyncio_twins(items: list[pytest.Function]) -> None:
+def _skip_asyncio_duplicates(items: list[pytest.Function]) -> None:
     """Skip the asyncio case that anyio generates for a simulated test, because it would only repeat the Trio case under a
     wrong name.
 
@@ -75,7 +75,7 @@ def _skip_asyncio_twins(items: list[pytest.Function]) -> None:
     cases: dict[object, list[tuple[pytest.Function, list[int]]]] = {"trio": [], "asyncio": []}
     for item in items:
         params = item.callspec.params if hasattr(item, "callspec") else {}
-        if isinstance(backend := _backend_in(params), str) and backend in cases:
+        if isinstance(backend := _anyio_backend_in(params), str) and backend in cases:
             cases[backend].append((item, [id(value) for name, value in params.items() if name != "anyio_backend"]))
     twins = [others for item, others in cases["trio"] if all(mark.name != "skip" for mark in item.own_markers)]
     for item, others in cases["asyncio"]:
@@ -93,16 +93,16 @@ def _has_asyncio_host(item: pytest.Function) -> bool:
     return world is not None and world._has_asyncio_host
 
 
-def _may_get_our_world(collector: Any, test: object) -> bool:
+def _may_use_world_fixture(collector: Any, test: object) -> bool:
     try:
         info = collector.session._fixturemanager.getfixtureinfo(collector, test, collector.cls)
         found = info.name2fixturedefs.get("world")
     except (AttributeError, TypeError):  # a pytest with other private names must still run the tests of others
         return False
-    return bool(found) and is_ours(found[-1])
+    return bool(found) and is_plugin_fixture(found[-1])
 
 
-def _plain(test: Callable[..., Any]) -> Callable[..., Any]:
+def _as_sync_function(test: Callable[..., Any]) -> Callable[..., Any]:
     """The same test as a function that returns its coroutine."""
 
     @functools.wraps(test)
@@ -131,7 +131,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         return None
     world: Any = pyfuncitem.funcargs["world"]
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
-    world.run(_with_fixtures, world, pyfuncitem.obj, arguments)
+    world.run(_run_with_fixtures, world, pyfuncitem.obj, arguments)
     return True
 
 
@@ -155,7 +155,7 @@ def _remarks(item: pytest.Function) -> Iterator[str]:
         kinds = {fault.kind for fault in world.faults}
         if idle := sorted(kinds & {"reset", "silent-links", "clogged-links"}):
             yield f"the random faults {', '.join(idle)} have met no connection"
-    if _backend_in(item.funcargs or {}) == "asyncio" and not _has_asyncio_host(item):
+    if _anyio_backend_in(item.funcargs or {}) == "asyncio" and not _has_asyncio_host(item):
         yield f"`anyio_backend` says asyncio, but {ON_TRIO}"
     yield from _remarks_on_fixtures(item)
 
@@ -166,10 +166,10 @@ def _remarks_on_fixtures(item: pytest.Function) -> Iterator[str]:
 
     outside = "runs outside of the world, on the real network and clock"
     values = item.funcargs or {}
-    used = set(_needed_by(values.get(name) for name in item._fixtureinfo.argnames))
+    used = set(_deferred_dependencies(values.get(name) for name in item._fixtureinfo.argnames))
     for name, found in item._fixtureinfo.name2fixturedefs.items():
         func, value = found[-1].func, values.get(name)
-        if isinstance(value, _Later):
+        if isinstance(value, _DeferredFixture):
             if value not in used:
                 yield f"the fixture `{name}` has not run: in a world, an async fixture must be an argument of the test"
         elif isinstance(value, trio.abc.Clock):
@@ -180,12 +180,12 @@ def _remarks_on_fixtures(item: pytest.Function) -> Iterator[str]:
             yield f"the fixture `{name}` of anyio {outside}"
 
 
-def _needed_by(values: Iterable[object]) -> Iterator[_Later]:
+def _deferred_dependencies(values: Iterable[object]) -> Iterator[_DeferredFixture]:
     """Yield the fixtures that the world makes to get these values."""
     for value in values:
-        if isinstance(value, _Later):
+        if isinstance(value, _DeferredFixture):
             yield value
-            yield from _needed_by(value.arguments.values())
+            yield from _deferred_dependencies(value.arguments.values())
 
 
 def _is_async(func: object) -> bool:
@@ -213,7 +213,7 @@ def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[Non
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """Write down what happens in the world of a test, and compare it with a second run, if these options are given."""
     world = state.world if (state := state_if_any(item)) and state.reported else None
-    twice, file = given(item.config, "--sim-twice"), given(item.config, "--sim-events")
+    twice, file = option_value(item.config, "--sim-twice"), option_value(item.config, "--sim-events")
     events: list[Event] = []
     if world is not None and (twice or file):
         world._trace.log = lambda *event: events.append(event)
@@ -225,7 +225,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
         if file:
             _write_events(Path(file), item.name, world, events)
         if twice and outcome.excinfo is None:
-            _compare([_event_text(*event) for event in events], _play_again(item, world.seed))
+            _check_same_events([_event_text(*event) for event in events], _rerun_in_subprocess(item, world.seed))
     except (OSError, pytest.fail.Exception) as error:
         if not hasattr(outcome, "force_exception"):  # before pluggy 1.1
             raise
@@ -247,9 +247,9 @@ def _write_events(file: Path, test: str, world: World, events: list[Event]) -> N
     from shardkv.user_files import write_private
 
     if file.suffix == ".html":
-        from shardkv.tools.pytest_plugin.network_page import page
+        from shardkv.tools.pytest_plugin.network_page import render_page
 
-        write_private(file, page(test, world, events))
+        write_private(file, render_page(test, world, events))
     else:
         write_private(file, "".join(f"{_event_text(*event)}\n" for event in events))
 
@@ -258,14 +258,14 @@ def _event_text(kind: str, now: float, source: str, target: str, data: bytes) ->
     return f"{now:.9f} s  {source} -> {target}: {kind} {data.decode()}".rstrip() if target else f"{now:.9f} s  {source}"
 
 
-def _play_again(item: pytest.Item, seed: int) -> list[str]:
+def _rerun_in_subprocess(item: pytest.Item, seed: int) -> list[str]:
     """The events of the same test in another process, where strings have other hashes."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
     with TemporaryDirectory() as folder:
         file = Path(folder, "events")
-        words = command_words(item, seed, str(state_of(item).play or "") or "none")  # this play, not a whole sweep
-        command = [sys.executable, "-m", *words, second_name("--sim-events"), str(file)]
+        words = repro_argv(item, seed, str(state_of(item).play or "") or "none")  # this run, not a whole sweep
+        command = [sys.executable, "-m", *words, fallback_name("--sim-events"), str(file)]
         command.append(f"--basetemp={folder}/tmp")  # or each such run displaces the kept files of an earlier one
         done = subprocess.run(
             command, cwd=item.config.invocation_params.dir, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
@@ -275,7 +275,7 @@ def _play_again(item: pytest.Item, seed: int) -> list[str]:
         return file.read_text().splitlines()
 
 
-def _compare(here: list[str], there: list[str]) -> None:
+def _check_same_events(here: list[str], there: list[str]) -> None:
     for number, (one, other) in enumerate(zip_longest(here, there, fillvalue="nothing"), 1):
         if one != other:
             pytest.fail(
@@ -289,7 +289,7 @@ def _compare(here: list[str], there: list[str]) -> None:
 # --- asynchronous fixtures -----------------------------------------------------------------------------------------------
 
 
-class _Later:
+class _DeferredFixture:
     """The value of a fixture that is made inside of the world."""
 
     def __init__(self, func: Callable[..., Any], arguments: dict[str, Any]) -> None:
@@ -306,9 +306,9 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> An
     arguments = {name: request.getfixturevalue(name) for name in names}
     if (fixturedef.argname, getattr(func, "__module__", "")) == ("nursery", "pytest_trio.plugin"):
         func, arguments = _nursery, {}
-    if not _is_async(func) and not any(isinstance(value, _Later) for value in arguments.values()):
+    if not _is_async(func) and not any(isinstance(value, _DeferredFixture) for value in arguments.values()):
         return None
-    later = _Later(func, arguments)
+    later = _DeferredFixture(func, arguments)
     fixturedef.cached_result = (later, fixturedef.cache_key(request), None)
     return later
 
@@ -321,7 +321,7 @@ def _function_of(fixturedef: pytest.FixtureDef[Any], request: Any) -> tuple[Call
     """
     current = fixturedef.func, fixturedef.argnames
     is_wrapped = getattr(fixturedef.func, "__module__", "") == "anyio.pytest_plugin"
-    if is_wrapped and _backend_in({"anyio_backend": request.getfixturevalue("anyio_backend")}) == "trio":
+    if is_wrapped and _anyio_backend_in({"anyio_backend": request.getfixturevalue("anyio_backend")}) == "trio":
         return getattr(request.node, "_shardkv_fixtures", {}).get(fixturedef) or current
     return current
 
@@ -336,7 +336,7 @@ async def _nursery() -> AsyncIterator[Any]:
 
 
 @asynccontextmanager
-async def _torn_down(fixture: Any) -> AsyncIterator[Any]:
+async def _with_teardown(fixture: Any) -> AsyncIterator[Any]:
     """As pytest does, keep the test's failure from the fixture, so that its code after `yield` runs."""
     __tracebackhide__ = True
     import trio
@@ -357,20 +357,20 @@ async def _torn_down(fixture: Any) -> AsyncIterator[Any]:
             raise failure
 
 
-async def _with_fixtures(world: World, test: Callable[..., Any], arguments: dict[str, Any]) -> None:
+async def _run_with_fixtures(world: World, test: Callable[..., Any], arguments: dict[str, Any]) -> None:
     """Make what was kept for later, run the test, and take the fixtures down."""
     __tracebackhide__ = True
-    made: dict[_Later, Any] = {}
+    made: dict[_DeferredFixture, Any] = {}
 
     async def value(later: Any) -> Any:
-        if not isinstance(later, _Later):
+        if not isinstance(later, _DeferredFixture):
             return later
         if later not in made or later.func is _nursery:  # each user has a nursery of its own
             func, kwargs = later.func, {name: await value(argument) for name, argument in later.arguments.items()}
             if inspect.isasyncgenfunction(func):
-                made[later] = await stack.enter_async_context(_torn_down(asynccontextmanager(func)(**kwargs)))
+                made[later] = await stack.enter_async_context(_with_teardown(asynccontextmanager(func)(**kwargs)))
             elif inspect.isgeneratorfunction(func):
-                made[later] = await stack.enter_async_context(_torn_down(contextmanager(func)(**kwargs)))
+                made[later] = await stack.enter_async_context(_with_teardown(contextmanager(func)(**kwargs)))
             else:
                 found = func(**kwargs)
                 made[later] = await found if inspect.isawaitable(found) else found

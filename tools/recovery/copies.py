@@ -14,10 +14,10 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.ctrler.rebuild import listed
-from shardkv.machine.shards import State, brought_by
+from shardkv.ctrler.rebuild import format_numbers
+from shardkv.machine.shards import State, arrival_config_num
 from shardkv.machine.versioned import HASH_MODULUS
-from shardkv.peer.cut_entries import cut_files, unused_text
+from shardkv.peer.cut_entries import cut_files, format_omitted_note
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.storage import read_boot, read_clock, read_hard, read_time
@@ -29,11 +29,11 @@ from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.common.failure import USAGE, fail
 from shardkv.tools.common.recovery_text import backup_source, peer_source
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
-from shardkv.tools.inspect.cluster.sibling_peers import heading_of
-from shardkv.tools.inspect.disk.peer_directory import View, open_peer
-from shardkv.tools.inspect.disk.stored_state import overlaid
+from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
+from shardkv.tools.inspect.disk.peer_directory import PeerView, open_peer
+from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.wire.shard_copy import first_count
 
 
@@ -46,7 +46,7 @@ class ShardCopy(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Source:
+class RecoverySource:
     """Where shards can come from. `name` and `loss` are for people: what it is, and what it may lack. `highest` is the
     highest number of a change that it shows. `keys` reads and checks some of its shards. `digest` identifies its
     contents, wherever they are stored.
@@ -64,23 +64,25 @@ class Source:
     last: LogId = ZERO
 
 
-def number_in(changes: int) -> int:
+def config_number_in(changes: int) -> int:
     """The number of the last change that has lifted a shard's count of changes (`shardkv.wire.shard_copy.first_count`)."""
     return changes // (first_count(3) - first_count(2))
 
 
-def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callable[[], int]) -> Source:
+def survivor_source(
+    stack: ExitStack, gid: int, peer: int, view: PeerView, wall_ms: Callable[[], int]
+) -> RecoverySource:
     """The shards in a view of a peer, with its whole log applied. Valid until `stack` is closed. Raises `StoreError`."""
     assert view.log is not None, "a peer of a shard group has a log"
     time_ms = read_time(view.meta)
-    player = stack.enter_context(overlaid(view))
+    player = stack.enter_context(open_overlay_replayer(view))
     for entry in player.catch_up(view.log):
         time_ms = max(time_ms, entry.time_ms)
     clock = read_clock(view.log, read_boot(view.log))
     keys = StoredShards(view.machine, player.view, lambda: max(time_ms, 0 if clock is None else clock.at(wall_ms())))
     records = dict(enumerate(view.machine.records(player.view, slice(None))))
     shards = {
-        shard: ShardCopy(record.changes, brought_by(record) if record.state is State.SERVING else 0)
+        shard: ShardCopy(record.changes, arrival_config_num(record) if record.state is State.SERVING else 0)
         for shard, record in records.items()
         if record.state in (State.SERVING, State.FROZEN)
     }
@@ -92,19 +94,19 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
             when += (
                 f". ALSO the writes up to entry {owed.term}:{owed.index}, which this disk lacks: it is still recovering"
             )
-    return Source(
+    return RecoverySource(
         peer_source(gid, peer, player.at),
         f"writes that never reached {name}{when}",
         shards,
-        max(max(record.num, number_in(record.changes)) for record in records.values()),
-        lambda wanted: _checked(keys, wanted, len(records), name),
+        max(max(record.num, config_number_in(record.changes)) for record in records.values()),
+        lambda wanted: _checked_shards(keys, wanted, len(records), name),
         blake2b(dumps([gid, contents]), digest_size=16).digest(),
         gid,
         player.at,
     )
 
 
-def _checked(keys: StoredShards, wanted: Iterable[int], shards: int, name: str) -> StoredShards:
+def _checked_shards(keys: StoredShards, wanted: Iterable[int], shards: int, name: str) -> StoredShards:
     for shard in wanted:
         try:
             total = sum(sum(rows.hashes()) for rows in checked_rows(keys, shard, shards)) % HASH_MODULUS
@@ -115,7 +117,7 @@ def _checked(keys: StoredShards, wanted: Iterable[int], shards: int, name: str) 
     return keys
 
 
-class Cluster(NamedTuple):
+class TargetCluster(NamedTuple):
     """What a source must fit: the cluster's id and its number of shards, and the groups that are lost."""
 
     id: bytes
@@ -123,16 +125,21 @@ class Cluster(NamedTuple):
     lost: Collection[int]
 
 
-def open_sources(stack: ExitStack, paths: Sequence[Path], cluster: Cluster, wall_ms: Callable[[], int]) -> list[Source]:
+def open_sources(
+    stack: ExitStack, paths: Sequence[Path], cluster: TargetCluster, wall_ms: Callable[[], int]
+) -> list[RecoverySource]:
     """Read directories of peers and backups. Of the survivors of one group only the one with the latest log is returned, as
     Raft would have elected it. Raises `Failure`, `StoreError` and `OSError`."""
-    found = [(_directory if path.is_dir() else _backup)(stack, path, cluster, wall_ms) for path in dict.fromkeys(paths)]
+    found = [
+        (_open_directory_source if path.is_dir() else _open_backup_source)(stack, path, cluster, wall_ms)
+        for path in dict.fromkeys(paths)
+    ]
     latest = {source.gid: source for source in sorted(found, key=lambda source: source.last)}
     return [source for source in found if not source.gid or latest[source.gid] is source]
 
 
-def newer_copies(
-    given: Sequence[Path], folder: Path | None, cluster: Cluster, taken: Mapping[int, int]
+def newer_copy_warnings(
+    given: Sequence[Path], folder: Path | None, cluster: TargetCluster, taken: Mapping[int, int]
 ) -> Iterator[str]:
     """Yield a warning for each place that may have later writes of a lost group than the recovery takes.
 
@@ -141,8 +148,8 @@ def newer_copies(
     `Plan.changes`.
     """
     for path in dict.fromkeys(given):
-        yield from map(unused_text, cut_files(path))
-    scope = scope_of([*([folder] if folder else []), *(path.absolute().parent for path in given)])
+        yield from map(format_omitted_note, cut_files(path))
+    scope = discover_peers([*([folder] if folder else []), *(path.absolute().parent for path in given)])
     seen = {path.resolve() for path in given}
     for place in (*scope.places, *scope.aside):
         if place.resolve() in seen:
@@ -151,7 +158,7 @@ def newer_copies(
         named = split_name(place.name.partition(".")[0])
         is_ours = named is not None and named[0] in cluster.lost
         try:  # in another process: a damaged file that nobody has named must not end the recovery
-            head = heading_of(place)
+            head = read_peer_summary(place)
             is_ours = head.cluster == cluster.id.hex() and head.gid in cluster.lost
             found = (
                 [row for answer in ask("counts", place, shards=cluster.shards) for row in answer["changes"]]
@@ -163,13 +170,15 @@ def newer_copies(
                 yield f"{place} may have a newer copy, but it cannot be read: {error.why}"
             found = []
         if is_ours:
-            yield from map(unused_text, cut_files(place))
+            yield from map(format_omitted_note, cut_files(place))
         if newer := [shard for shard, changes in found if changes > max(taken.get(shard, changes), 0)]:
             option = command("", from_=place)
-            yield f"{place} has a NEWER copy of {listed('shard', newer)}. To keep it, add `{option}`"
+            yield f"{place} has a NEWER copy of {format_numbers('shard', newer)}. To keep it, add `{option}`"
 
 
-def _directory(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[], int]) -> Source:
+def _open_directory_source(
+    stack: ExitStack, path: Path, cluster: TargetCluster, wall_ms: Callable[[], int]
+) -> RecoverySource:
     peer = stack.enter_context(open_peer(path))
     if peer.stamp.cluster != cluster.id:
         fail(f"{path} is a directory of another cluster", USAGE)
@@ -178,12 +187,16 @@ def _directory(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable
     if peer.running:
         fail(f"{peer.name} still runs on {path}: stop it first", USAGE)
     try:
-        return survivor(stack, peer.stamp.gid, peer.stamp.peer, stack.enter_context(peer.view(cluster.shards)), wall_ms)
+        return survivor_source(
+            stack, peer.stamp.gid, peer.stamp.peer, stack.enter_context(peer.view(cluster.shards)), wall_ms
+        )
     except StoreError as error:
         raise StoreError(f"{path}: {error}; `shardkv inspect repair` may make a copy that can be used") from error
 
 
-def _backup(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[], int]) -> Source:
+def _open_backup_source(
+    stack: ExitStack, path: Path, cluster: TargetCluster, wall_ms: Callable[[], int]
+) -> RecoverySource:
     with open_backup(path) as reader:
         changes = {head.shard: head.changes for head, _ in reader.pages()}
     totals, header = reader.totals, reader.header
@@ -198,11 +211,11 @@ def _backup(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[]
     own = (header.cluster, header.shards) == (cluster.id, cluster.shards)
     alike = header.shards == cluster.shards
     shards = [shard for shard in range(cluster.shards) if not (alike and shard in header.missing)]
-    return Source(
+    return RecoverySource(
         backup_source(header.began_ms) + (", of ANOTHER cluster or a folder" if not own else ""),
         "all writes since that backup" + (", and the KEYS THAT IT LEAVES OUT" if header.missing and not alike else ""),
         {shard: ShardCopy(changes[shard] if own else -1) for shard in shards},
-        max(header.num, number_in(totals.changes)),
+        max(header.num, config_number_in(totals.changes)),
         keys,
         totals.digest,
     )

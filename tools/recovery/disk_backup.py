@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW, page_of
-from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, quiet
+from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW, fill_page
+from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, no_progress
 from shardkv.tools.backup.target import Target, new_backup
 from shardkv.tools.inspect.messages.time_query import KeyRange, ShardAt
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
@@ -14,7 +14,11 @@ from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 
 
 def back_up_disks(
-    paths: Sequence[Path], file: Target, at_ms: int | None, without: Collection[int] = (), progress: Progress = quiet
+    paths: Sequence[Path],
+    file: Target,
+    at_ms: int | None,
+    without: Collection[int] = (),
+    progress: Progress = no_progress,
 ) -> tuple[Totals, list[str]]:
     """Write the state at a time, or at the end of the disks, to the new `file`. Also returns warnings. Raises as `cluster_at`
     and `NewBackup`."""
@@ -25,7 +29,7 @@ def back_up_disks(
             digest = copy.hash.to_bytes(16, "big")
             writer.begin(ShardHead(shard, copy.rows, copy.size, digest, copy.changes, copy.time_ms, copy.wall_ms))
             for rows in _batches(found.stored_rows(copy)):
-                writer.page(entries := page_of(rows, MAX_PAGE_BYTES, 0, ()).entries)
+                writer.page(entries := fill_page(rows, MAX_PAGE_BYTES, 0, ()).entries)
                 progress("writing", len(entries))
         return new.finish(writer.end(), progress), found.notes + found.limits
 

@@ -24,7 +24,7 @@ from shardkv.ctrler.fan_out import with_each
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
-from shardkv.ctrler.rebuild import LOST_S, has_shards, holdings, listed, require_repair_level
+from shardkv.ctrler.rebuild import LOST_S, fetch_holdings, format_numbers, has_shards, require_repair_level
 from shardkv.ctrler.recovery import OtherRecovery, require_all_left_out
 from shardkv.ctrler.repairs import RECOVERY, Repairs
 from shardkv.ctrler.request_types import Addresses, RecoveryOrder, RecoveryRequest
@@ -32,10 +32,16 @@ from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog import features
-from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, number_for
+from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, min_config_number
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
-from shardkv.tools.common.recovery_text import NO_COPY, held_in, named_in, part, source_of
-from shardkv.tools.recovery.copies import ShardCopy, Source, number_in
+from shardkv.tools.common.recovery_text import (
+    NO_COPY,
+    format_shard_source,
+    named_shards,
+    shards_from_live_groups,
+    source_of,
+)
+from shardkv.tools.recovery.copies import RecoverySource, ShardCopy, config_number_in
 from shardkv.wire.codes import Code, error
 from shardkv.wire.replies import Holdings
 
@@ -43,7 +49,7 @@ DEADLINE_S = 60.0
 """How long a recovery may get no further."""
 LOOK_S = 0.1
 
-EMPTY = Source(NO_COPY, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
+EMPTY = RecoverySource(NO_COPY, "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
 
 
 class NoMember(Refused):
@@ -61,7 +67,7 @@ class Plan:
     moves to a lost group, which may have served them. `posted` is the configuration of this recovery, if it runs already.
     `changes` has the count of changes of each copy that is taken."""
 
-    sources: dict[int, Source] = field(default_factory=dict)
+    sources: dict[int, RecoverySource] = field(default_factory=dict)
     held: dict[int, int] = field(default_factory=dict)
     arrived: list[tuple[int, int]] = field(default_factory=list)
     back: dict[int, int] = field(default_factory=dict)
@@ -69,21 +75,21 @@ class Plan:
     posted: ShardConfig | None = None
     changes: dict[int, int] = field(default_factory=dict)
 
-    def by_source(self) -> list[tuple[Source, list[int]]]:
+    def by_source(self) -> list[tuple[RecoverySource, list[int]]]:
         """Each source that is used, with its shards."""
         used = {id(source): source for source in self.sources.values()}.values()
         return [(source, [shard for shard, its in self.sources.items() if its is source]) for source in used]
 
     def lines(self) -> list[tuple[str, str]]:
         """What comes from where, as the controllers store it, and for people what may be lost by that."""
-        found = [(part(shards, one.name), one.loss) for one, shards in self.by_source()]
+        found = [(format_shard_source(shards, one.name), one.loss) for one, shards in self.by_source()]
         kept = self.held | self.back
         for gid in sorted(set(kept.values())) if self.posted is None else ():
             shards = [shard for shard, holder in kept.items() if holder == gid]
-            found.append((part(shards, f"group {gid}"), "writes since they began to move away from it"))
+            found.append((format_shard_source(shards, f"group {gid}"), "writes since they began to move away from it"))
         return found
 
-    def require_within(self, agreed: Plan) -> None:
+    def require_agreed_losses(self, agreed: Plan) -> None:
         """Raise `Refused` if this plan may lose something that the operator has not `agreed` to."""
         kept = {} if self.posted else self.held | self.back  # once it runs, `held` also has what is copied
         same = all(agreed.sources.get(shard) is source for shard, source in self.sources.items())
@@ -91,7 +97,7 @@ class Plan:
             raise Refused("the shards of the lost groups have changed meanwhile: run this again")
 
 
-class _Relayed:
+class _RelayedGroup:
     """A `ShardGroup` whose commands the controllers pass on."""
 
     addresses: tuple[str, ...] = ()
@@ -120,7 +126,7 @@ class Recovery:
         self,
         client: ControllerClient,
         lost: Collection[int],
-        sources: Sequence[Source],
+        sources: Sequence[RecoverySource],
         *,
         empty: bool = False,
         targets: Collection[int] = (),
@@ -169,11 +175,12 @@ class Recovery:
         # `addresses` has the members. A recovered group is none any more, but stays `retired`, so a rerun may name it.
         if strangers := lost - routing.addresses.keys() - retired:
             raise NoMember(min(strangers))
-        # A run plans several times. The first value stays, so that `_require_own` notices a change that ends in between.
+        # A run plans several times. The first value stays, so that `_require_own_request` notices a change that ends in
+        # between.
         self._since = self._since or current.num + 1
         done = not lost & routing.addresses.keys()
         if lost & retired:  # a recovery has begun, perhaps that of another operator
-            await self._require_own(made, done=done)
+            await self._require_own_request(made, done=done)
         if done:
             return None
 
@@ -183,17 +190,17 @@ class Recovery:
         plan = Plan(posted=following if is_posted else None)
         # Groups that an earlier repair has retired or left out (`repairs.lost`) are not waited for either. A posted
         # recovery may bring new groups, which have the shards that it has copied so far.
-        members = await self._members((plan.posted or current).groups.keys() - lost - repairs.lost)
+        members = await self._member_holdings((plan.posted or current).groups.keys() - lost - repairs.lost)
         if not is_posted and following is not None:  # another change runs, and may be moving shards to the lost groups
             self._follow_moves(plan, current, following, members)
         shards = {shard for gid in lost for shard in current.shards_of(gid)} | {shard for shard, _ in plan.arrived}
-        self._choose(plan, sorted(shards), members)
+        self._choose_sources(plan, sorted(shards), members)
         if not plan.posted:  # afterwards `held` also has what this recovery has copied
             self._held = plan.held
         if lost & repairs.left_out:  # the controllers that knew these groups' numbers are gone, as after a restore
             seen = [record.num for member in members.values() for record in member.shards.values()]
             # One margin less than a restore skips, so that a later restore is above this recovery.
-            plan.highest = number_for(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - MARGIN
+            plan.highest = min_config_number(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - MARGIN
         return plan
 
     def _is_posted(self, routing: Routing, made: Sequence[Repair]) -> bool:
@@ -204,7 +211,7 @@ class Recovery:
         # A rerun may also name groups that an earlier change has recovered, which are no members any more.
         if running and set(running[0].lost) != set(self._lost) & routing.current.groups.keys():
             raise Refused(
-                f"a recovery of {listed('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
+                f"a recovery of {format_numbers('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
             )
         return bool(running)
 
@@ -212,7 +219,7 @@ class Recovery:
         """Select the repairs that recover one of the lost groups."""
         return [repair for repair in made if repair.kind == RECOVERY and set(self._lost) & set(repair.lost)]
 
-    async def _require_own(self, made: Sequence[Repair], *, done: bool) -> None:
+    async def _require_own_request(self, made: Sequence[Repair], *, done: bool) -> None:
         """Raise `Refused` if another request recovers one of the groups or has done so, or if this one was cancelled."""
         lost = set(self._lost)
         records = [record for record in api.recoveries_in(await self._client.status()) if lost & set(record.asked.lost)]
@@ -221,7 +228,7 @@ class Recovery:
             # A record has a number once its change is posted. That fixes the targets, so a rerun need not name them.
             if not targets and record.num:
                 targets = record.asked.targets
-            if not record.asked.same(self._asked._replace(targets=targets)):
+            if not record.asked.is_same_recovery(self._asked._replace(targets=targets)):
                 raise OtherRecovery(record.asked, done=record.done)
         # All are this request by now. There is none if it is not stored yet, was cancelled, or the feature level stores
         # none.
@@ -232,7 +239,7 @@ class Recovery:
         # record, any id will do: an equal request of another run may have been stored first.
         ids = [record.asked.id for record in records]
         if (self._asked.id and not ids) or (self._recorded and self._recorded.asked.id not in ids):
-            raise Refused(f"this recovery was cancelled: {listed('group', lost)} must be recovered again")
+            raise Refused(f"this recovery was cancelled: {format_numbers('group', lost)} must be recovered again")
         self._recorded = own_record
 
     def _require_own_history(self, made: Sequence[Repair], own_record: RecordedRecovery | None, *, done: bool) -> None:
@@ -251,10 +258,13 @@ class Recovery:
         """Whether this request would take each shard that a `Repair` names from the same copy."""
         if len(text) >= api.TEXT_MAX:  # its last part may be cut off
             text = text.rpartition(";")[0]
-        # `held_in` lists the shards that the repair took from a living member. Only a survivor has a `gid`.
-        if any(self._best(n).gid for n in held_in(text) if n not in self._held):
+        # `shards_from_live_groups` lists the shards that the repair took from a living member. Only a survivor has a `gid`.
+        if any(self._best_source(n).gid for n in shards_from_live_groups(text) if n not in self._held):
             return False  # the survivor's copy may be later than the member's was
-        return all(source_of(text, n) == source_of(part([n], self._best(n).name), n) for n in named_in(text))
+        return all(
+            source_of(text, n) == source_of(format_shard_source([n], self._best_source(n).name), n)
+            for n in named_shards(text)
+        )
 
     def _follow_moves(
         self, plan: Plan, current: ShardConfig, following: ShardConfig, members: dict[int, Holdings]
@@ -275,27 +285,29 @@ class Recovery:
             if arrived:
                 plan.arrived.append((shard, following.num))
 
-    async def _members(self, gids: Collection[int]) -> dict[int, Holdings]:
+    async def _member_holdings(self, gids: Collection[int]) -> dict[int, Holdings]:
         found = {}
         for gid in sorted(gids):
             try:
-                found[gid] = await holdings(_Relayed(self._client, gid))
+                found[gid] = await fetch_holdings(_RelayedGroup(self._client, gid))
             except Unavailable as silence:
                 raise Unavailable(f"group {gid} does not answer either: start it, or name it as lost, too") from silence
         return found
 
-    def _best(self, shard: int) -> Source:
+    def _best_source(self, shard: int) -> RecoverySource:
         offers = [source for source in self._sources if shard in source.shards]
         # The copy with the most changes is the last one. In a tie, a survivor wins over a backup, whose `gid` is 0.
         return max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY)
 
-    def _choose(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
+    def _choose_sources(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
         records = [record for found in members.values() for record in found.shards.values()]
-        plan.highest = max([0, *(one.highest for one in self._sources), *(number_in(one.changes) for one in records)])
+        plan.highest = max(
+            [0, *(one.highest for one in self._sources), *(config_number_in(one.changes) for one in records)]
+        )
         missing = []
         for shard in shards:
-            best = self._best(shard)
-            holder, changes = _holder(shard, members, plan.posted)
+            best = self._best_source(shard)
+            holder, changes = _newest_holder(shard, members, plan.posted)
             # Once the recovery is posted, a holder already serves the shard, which must not be copied again. Before, a
             # member's copy is taken only if it is later than every source's.
             if holder and (plan.posted is not None or changes > best.shards.get(shard, ShardCopy(-1)).changes):
@@ -305,7 +317,9 @@ class Recovery:
             else:
                 missing.append(shard)
         if missing:
-            raise Refused(f"no copy of {listed('shard', missing)}: give another --from, or go on without keys: --empty")
+            raise Refused(
+                f"no copy of {format_numbers('shard', missing)}: give another --from, or go on without keys: --empty"
+            )
 
     # --- to carry it out ---------------------------------------------------------------------------------------------
 
@@ -314,21 +328,21 @@ class Recovery:
     ) -> ShardConfig:
         """Do what the operator has agreed to. The shards go to `new_groups`, or without any to the other members.
         `last_check` may raise just before the groups are retired. Returns the configuration afterwards. Raises `Refused`,
-        `Unavailable`, `Maybe`, and as `Source.keys`."""
+        `Unavailable`, `Maybe`, and as `RecoverySource.keys`."""
         self._tell("checking the keys")
         keys: dict[int, OldShards] = {}
         for source, shards in plan.by_source():
             keys |= dict.fromkeys(shards, source.keys(shards))
-        config, lost = plan.posted, listed("group", self._lost)
+        config, lost = plan.posted, format_numbers("group", self._lost)
         if config is None:
-            await self._retire(plan, last_check)
+            await self._retire_lost_groups(plan, last_check)
         self.stage = f"the controllers have given up {lost}, and no shard is copied until this command is run again"
         if config is None:
             plan = await self._plan_again(plan)
-            config = plan.posted or await self._post(plan, new_groups)
+            config = plan.posted or await self._post_change(plan, new_groups)
         if self._asked.targets and (others := {config.shards[n] for n in plan.sources} - set(self._asked.targets)):
             raise Refused(
-                f"another request came first. Change {config.num} gives the shards to {listed('group', others)}"
+                f"another request came first. Change {config.num} gives the shards to {format_numbers('group', others)}"
             )
         self._num = config.num
         waiting = (await self._client.query()).num < config.num
@@ -338,20 +352,20 @@ class Recovery:
         routing = await self._wait(lambda now: now.current.num >= config.num, "the change has not ended")
         # Not the current one: after a cancel, another request may have recovered the groups.
         if left := (await self._client.query(config.num)).groups.keys() & self._lost:
-            raise Refused(f"change {config.num} was cancelled: {listed('group', left)} must be recovered again")
+            raise Refused(f"change {config.num} was cancelled: {format_numbers('group', left)} must be recovered again")
         return routing.current
 
-    async def _retire(self, agreed: Plan, last_check: Callable[[], Awaitable[None]]) -> None:
+    async def _retire_lost_groups(self, agreed: Plan, last_check: Callable[[], Awaitable[None]]) -> None:
         """The first step that cannot be undone. The question and the reading of the keys may have taken hours."""
         level = await api.cluster_level(self._client)
         if (plan := await self.plan()) is None or plan.posted:
             return
-        plan.require_within(agreed)
+        plan.require_agreed_losses(agreed)
         await with_each(self._lost, self._require_silent)  # after the plan, which has waited for the controllers
         await last_check()
         if level >= features.RECORDED_REQUESTS:
             self._asked = self._asked._replace(id=self._request_id())
-        self.stage = f"it is not known whether this run has given up {listed('group', self._lost)}"
+        self.stage = f"it is not known whether this run has given up {format_numbers('group', self._lost)}"
         await api.retire(self._client, self._lost, plan.arrived, self._asked if self._asked.id else None)
 
     def _request_id(self) -> bytes:
@@ -359,7 +373,7 @@ class Recovery:
 
     async def _require_silent(self, gid: int) -> None:
         """The controllers ask: they may reach a group that the operator's machine does not."""
-        if await has_shards(_Relayed(self._client, gid), self._silence_s):
+        if await has_shards(_RelayedGroup(self._client, gid), self._silence_s):
             raise Refused(f"group {gid} answers, and has shards, so it was not given up: see `shardkv status`")
 
     async def _wait(self, holds: Callable[[Routing], bool], what: str) -> Routing:
@@ -379,24 +393,24 @@ class Recovery:
         if routing.next is not None and plan.posted is None:
             await self._wait(lambda now: now.current.num > routing.current.num, runs)
             plan = await self.plan() or Plan()
-        plan.require_within(agreed)
+        plan.require_agreed_losses(agreed)
         return plan
 
-    async def _post(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
+    async def _post_change(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
         """Ask for the change, and return its configuration as soon as it is posted."""
         text = "; ".join(what for what, _ in plan.lines())[: api.TEXT_MAX]
         order = RecoveryOrder(self._lost, new_groups, plan.highest, plan.held, text)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(api.recover, self._client, order, self._request_id())
-                config = await self._posted()
+                config = await self._wait_until_posted()
                 nursery.cancel_scope.cancel()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        await self._require_own((await api.repairs(self._client))[0], done=False)
+        await self._require_own_request((await api.repairs(self._client))[0], done=False)
         return config
 
-    async def _posted(self) -> ShardConfig:
+    async def _wait_until_posted(self) -> ShardConfig:
         """Wait for the recovery's configuration. A leave that was accepted just before the groups were retired also
         lacks them, but it will be cancelled, so no shard may be copied under its number."""
         routing = await self._wait(
@@ -408,22 +422,22 @@ class Recovery:
         if any(one.num == routing.next.num for one in made):
             return routing.next
         await self._wait(lambda now: now.current.num > routing.current.num, "another change still runs")
-        return await self._posted()
+        return await self._wait_until_posted()
 
     async def _copy(self, shard: int, keys: OldShards, config: ShardConfig) -> None:
         gid = config.shards[shard]
         self._tell(f"copying shard {shard} to group {gid}")
-        self._progress(0)
-        source = ShardSource(keys, floor_after(config.num, self._wall_ms()), self._progress)
+        self._extend_deadline(0)
+        source = ShardSource(keys, floor_after(config.num, self._wall_ms()), self._extend_deadline)
         mover = Mover(
             Change(config), self, lambda *step: None, trio.current_time, level=await api.cluster_level(self._client)
         )
         try:
-            await mover.move(Move(shard, source, _Relayed(self._client, gid)))
+            await mover.move(Move(shard, source, _RelayedGroup(self._client, gid)))
         except UnexpectedReply as reply:
             raise Refused(str(reply)) from reply
 
-    def _progress(self, size: int) -> None:
+    def _extend_deadline(self, size: int) -> None:
         self._until = trio.current_time() + self._deadline_s
 
     # --- as `StoredChange` -------------------------------------------------------------------------------------------
@@ -445,7 +459,7 @@ class Recovery:
         """Wait for it."""
 
 
-def _holder(shard: int, members: dict[int, Holdings], posted: ShardConfig | None) -> tuple[int, int]:
+def _newest_holder(shard: int, members: dict[int, Holdings], posted: ShardConfig | None) -> tuple[int, int]:
     """The member with the last copy of a shard, and its count of changes; (0, 0) if there is none. While the recovery runs,
     only the shard's new group counts."""
     copies = [

@@ -24,9 +24,9 @@ from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import BackupReader, Header
 from shardkv.tools.backup.first_state import FirstState, fill_restored_log
-from shardkv.tools.backup.floor import SINCE_MS, floor_for, number_for
+from shardkv.tools.backup.floor import SINCE_MS, floor_for, min_config_number
 from shardkv.tools.backup.frames import BadFile
-from shardkv.tools.backup.restore import Installer, first_config, publish
+from shardkv.tools.backup.restore import Installer, first_config, publish_config
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import ClusterBackup
@@ -56,7 +56,7 @@ def has_backups(seed: int) -> bool:
     return sub_rng(seed, "trait", "backups", _STREAM).random() < SHARE
 
 
-class Taken(NamedTuple):
+class CompletedBackup(NamedTuple):
     """A backup that was finished: when it began, its file, and its rows."""
 
     began: float
@@ -64,7 +64,7 @@ class Taken(NamedTuple):
     rows: dict[bytes, StoredRow]
 
 
-class Backups:
+class BackupOperator:
     """The backups of one world."""
 
     def __init__(self, nemesis: Nemesis, history: History, ledger: Ledger) -> None:
@@ -76,8 +76,8 @@ class Backups:
         self._rng = nemesis.world.rng("backups")
         self._router = nemesis.cluster.client(own_controller=None if shape.service else True)._router
         self._has_restored = False
-        self._taken: list[Taken] = []
-        self._chosen = Taken(0.0, b"", {})
+        self._taken: list[CompletedBackup] = []
+        self._chosen = CompletedBackup(0.0, b"", {})
         self._small_page = max(shape.page_bytes, shape.rows * (shape.value_bytes + 50) // 4)
         self._highest = 0
         """Of the versions that restored clusters have given out."""
@@ -87,15 +87,15 @@ class Backups:
 
     # --- backups -----------------------------------------------------------------------------------------------------
 
-    async def during_faults(self) -> None:
+    async def run_during_faults(self) -> None:
         """One after another, for ever. Some give up."""
         while True:
             await trio.sleep(self._rng.expovariate(1 / EVERY_S))
             with suppress(Unavailable):
-                await self.take(self._rng.choice((1.0, 10.0)))
-                self._nemesis.happened("a backup during the faults")
+                await self.take_backup(self._rng.choice((1.0, 10.0)))
+                self._nemesis.record_event("a backup during the faults")
 
-    async def take(self, deadline_s: float = 30.0) -> None:
+    async def take_backup(self, deadline_s: float = 30.0) -> None:
         """Make a backup, and read it back. Raises `Unavailable` and `BackupBroken`."""
         stream, began = BytesIO(), trio.current_time()
         config = (await self._router.refresh()).current
@@ -107,7 +107,7 @@ class Backups:
             rows = {key: decode_row(b"", key, row) for _, page in pages for key, row in zip(*page.rows, strict=True)}
         except BadFile as error:
             raise BackupBroken(str(error)) from error
-        self._taken.append(Taken(began, stream.getvalue(), rows))
+        self._taken.append(CompletedBackup(began, stream.getvalue(), rows))
         if missing := [n for n in range(self._shape.rows) if b"row%d" % n not in rows]:
             raise BackupBroken(f"a backup lacks {len(missing)} rows that were there from the beginning")
         for key in map(key_name, range(self._shape.keys)):
@@ -118,7 +118,7 @@ class Backups:
     def check(self) -> None:
         """When the clients are done: raise `BackupBroken` unless each shard of each backup is as of one moment."""
         for taken in self._taken:
-            check_moments(taken, self._history.ops, self._shape.shards)
+            check_point_in_time(taken, self._history.ops, self._shape.shards)
 
     # --- restores ----------------------------------------------------------------------------------------------------
 
@@ -126,7 +126,7 @@ class Backups:
         """Choose the backup to restore. If the faults have let none finish, a new one."""
         while not self._taken:
             with suppress(Unavailable):
-                await self.take()
+                await self.take_backup()
         self._chosen = self._rng.choice(self._taken)
 
     async def restore(self, name: str) -> None:
@@ -140,14 +140,14 @@ class Backups:
             for group in cluster._raft_groups():
                 group.start()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_crash_one, cluster, self._world.rng("restore", name))
+                nursery.start_soon(_crash_one_peer, cluster, self._world.rng("restore", name))
                 with trio.move_on_after(self._rng.expovariate(1 / (0.2 + 5 * self._shape.disk.commit_s[1]))):
-                    await self._fill(cluster, keys, floor)  # it is killed, and run again
-                await self._fill(cluster, keys, floor)
-        await self._use(cluster, taken)
+                    await self._install_backup(cluster, keys, floor)  # it is killed, and run again
+                await self._install_backup(cluster, keys, floor)
+        await self._check_restored_cluster(cluster, taken)
         for group in cluster._raft_groups():
             group.crash()
-        self._nemesis.happened("a backup is restored")
+        self._nemesis.record_event("a backup is restored")
 
     def _new_cluster(self, name: str) -> SimCluster:
         rng, shape = self._rng, self._shape
@@ -168,7 +168,9 @@ class Backups:
         return cluster
 
     def _write_disks(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
-        config = first_config(keys.shards, {gid: cluster._servers(gid) for gid in cluster._groups}, number_for(floor))
+        config = first_config(
+            keys.shards, {gid: cluster._servers(gid) for gid in cluster._groups}, min_config_number(floor)
+        )
         for gid, group in cluster._groups.items():
             state = FirstState(keys, keys.shards, config.shards_of(gid), floor, self._wall_ms)
             for name in group.names.values():  # no simulated time passes, so their states are equal
@@ -179,16 +181,16 @@ class Backups:
                 with MemoryEngine(self._world._disk(name, "log", LOG_TABLES)[0]).write() as txn:
                     fill_restored_log(txn, group._membership)
 
-    async def _fill(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
+    async def _install_backup(self, cluster: SimCluster, keys: Spool, floor: int) -> None:
         groups = {gid: cluster._servers(gid) for gid in cluster._groups}
-        config = first_config(keys.shards, groups, number_for(floor))
+        config = first_config(keys.shards, groups, min_config_number(floor))
         operator = cluster._controller()
         rpc = self._world.net.rpc(cluster._client_host())
         targets = {gid: GroupCaller(rpc, gid, at, rng=self._rng) for gid, at in groups.items()}
         await Installer(config, page_bytes=self._small_page).install_all(ShardSource(keys, floor), targets)
-        await publish(operator.controller, config, groups, self._wall_ms)
+        await publish_config(operator.controller, config, groups, self._wall_ms)
 
-    async def _use(self, cluster: SimCluster, taken: Taken) -> None:
+    async def _check_restored_cluster(self, cluster: SimCluster, taken: CompletedBackup) -> None:
         kv, control = cluster.client(), cluster.controller_client()
         if len(cluster._groups) > 1:  # the floor must move with its shards
             await control.leave([1], deadline_s=None)
@@ -206,7 +208,7 @@ class Backups:
                 self._highest = max(self._highest, version)
 
 
-async def _crash_one(cluster: SimCluster, rng: Random) -> None:
+async def _crash_one_peer(cluster: SimCluster, rng: Random) -> None:
     await trio.sleep(rng.uniform(0, 1))
     group = rng.choice(cluster._raft_groups())
     peer = rng.choice(group.leaders() or sorted(group.peers))
@@ -215,7 +217,7 @@ async def _crash_one(cluster: SimCluster, rng: Random) -> None:
     group.start(peer)
 
 
-def check_moments(taken: Taken, ops: Sequence[Op], shards: int) -> None:
+def check_point_in_time(taken: CompletedBackup, ops: Sequence[Op], shards: int) -> None:
     """The moment of a shard is after the backup began, after each put that it shows began, and before each put that it
     lacks ended. Raises `BackupBroken` if there is no such moment."""
     puts = [op for op in ops if (op.op, op.result) == ("put", "ok") and op.now and op.key in taken.rows]

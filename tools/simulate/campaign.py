@@ -16,15 +16,15 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
-from shardkv.tools.common.workers import end_with, pool
-from shardkv.tools.simulate.run import PASSED, Outcome, play
+from shardkv.tools.common.workers import exit_with_parent, pool
+from shardkv.tools.simulate.run import PASSED, SeedOutcome, run_seed
 
 COMPARE_EVERY = 25
 """One of so many seeds is played again in a process with another PYTHONHASHSEED. The traces must be equal."""
 
 
 @dataclass
-class Report:
+class CampaignReport:
     """The result of a campaign. Times are in seconds. `marks` counts events, and `seeds_with` the seeds in which they
     happened."""
 
@@ -37,11 +37,11 @@ class Report:
     steps: int = 0
     compared: int = 0
     differing: list[int] = field(default_factory=list)
-    failures: list[Outcome] = field(default_factory=list)
+    failures: list[SeedOutcome] = field(default_factory=list)
     marks: dict[str, int] = field(default_factory=dict)
     seeds_with: dict[str, int] = field(default_factory=dict)
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: SeedOutcome) -> None:
         """Add the result of one seed."""
         self.seeds += 1
         self.cpu_s += outcome.cpu_s
@@ -66,18 +66,18 @@ def campaign(
     stop_at: int | None = None,
     invariants: bool = True,
     compare_every: int = COMPARE_EVERY,
-    told: Callable[[Outcome], None] = lambda outcome: None,
-) -> Report:
+    told: Callable[[SeedOutcome], None] = lambda outcome: None,
+) -> CampaignReport:
     """Play all seeds, but stop at the time `until` (of `time.monotonic`), or when `stop_at` of them have failed.
 
     `jobs` seeds are played at the same time, in processes of this machine or by `executor`. Each of its workers must be a
     process that plays one seed at a time. The executor stays open.
     """
-    report = Report()
+    report = CampaignReport()
     began = time.monotonic()
     with pool(jobs, tasks_per_child=200) if executor is None else nullcontext(executor) as workers:
-        work = partial(play, invariants=invariants)
-        running: set[Future[Outcome]] = set()
+        work = partial(run_seed, invariants=invariants)
+        running: set[Future[SeedOutcome]] = set()
 
         def over() -> bool:
             late = until is not None and time.monotonic() >= until
@@ -93,20 +93,20 @@ def campaign(
                 report.add(outcome)
                 told(outcome)
                 if compare_every and report.seeds % compare_every == 1:
-                    _compare(outcome, report)
+                    _compare_traces(outcome, report)
         wait([future for future in running if not future.cancel()])
     report.failures.sort(key=lambda outcome: outcome.seed)
     report.wall_s = time.monotonic() - began
     return report
 
 
-def _compare(outcome: Outcome, report: Report) -> None:
+def _compare_traces(outcome: SeedOutcome, report: CampaignReport) -> None:
     report.compared += 1
-    if trace_elsewhere(outcome.seed, hash_seed=1 + outcome.seed % 1000) != outcome.trace:
+    if trace_in_subprocess(outcome.seed, hash_seed=1 + outcome.seed % 1000) != outcome.trace:
         report.differing.append(outcome.seed)
 
 
-def trace_elsewhere(seed: int, hash_seed: int) -> str:
+def trace_in_subprocess(seed: int, hash_seed: int) -> str:
     """Play a seed in another process with this PYTHONHASHSEED, and return the hash of its trace."""
     return subprocess.run(
         [sys.executable, "-m", "shardkv.tools.simulate.campaign", str(seed)],
@@ -119,5 +119,5 @@ def trace_elsewhere(seed: int, hash_seed: int) -> str:
 
 
 if __name__ == "__main__":
-    end_with(os.getppid())
-    print(play(int(sys.argv[1])).trace)
+    exit_with_parent(os.getppid())
+    print(run_seed(int(sys.argv[1])).trace)

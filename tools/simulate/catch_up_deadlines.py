@@ -18,11 +18,11 @@ import trio
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, SimHost
 
-LOOK_S = 1.0
+POLL_S = 1.0
 
 
 @contextmanager
-def time_to_catch_up(nemesis: Nemesis, limits: Sequence[trio.CancelScope]) -> Iterator[None]:
+def extend_deadlines_for_catch_up(nemesis: Nemesis, limits: Sequence[trio.CancelScope]) -> Iterator[None]:
     """While the block runs, put off the deadlines of `limits` by the time that peers spend on old entries."""
     disk, later = nemesis.shape.disk, nemesis.world.net.later
     entry_s = disk.commit_s[1] + disk.announce_s[1] + 2 * RELIABLE.delay_s[1]
@@ -43,8 +43,8 @@ def time_to_catch_up(nemesis: Nemesis, limits: Sequence[trio.CancelScope]) -> It
                 had = saved.setdefault(peer.host, has)
                 most, saved[peer.host] = max(most, has - had), max(has, had)
         for limit in limits:
-            limit.deadline += min(most * entry_s, LOOK_S)
-        later(LOOK_S, look)
+            limit.deadline += min(most * entry_s, POLL_S)
+        later(POLL_S, look)
 
     look()
     try:

@@ -17,7 +17,7 @@ from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionM
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.history.history import History
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import (
@@ -36,8 +36,8 @@ from shardkv.wire.protocol import (
     encode_command,
 )
 
-LIES_S = 0.05
-"""Between two calls of a liar, on average."""
+FUZZ_PAUSE_S = 0.05
+"""Between two calls of a fuzz client, on average."""
 
 Call = Callable[[], Awaitable[int]]
 
@@ -47,12 +47,12 @@ def key_name(number: int) -> bytes:
     return b"k%d" % number
 
 
-def value_of(shape: Shape, client: str, number: int) -> bytes:
+def unique_value(shape: SimParameters, client: str, number: int) -> bytes:
     """The value that a client writes with this operation. It is unique, and as long as the values of this world."""
     return f"{client}:{number}".encode().ljust(shape.value_bytes, b".")
 
 
-async def crowd(client: Client, shape: Shape, rng: Random) -> None:
+async def run_one_shot_clients(client: Client, shape: SimParameters, rng: Random) -> None:
     """Many clients write once, all within two seconds, and never come back."""
 
     async def one(number: int) -> None:
@@ -67,21 +67,21 @@ async def crowd(client: Client, shape: Shape, rng: Random) -> None:
 
 
 METHODS = [one for one in Method if one not in (Method.PEER_MEMBERS, Method.PEER_ADD, Method.PEER_REMOVE)]
-"""What a liar calls. A method more would change what every seed with a liar does."""
+"""What a fuzz client calls. A method more would change what every seed with one does."""
 
 
 class RightsBroken(AssertionError):
     """A peer did not refuse a call that the caller may not make."""
 
 
-class Liar:
+class FuzzClient:
     """A client that sends anything to anybody. It must not end a peer, nor change what others see. What it is allowed to
     write are keys that nobody else uses. `role` is what its token gives; NOBODY if the cluster knows no token of it."""
 
     def __init__(
         self, rpc: RpcClient, groups: Mapping[int, Sequence[str]], rng: Random, role: Role, pause: float
     ) -> None:
-        self._pause_s = pause * LIES_S
+        self._pause_s = pause * FUZZ_PAUSE_S
         self.role = role
         self.rpc = rpc
         self.groups = groups
@@ -94,12 +94,12 @@ class Liar:
             await trio.sleep(self.rng.expovariate(1 / self._pause_s))
             self.calls += 1
             gid = self.rng.choice(sorted(self.groups))
-            method, args = self.call()
+            method, args = self.random_call()
             with suppress(CallFailed):
                 body = await self.rpc.call(self.rng.choice(self.groups[gid]), method, args, gid=gid, timeout_s=1.0)
-                self.check(gid, method, args, loads(body) if type(body) is bytes else body)
+                self.check_denied(gid, method, args, loads(body) if type(body) is bytes else body)
 
-    def check(self, gid: int, method: int, args: list[Any], body: Any) -> None:
+    def check_denied(self, gid: int, method: int, args: list[Any], body: Any) -> None:
         """Without a token every call must be denied, and with one every call about the keys of group 0. Even "no such
         key" would tell too much. And no write may move a shard."""
         forbidden = self.role is Role.NOBODY or (gid == 0 and method < CONTROL_METHODS.start)
@@ -108,29 +108,34 @@ class Liar:
         if method == Method.WRITE and body[0] == Code.OK and loads(args[4])[0] >= Tag.FREEZE:
             raise RightsBroken(f"group {gid} took a command that moves shards as a write: {loads(args[4])}")
 
-    def call(self) -> tuple[int, list[Any]]:
+    def random_call(self) -> tuple[int, list[Any]]:
         """A method and its arguments, some of which make sense."""
         rng = self.rng
         method = rng.choice((Method.WRITE, Method.WRITE, *METHODS, *range(32, 48), 99))
-        shard = rng.choice((0, 1, self.number()))
+        shard = rng.choice((0, 1, self.random_number()))
         known: dict[int, list[Any]] = {
             Method.GET: [b"k0"],
             Method.GET_MANY: [[b"k0", b"k1"]],
             Method.TTL: [rng.choice((b"k0", b"current"))],
             Method.TICK: [shard],
-            Method.WATCH: [shard, rng.choice((b"", b"k0")), rng.random() < 0.3, rng.choice((None, 0, self.number()))],
-            Method.SCAN: [shard, b"", None, self.number(), self.number()],
-            Method.READ_SHARD: [shard, self.number(), b"", self.number()],
+            Method.WATCH: [
+                shard,
+                rng.choice((b"", b"k0")),
+                rng.random() < 0.3,
+                rng.choice((None, 0, self.random_number())),
+            ],
+            Method.SCAN: [shard, b"", None, self.random_number(), self.random_number()],
+            Method.READ_SHARD: [shard, self.random_number(), b"", self.random_number()],
             Method.READ_LIVE: [shard, 1, b"", 100, False],
-            Method.WRITE: [*rng.choice(([0] * 4, [self.number() for _ in range(4)])), self.command()],
-            Method.MOVE: [0, 0, 0, 0, self.command()],
+            Method.WRITE: [*rng.choice(([0] * 4, [self.random_number() for _ in range(4)])), self.random_command()],
+            Method.MOVE: [0, 0, 0, 0, self.random_command()],
         }
-        args = known.get(method) or [self.anything() for _ in range(rng.randrange(4))]
+        args = known.get(method) or [self.random_value() for _ in range(rng.randrange(4))]
         if rng.random() < 0.2 and args:
-            args[rng.randrange(len(args))] = self.anything()
+            args[rng.randrange(len(args))] = self.random_value()
         return int(method), args
 
-    def command(self) -> bytes:
+    def random_command(self) -> bytes:
         """An operation, sometimes with a wrong byte."""
         rng = self.rng
         key, num, shard = b"liar%d" % rng.randrange(9), rng.choice((1, 2, 9, MAX_NUM)), rng.randrange(2)
@@ -153,20 +158,28 @@ class Liar:
             data[rng.randrange(min(4, len(data)))] ^= 1 << rng.randrange(8)
         return bytes(data)
 
-    def number(self) -> int:
+    def random_number(self) -> int:
         """One at a limit, or a usual one."""
         return self.rng.choice((0, 1, 2, 1000, 1 << 31, (1 << 63) - 1, (1 << 64) - 1))
 
-    def anything(self) -> Any:
+    def random_value(self) -> Any:
         """Any value that CBOR knows."""
-        return self.rng.choice((None, True, -1, 0.5, b"", b"x" * 500, "text", [], [[[]]], {"a": 1}, self.number()))
+        return self.rng.choice(
+            (None, True, -1, 0.5, b"", b"x" * 500, "text", [], [[[]]], {"a": 1}, self.random_number())
+        )
 
 
-class SwarmClient:
+class RandomClient:
     """One client. It remembers the versions that it has seen, so that its conditional writes often succeed."""
 
     def __init__(
-        self, name: str, client: Client, shape: Shape, history: History, rng: Random, told: Callable[[str, str], None]
+        self,
+        name: str,
+        client: Client,
+        shape: SimParameters,
+        history: History,
+        rng: Random,
+        told: Callable[[str, str], None],
     ) -> None:
         self.name = name
         self._told = told
@@ -181,9 +194,9 @@ class SwarmClient:
         """Do one operation after another, for ever."""
         while True:
             await trio.sleep(self.rng.expovariate(1 / self.shape.think_s))
-            await self.once()
+            await self.run_one_operation()
 
-    async def once(self) -> None:
+    async def run_one_operation(self) -> None:
         """Do a random operation."""
         self.ops += 1
         key = key_name(self.rng.randrange(self.shape.keys))
@@ -199,7 +212,7 @@ class SwarmClient:
         if what < 0.45:
             await self.get(key)
         elif what < 0.92 or not self.shape.deletes:
-            await self.put(key, value_of(self.shape, self.name, self.ops), version)
+            await self.put(key, unique_value(self.shape, self.name, self.ops), version)
         else:
             await self.delete(key, version)
 
@@ -210,13 +223,13 @@ class SwarmClient:
             value, version = await self.client.get(key, deadline_s=self.shape.deadline_s)
         except NoKey:
             self._seen[key] = 0
-            self._end(number, "no key")
+            self._record_end(number, "no key")
             return True
         except Unavailable:
-            self._end(number, "failed")
+            self._record_end(number, "failed")
             return False
         self._seen[key] = version
-        self._end(number, "ok", value=value, version=version)
+        self._record_end(number, "ok", value=value, version=version)
         return True
 
     async def get_many(self, keys: Sequence[bytes]) -> None:
@@ -225,31 +238,31 @@ class SwarmClient:
         for key, found in (await self.client.get_many(keys, deadline_s=self.shape.deadline_s)).items():
             if isinstance(found, NoKey):
                 self._seen[key] = 0
-                self._end(numbers[key], "no key")
+                self._record_end(numbers[key], "no key")
             elif isinstance(found, Unavailable):
-                self._end(numbers[key], "failed")
+                self._record_end(numbers[key], "failed")
             elif isinstance(found, KvError):
                 raise found
             else:
                 self._seen[key] = found.version
-                self._end(numbers[key], "ok", value=found.value, version=found.version)
+                self._record_end(numbers[key], "ok", value=found.value, version=found.version)
 
     async def put_many(self, keys: Sequence[bytes]) -> None:
         """In the history each key counts as a put that took as long as the whole call."""
-        values = {key: value_of(self.shape, f"{self.name}/{key.decode()}", self.ops) for key in keys}
+        values = {key: unique_value(self.shape, f"{self.name}/{key.decode()}", self.ops) for key in keys}
         now = trio.current_time()
         numbers = {key: self.history.begin(self.name, "put", key, now, value=values[key], version=None) for key in keys}
         puts = many.Puts([*values], [*values], [*values.values()])  # `Client.put_many` would log each expected failure
         for key, found in (await many.put_many(self.client, puts, None, self.shape.deadline_s)).items():
             if isinstance(found, Maybe):
-                self._end(numbers[key], "maybe")
+                self._record_end(numbers[key], "maybe")
             elif isinstance(found, Unavailable | Refused):
-                self._end(numbers[key], "failed")
+                self._record_end(numbers[key], "failed")
             elif isinstance(found, KvError):
                 raise found
             else:
                 self._seen[key] = found
-                self._end(numbers[key], "ok", version=found)
+                self._record_end(numbers[key], "ok", version=found)
 
     async def scan(self) -> None:
         """Scan all keys. In the history each key counts as a get that took as long as the scan."""
@@ -268,15 +281,15 @@ class SwarmClient:
                 if self.rng.random() < 0.7:
                     continue  # it continues where it stopped
                 for number in numbers.values():
-                    self._end(number, "failed")
+                    self._record_end(number, "failed")
                 return
         for key, number in numbers.items():
             if key in found:
                 self._seen[key] = found[key][1]
-                self._end(number, "ok", value=found[key][0], version=found[key][1])
+                self._record_end(number, "ok", value=found[key][0], version=found[key][1])
             else:
                 self._seen[key] = 0
-                self._end(number, "no key")
+                self._record_end(number, "no key")
 
     async def put(self, key: bytes, value: bytes, version: int | None) -> bool:
         """Write a key. Returns whether there was an answer."""
@@ -293,7 +306,7 @@ class SwarmClient:
             number, key, lambda: self.client.delete(key, version, deadline_s=deadline_s), gone=True
         )
 
-    def _end(self, number: int, result: str, *, value: bytes | None = None, version: int | None = None) -> None:
+    def _record_end(self, number: int, result: str, *, value: bytes | None = None, version: int | None = None) -> None:
         self.history.end(number, trio.current_time(), result, value=value, version=version)
         self._told(self.name, str(self.history[number]))
 
@@ -302,17 +315,17 @@ class SwarmClient:
             new = await call()
         except NoKey:
             self._seen[key] = 0
-            self._end(number, "no key")
+            self._record_end(number, "no key")
         except VersionMismatch as error:
             self._seen[key] = error.current
-            self._end(number, "mismatch", version=error.current)
+            self._record_end(number, "mismatch", version=error.current)
         except Maybe:
-            self._end(number, "maybe")
+            self._record_end(number, "maybe")
             return False
         except (Unavailable, Refused):
-            self._end(number, "failed")
+            self._record_end(number, "failed")
             return False
         else:
             self._seen[key] = 0 if gone else new
-            self._end(number, "ok", version=new)
+            self._record_end(number, "ok", version=new)
         return True

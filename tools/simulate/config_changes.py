@@ -13,23 +13,23 @@ import trio
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.refusals import says_cancelled, says_posted
+from shardkv.ctrler.refusals import is_cancelled_after_post, is_cancelled_refusal
 from shardkv.errors import KvError, Refused
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, SimController
 
 CANCELS, CANCEL_WITHIN_S = 0.4, 6.0
 """The share of changes that are cancelled at a random moment, unless they have ended, and the latest such moment."""
 
 
-class Answer(NamedTuple):
+class ChangeReply(NamedTuple):
     """What the controllers have said about a request: the number of its configuration, or 0 if there will be none."""
 
     request: bytes
     num: int
 
 
-class Changes(Protocol):
+class ConfigChangeApi(Protocol):
     """Who carries out a change: a controller on a host of its own, or the controller peers."""
 
     async def config(self) -> ShardConfig:
@@ -49,55 +49,55 @@ class Changes(Protocol):
         ...
 
 
-class OwnController:
+class ClientSideController:
     """A controller on the host of a client, as in the labs."""
 
     def __init__(self, cluster: SimCluster, controller: Controller) -> None:
         self._cluster, self._controller = cluster, controller
 
     async def config(self) -> ShardConfig:
-        """See `Changes`."""
+        """See `ConfigChangeApi`."""
         return (await self._controller.current())[0]
 
     async def join(self, gid: int) -> None:
-        """See `Changes`."""
+        """See `ConfigChangeApi`."""
         await self._controller.join({gid: self._cluster._servers(gid)})
 
     async def leave(self, gid: int) -> None:
-        """See `Changes`."""
+        """See `ConfigChangeApi`."""
         await self._controller.leave([gid])
 
     async def move(self, shard: int, gid: int) -> None:
-        """See `Changes`."""
+        """See `ConfigChangeApi`."""
         await self._controller.move(shard, gid)
 
 
-class AskedController:
+class RemoteController:
     """The controller peers, as in production. Some changes are cancelled while their caller waits, and requests that were
     refused come again later. `answers` gets what the callers were told."""
 
-    def __init__(self, cluster: SimCluster, rng: Random, answers: list[Answer]) -> None:
+    def __init__(self, cluster: SimCluster, rng: Random, answers: list[ChangeReply]) -> None:
         self._cluster, self._rng, self._answers = cluster, rng, answers
         self._client = cluster.controller_client()
         self._late: Callable[[], Awaitable[int]] | None = None
 
     async def config(self) -> ShardConfig:
-        """See `Changes`."""
+        """See `ConfigChangeApi`."""
         return await self._client.query(deadline_s=5.0)
 
     async def join(self, gid: int) -> None:
-        """See `Changes`."""
-        await self._ask(partial(self._client.join, {gid: self._cluster._servers(gid)}))
+        """See `ConfigChangeApi`."""
+        await self._request_change(partial(self._client.join, {gid: self._cluster._servers(gid)}))
 
     async def leave(self, gid: int) -> None:
-        """See `Changes`."""
-        await self._ask(partial(self._client.leave, [gid]))
+        """See `ConfigChangeApi`."""
+        await self._request_change(partial(self._client.leave, [gid]))
 
     async def move(self, shard: int, gid: int) -> None:
-        """See `Changes`."""
-        await self._ask(partial(self._client.move, shard, gid))
+        """See `ConfigChangeApi`."""
+        await self._request_change(partial(self._client.move, shard, gid))
 
-    async def _ask(self, change: Callable[..., Awaitable[int]]) -> None:
+    async def _request_change(self, change: Callable[..., Awaitable[int]]) -> None:
         request = self._client.request_id()
         send = partial(change, request=request, deadline_s=20.0)
         failed: KvError | None = None
@@ -105,13 +105,13 @@ class AskedController:
             if self._rng.random() < CANCELS:
                 nursery.start_soon(self._cancel, request)
             try:
-                self._answers.append(Answer(request, await send()))
+                self._answers.append(ChangeReply(request, await send()))
             except KvError as error:
                 failed = error
             nursery.cancel_scope.cancel()
         late, self._late = self._late, None
-        if isinstance(failed, Refused) and not says_posted(str(failed)):
-            self._answers.append(Answer(request, 0))
+        if isinstance(failed, Refused) and not is_cancelled_after_post(str(failed)):
+            self._answers.append(ChangeReply(request, 0))
             self._late = send
         if late is not None:
             with suppress(KvError):
@@ -122,19 +122,19 @@ class AskedController:
     async def _cancel(self, request: bytes) -> None:
         await trio.sleep(self._rng.uniform(0.0, CANCEL_WITHIN_S))
         with suppress(KvError):
-            self._answers.append(Answer(request, await self._client.cancel(request)))
+            self._answers.append(ChangeReply(request, await self._client.cancel(request)))
 
 
-class Changer:
+class RandomReconfigurer:
     """Asks for one change after another. If the host of its controller crashes, it continues with a new controller on
     another host."""
 
-    def __init__(self, cluster: SimCluster, shape: Shape, rng: Random) -> None:
+    def __init__(self, cluster: SimCluster, shape: SimParameters, rng: Random) -> None:
         self.cluster = cluster
         self.shape = shape
         self.rng = rng
         self.done: dict[str, int] = {}
-        self.answers: list[Answer] = []
+        self.answers: list[ChangeReply] = []
         self.gone: set[int] = set()
         """Groups that are down for good. No change asks for them."""
         self.controller: SimController | None = None
@@ -145,16 +145,16 @@ class Changer:
         while True:
             self._scope = trio.CancelScope()
             with self._scope:
-                changes = self._changes()
+                changes = self._new_controller()
                 while True:
                     await trio.sleep(self.rng.expovariate(1 / self.shape.change_every_s))
-                    await self.once(changes)
+                    await self.request_random_change(changes)
 
-    def _changes(self) -> Changes:
+    def _new_controller(self) -> ConfigChangeApi:
         if self.shape.service:
-            return AskedController(self.cluster, self.rng, self.answers)
+            return RemoteController(self.cluster, self.rng, self.answers)
         self.controller = self.cluster._controller()
-        return OwnController(self.cluster, self.controller.controller)
+        return ClientSideController(self.cluster, self.controller.controller)
 
     def crash(self) -> None:
         """Crash the host of the controller, in the middle of whatever it does."""
@@ -162,7 +162,7 @@ class Changer:
             self.controller.host.alive = False
             self._scope.cancel()
 
-    async def once(self, changes: Changes) -> None:
+    async def request_random_change(self, changes: ConfigChangeApi) -> None:
         """Ask for a random change that is possible now."""
         try:
             config = await changes.config()
@@ -183,11 +183,11 @@ class Changer:
             else:
                 await changes.move(self.rng.randrange(len(config.shards)), self.rng.choice(inside))
         except KvError as error:
-            cancelled = says_cancelled(str(error))
-            self.count("change cancelled" if cancelled else f"change refused: {type(error).__name__}")
+            cancelled = is_cancelled_refusal(str(error))
+            self.count_change("change cancelled" if cancelled else f"change refused: {type(error).__name__}")
         else:
-            self.count(kind)
+            self.count_change(kind)
 
-    def count(self, what: str) -> None:
+    def count_change(self, what: str) -> None:
         """Count a change."""
         self.done[what] = self.done.get(what, 0) + 1

@@ -1,4 +1,4 @@
-"""A simulated peer that is put back to an old copy of its disks (`shardkv.raftlog.rollback`).
+"""A simulated peer that is rolled back to an old copy of its disks (`shardkv.raftlog.rollback`).
 
 An old copy that votes before there is proof can lose writes, and nothing promises otherwise. But other faults go on, and
 may end the leader that has the proof. So until the peer has saved that it went back, it hears only this leader, and if
@@ -25,7 +25,7 @@ sends a check, and no link loses more than half of them."""
 Disks = dict[tuple[str, str], MemoryDisk]
 
 
-class OldCopy:
+class DiskRollback:
     """A copy of the disks of one peer, as they are now."""
 
     def __init__(self, nemesis: Nemesis, group: SimGroup, peer: int) -> None:
@@ -39,7 +39,7 @@ class OldCopy:
     def _disks(self) -> Disks:
         return {place: disk for place, disk in self._world._disks.items() if place[0] == self._name}
 
-    def _hard(self, disks: Disks) -> HardState:
+    def _hard_state(self, disks: Disks) -> HardState:
         with MemoryEngine(disks[self._name, "log"]).read() as txn:
             return read_hard(txn)
 
@@ -56,7 +56,7 @@ class OldCopy:
             return None
         return leader if leader.role.progress[self._peer].acknowledged == state.highest else None
 
-    async def put_back(self) -> bool:
+    async def roll_back(self) -> bool:
         """Start the peer from the copy. True when it has saved that it went back, or has everything again. False if it
         has its real disks. Raises `InvariantBroken` if nobody notices."""
         with trio.move_on_after(2.0):
@@ -65,37 +65,37 @@ class OldCopy:
         if leader is None or watch is None or self._name in self._nemesis.lost:
             return False
         acknowledged = self._group.peers[self._peer].node.core.state.highest
-        old = self._hard(self._copy)
+        old = self._hard_state(self._copy)
         if old.mode is not Mode.VOTER or old.highest >= acknowledged:
             return False
         real, noticed = self._disks(), False
         others = [name for peer, name in self._group.names.items() if peer != leader.me]
-        watch.put_back(self._group._gid, self._peer, acknowledged)
-        self._change_to(self._copy)
+        watch.note_disk_rollback(self._group._gid, self._peer, acknowledged)
+        self._swap_disks(self._copy)
         try:
             with self._world.cut(between([self._name], others)):
                 self._nemesis.start(self._group, self._peer)
-                noticed = await self._noticed(leader, acknowledged)
+                noticed = await self._wait_until_detected(leader, acknowledged)
         finally:
             if not noticed:
-                self._change_to(real)
-                watch.emptied(self._group._gid, self._peer)
-                self.filled()
+                self._swap_disks(real)
+                watch.note_disk_emptied(self._group._gid, self._peer)
+                self.mark_caught_up()
         self._nemesis.start(self._group, self._peer)
         return noticed
 
-    def _change_to(self, disks: Disks) -> None:
+    def _swap_disks(self, disks: Disks) -> None:
         self._group.crash(self._peer)
         self._world._disks.update(disks)
 
-    async def _noticed(self, leader: CoreState, acknowledged: LogId) -> bool:
+    async def _wait_until_detected(self, leader: CoreState, acknowledged: LogId) -> bool:
         """Wait until the peer's disk shows it. False if the leader goes before."""
         role = leader.role
         assert isinstance(role, Leader)
         progress = role.progress[self._peer]
 
         def saved() -> bool:
-            hard = self._hard(self._disks())
+            hard = self._hard_state(self._disks())
             return hard.mode is Mode.RECOVERING or hard.highest >= acknowledged
 
         def over() -> bool:
@@ -113,7 +113,7 @@ class OldCopy:
                 raise InvariantBroken(f"{self._name} lacks {acknowledged}, which it acknowledged, and nobody notices")
         return saved()
 
-    def filled(self) -> None:
+    def mark_caught_up(self) -> None:
         """From now on the peer may not believe that it went back."""
         assert self._world._watch is not None
-        self._world._watch.filled(self._group._gid, self._peer)
+        self._world._watch.mark_caught_up(self._group._gid, self._peer)

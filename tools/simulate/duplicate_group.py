@@ -14,10 +14,10 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
 
 class TwinAccepted(AssertionError):
-    """The controllers send clients to a twin."""
+    """The controllers send clients to a duplicate group."""
 
 
-def start_twin(cluster: SimCluster, gid: int, name: str = "twin", peers: int = 1) -> SimGroup:
+def start_duplicate_group(cluster: SimCluster, gid: int, name: str = "twin", peers: int = 1) -> SimGroup:
     """Start it on hosts whose names end with `name`. The world's `watch` does not check it."""
     machine = partial(GroupMachine, cluster._shards)
     twin = SimGroup(cluster._world, gid, peers, machine, config=cluster._config, level=FIRST_LEVEL)
@@ -27,7 +27,7 @@ def start_twin(cluster: SimCluster, gid: int, name: str = "twin", peers: int = 1
     return twin
 
 
-async def twin_is_refused(cluster: SimCluster, twin: SimGroup) -> None:
+async def check_duplicate_refused(cluster: SimCluster, twin: SimGroup) -> None:
     """Report its addresses, as its peers do. The living group must be a member with an identity. Raises `TwinAccepted`."""
     controller, gid = cluster._controller().controller, twin._gid
     with suppress(KvError):

@@ -26,10 +26,10 @@ from shardkv.raftlog.types import Mode
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.common.cuts import ISOLATE, MINORITY, ONE_WAY, RING, SPLIT, Link, between
-from shardkv.tools.simulate.config_changes import Changer
-from shardkv.tools.simulate.disk_rollback import OldCopy
-from shardkv.tools.simulate.nemesis import Fault, Nemesis, PeerOf
-from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.config_changes import RandomReconfigurer
+from shardkv.tools.simulate.disk_rollback import DiskRollback
+from shardkv.tools.simulate.nemesis import Nemesis, PeerOf, SimFault
+from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimKvServer
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
@@ -38,26 +38,26 @@ from shardkv.tools.testkit.sim_cluster.world import sub_rng
 SHARE = 0.35
 """The probability that a seed has a certain fault. Some bugs show only if other faults do not happen."""
 
-FAULTS: dict[str, Fault] = {}
+FAULTS: dict[str, SimFault] = {}
 """All faults, by name."""
 
-Act = Callable[[Nemesis, Random, float], Awaitable[bool]]
+FaultAction = Callable[[Nemesis, Random, float], Awaitable[bool]]
 
 
-def fault(name: str, weight: float, *, tcp: bool = False) -> Callable[[Act], Act]:
-    """Add the function below to `FAULTS`. See `Fault`."""
+def register_fault(name: str, weight: float, *, tcp: bool = False) -> Callable[[FaultAction], FaultAction]:
+    """Add the function below to `FAULTS`. See `SimFault`."""
 
-    def enter(act: Act) -> Act:
+    def enter(act: FaultAction) -> FaultAction:
         assert name not in FAULTS, name
-        FAULTS[name] = Fault(name, weight, act, tcp)
+        FAULTS[name] = SimFault(name, weight, act, tcp)
         return act
 
     return enter
 
 
-def draw_faults(seed: int) -> list[Fault]:
+def draw_faults(seed: int) -> list[SimFault]:
     """The faults of a seed. Some are more frequent than usual."""
-    found, tcp = [], draw(seed).tcp
+    found, tcp = [], draw_parameters(seed).tcp
     for one in FAULTS.values():
         rng = sub_rng(seed, "has fault", one.name)
         if rng.random() < SHARE and (tcp or not one.tcp):
@@ -86,19 +86,19 @@ async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[PeerO
     return bool(peers) or server
 
 
-@fault("crash one", 3.0)
+@register_fault("crash one", 3.0)
 async def crash_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash any peer."""
-    return await crash(nemesis, rng, seconds, nemesis.some(rng))
+    return await crash(nemesis, rng, seconds, nemesis.random_peers(rng))
 
 
-@fault("crash a leader", 3.0)
+@register_fault("crash a leader", 3.0)
 async def crash_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash the leader of any group."""
     return await crash(nemesis, rng, seconds, nemesis.leader(rng))
 
 
-@fault("cut the power of a leader", 1.5)
+@register_fault("cut the power of a leader", 1.5)
 async def cut_the_power(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a leader so that no connection is closed: its followers notice only that it is silent."""
     peers = nemesis.leader(rng)
@@ -107,34 +107,34 @@ async def cut_the_power(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return await crash(nemesis, rng, seconds, peers)
 
 
-@fault("restart with the other lease setting", 1.0)
-async def change_the_lease(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("restart with the other lease setting", 1.0)
+async def toggle_lease_reads(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a peer, often a leader. From its next start on it reads by a lease if it did not, or the other way round."""
-    peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.some(rng)
+    peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.random_peers(rng)
     for group, peer in peers:
         group._other_lease ^= {peer}
     return await crash(nemesis, rng, seconds * rng.choice((0.0, 1.0)), peers)
 
 
-@fault("crash a majority", 1.0)
+@register_fault("crash a majority", 1.0)
 async def crash_a_majority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a majority of a group."""
-    return await crash(nemesis, rng, seconds, nemesis.majority(rng))
+    return await crash(nemesis, rng, seconds, nemesis.random_majority(rng))
 
 
-@fault("crash all", 0.6)
+@register_fault("crash all", 0.6)
 async def crash_all(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash all peers of a group, or of all groups."""
     groups = nemesis.groups() if rng.random() < 0.5 else [nemesis.group(rng)]
     return await crash(nemesis, rng, seconds, [(group, peer) for group in groups for peer in sorted(group.peers)])
 
 
-@fault("crash new leaders", 2.0)
+@register_fault("crash new leaders", 2.0)
 async def crash_new_leaders(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """In one group, crash each new leader soon after its election (figure 8 of the paper). Its first entries may have
     reached some of the other peers, or none."""
     group = nemesis.group(rng)
-    known = _claims(group)
+    known = _claimed_leaders(group)
 
     async def soon(peer: int) -> None:
         await trio.sleep(rng.expovariate(1 / 0.05))
@@ -144,25 +144,25 @@ async def crash_new_leaders(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     async with trio.open_nursery() as nursery:
         with trio.move_on_after(2 * seconds):
             while not nemesis.resting:
-                await nemesis.world._until(lambda: nemesis.resting or not _claims(group) <= known, 0.005)
-                for peer, term in sorted(_claims(group) - known):
+                await nemesis.world._until(lambda: nemesis.resting or not _claimed_leaders(group) <= known, 0.005)
+                for peer, term in sorted(_claimed_leaders(group) - known):
                     known.add((peer, term))
                     nursery.start_soon(soon, peer)
     return len(known) > before
 
 
-def _claims(group: SimGroup) -> set[tuple[int, int]]:
+def _claimed_leaders(group: SimGroup) -> set[tuple[int, int]]:
     """The peers that believe that they lead, with their terms."""
     return {(peer, group.peers[peer].node.core.state.term) for peer in group.leaders()}
 
 
-@fault("crash at a commit", 3.0)
+@register_fault("crash at a commit", 3.0)
 async def crash_at_a_commit(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a peer right after a commit, before anything else happens. Either one peer at any commit, or peers that
     are installing a snapshot at one of its three commits."""
     group = nemesis.group(rng)
     installs = rng.random() < 0.5
-    chosen = sorted(group.peers) if installs else [peer for _, peer in nemesis.some(rng, 1, group)]
+    chosen = sorted(group.peers) if installs else [peer for _, peer in nemesis.random_peers(rng, 1, group)]
     writers = [(peer, writer) for peer in chosen for writer in (group.peers[peer].log, group.peers[peer].state)]
     died: list[int] = []
     one_died = trio.Event()
@@ -173,7 +173,7 @@ async def crash_at_a_commit(nemesis: Nemesis, rng: Random, seconds: float) -> bo
             return
         died.append(peer)
         one_died.set()
-        nemesis.mark(f"crash at a commit: {step}")
+        nemesis.count_event(f"crash at a commit: {step}")
         group.crash(peer)
 
     for peer, writer in writers:
@@ -195,27 +195,27 @@ async def pause(nemesis: Nemesis, seconds: float, peers: list[PeerOf]) -> bool:
     hosts = [group.peers[peer].host for group, peer in peers]
     for host in hosts:
         host.pause()
-    with nemesis.suffers("pause", [(host.name, "paused") for host in hosts]):
+    with nemesis.recording_fault("pause", [(host.name, "paused") for host in hosts]):
         await trio.sleep(seconds)
     for host in hosts:
         host.resume()
     return bool(hosts)
 
 
-@fault("pause", 2.0)
+@register_fault("pause", 2.0)
 async def pause_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Pause any peer."""
-    return await pause(nemesis, seconds, nemesis.some(rng))
+    return await pause(nemesis, seconds, nemesis.random_peers(rng))
 
 
-@fault("pause a leader", 2.0)
+@register_fault("pause a leader", 2.0)
 async def pause_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Pause the leader of any group."""
     return await pause(nemesis, seconds, nemesis.leader(rng))
 
 
-@fault("pause a leader that waits for answers", 3.0)
-async def pause_in_a_round(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("pause a leader that waits for answers", 3.0)
+async def pause_in_heartbeat_round(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Pause a leader while it waits for answers to its heartbeats, just long enough that another peer may be elected.
     When it continues, it finds the old answers and could believe that it still leads."""
     for group, peer in nemesis.leader(rng):
@@ -233,7 +233,7 @@ async def pause_in_a_round(nemesis: Nemesis, rng: Random, seconds: float) -> boo
     return False
 
 
-@fault("set a wall clock", 1.0)
+@register_fault("set a wall clock", 1.0)
 async def set_a_wall_clock(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Change the wall clock of any host for good. Nothing may depend on wall clocks."""
     name = rng.choice(sorted(nemesis.world.net.hosts))
@@ -244,7 +244,7 @@ async def set_a_wall_clock(nemesis: Nemesis, rng: Random, seconds: float) -> boo
 # --- the network -----------------------------------------------------------------------------------------------------
 
 
-@fault("isolate a leader", 3.0)
+@register_fault("isolate a leader", 3.0)
 async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader off from its group, or from everybody."""
     links = {link for group, peer in nemesis.leader(rng) for link in ISOLATE.draw(group._hosts(peer), rng)}
@@ -257,7 +257,7 @@ def _some_followers(group: SimGroup, leader: int, rng: Random) -> list[str]:
     return names if rng.random() < 0.5 else rng.sample(names, rng.randint(0, len(names)))
 
 
-@fault("break connections to a leader", 1.5)
+@register_fault("break connections to a leader", 1.5)
 async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """The leader lives, and answers new dials."""
     for group, leader in nemesis.leader(rng):
@@ -268,21 +268,21 @@ async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     return False
 
 
-@fault("refuse dials to a leader", 2.0)
+@register_fault("refuse dials to a leader", 2.0)
 async def refuse_dials(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """A firewall rejects followers. To them the leader looks killed, but it lives, and clients reach it. The simulated
     sockets have no firewall."""
     for group, leader in [] if nemesis.shape.tcp else nemesis.leader(rng):
         names, target = _some_followers(group, leader, rng), group.names[leader]
         troubles = [(name, f"its dials to {target} are refused") for name in names]
-        with nemesis.world.net._rejecting(names, target), nemesis.suffers("cut", troubles):
+        with nemesis.world.net._firewall_rejecting(names, target), nemesis.recording_fault("cut", troubles):
             await trio.sleep(seconds)
         return bool(names)
     return False
 
 
-@fault("leave a leader with a minority", 2.0)
-async def leave_with_a_minority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("leave a leader with a minority", 2.0)
+async def partition_leader_into_minority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader and a minority of its group off from the rest. The rest may elect another leader."""
     for group, peer in nemesis.leader(rng):
         links = MINORITY.draw(group._hosts(peer), rng)
@@ -290,8 +290,8 @@ async def leave_with_a_minority(nemesis: Nemesis, rng: Random, seconds: float) -
     return False
 
 
-@fault("strand a leader", 2.0)
-async def strand_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("strand a leader", 2.0)
+async def isolate_leader_past_compaction(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader off from its group, but not from the clients. The others elect a new leader, which compacts its
     log up to its first entry. Then the network is repaired. The old leader has entries exactly where the snapshot
     of the new one ends."""
@@ -307,13 +307,13 @@ async def strand_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool
             while not over.is_set():
                 await trio.sleep(0.02)
                 new = next((group.peers[peer].node for peer in group.leaders() if peer != old), None)
-                if new is not None and await _compacted_to_its_term(nemesis, new):
+                if new is not None and await _compact_to_current_term(nemesis, new):
                     over.set()
         return True
     return False
 
 
-async def _compacted_to_its_term(nemesis: Nemesis, node: Node) -> bool:
+async def _compact_to_current_term(nemesis: Nemesis, node: Node) -> bool:
     """Compact a leader's log as far as possible. Returns whether it now begins with the leader's own term, or later."""
     with nemesis.compacting(node):
         node.maintenance.compact()  # this compacts what is on disk already
@@ -322,8 +322,8 @@ async def _compacted_to_its_term(nemesis: Nemesis, node: Node) -> bool:
     return isinstance(role, Leader) and base.index >= role.term_start
 
 
-@fault("overthrow a leader while it saves", 2.0)
-async def overthrow_while_it_saves(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("overthrow a leader while it saves", 2.0)
+async def depose_leader_during_save(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader with a slow disk off from its group, but not from the clients, until there is another leader. The
     new leader overwrites entries that the old one is still saving."""
     for group, old in nemesis.leader(rng):
@@ -335,7 +335,7 @@ async def overthrow_while_it_saves(nemesis: Nemesis, rng: Random, seconds: float
         async with trio.open_nursery() as nursery:
             cuts = between([group.names[old]], group.names.values())
             nursery.start_soon(nemesis.cut, seconds + 3.0, cuts, over)
-            await nemesis.world._until(partial(_overthrown, group, old, over), 0.01)
+            await nemesis.world._until(partial(_is_deposed, group, old, over), 0.01)
             over.set()
         await trio.sleep(0.5)
         writer.conditions = nemesis.shape.disk
@@ -343,23 +343,23 @@ async def overthrow_while_it_saves(nemesis: Nemesis, rng: Random, seconds: float
     return False
 
 
-def _overthrown(group: SimGroup, old: int, over: trio.Event) -> bool:
+def _is_deposed(group: SimGroup, old: int, over: trio.Event) -> bool:
     return over.is_set() or any(peer != old for peer in group.leaders())
 
 
-@fault("split", 2.0)
-async def split(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("split", 2.0)
+async def partition_in_two(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Divide all hosts into two sides."""
     return await nemesis.cut(seconds, SPLIT.draw(nemesis.groups()[0]._hosts(), rng))
 
 
-@fault("ring", 1.0)
-async def ring(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("ring", 1.0)
+async def ring_partition(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Let each peer of a group reach a different majority."""
     return await nemesis.cut(seconds, RING.draw(nemesis.group(rng)._hosts(), rng))
 
 
-@fault("one-way cut", 2.0)
+@register_fault("one-way cut", 2.0)
 async def one_way_cut(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """A peer does not hear its group, or its group does not hear it."""
     group = nemesis.group(rng)
@@ -367,7 +367,7 @@ async def one_way_cut(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return await nemesis.cut(seconds, ONE_WAY.draw(group._hosts(peer), rng))
 
 
-@fault("cut a group from another", 1.5)
+@register_fault("cut a group from another", 1.5)
 async def cut_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a group off from another one, or from the clients."""
     groups = nemesis.groups()
@@ -376,7 +376,7 @@ async def cut_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return await nemesis.cut(seconds, between(one.names.values(), other))
 
 
-@fault("bad link", 2.0)
+@register_fault("bad link", 2.0)
 async def bad_link(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """One link loses and delays many messages, in one direction or both."""
     net, names = nemesis.world.net, list(nemesis.group(rng).names.values())
@@ -393,18 +393,18 @@ async def bad_link(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return True
 
 
-def _around_a_peer(nemesis: Nemesis, rng: Random) -> tuple[TcpNetwork, list[Link]]:
+def _choose_peer_links(nemesis: Nemesis, rng: Random) -> tuple[TcpNetwork, list[Link]]:
     """The links to a peer, from it, or both. Often it is a leader."""
-    net, peers = nemesis.world.net, nemesis.leader(rng) if rng.random() < 0.6 else nemesis.some(rng)
+    net, peers = nemesis.world.net, nemesis.leader(rng) if rng.random() < 0.6 else nemesis.random_peers(rng)
     assert isinstance(net, TcpNetwork)
     names, ends = [group.names[peer] for group, peer in peers], rng.choice(((0,), (1,), (0, 1)))
     return net, sorted(link for link in between(names, net.hosts) if any(link[end] in names for end in ends))
 
 
-@fault("narrow links", 1.5, tcp=True)
-async def narrow_links(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("narrow links", 1.5, tcp=True)
+async def throttle_links(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Bytes wait in the queues of links with little bandwidth."""
-    net, links = _around_a_peer(nemesis, rng)
+    net, links = _choose_peer_links(nemesis, rng)
     net._bandwidths.update(dict.fromkeys(links, rng.choice((5_000, 50_000, 250_000))))
     try:
         await trio.sleep(2 * seconds)
@@ -414,12 +414,12 @@ async def narrow_links(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return bool(links)
 
 
-@fault("swallowing connections", 0.7, tcp=True)
-async def swallow(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("swallowing connections", 0.7, tcp=True)
+async def blackhole_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Connections pass nothing on, as behind a proxy that hangs. In the end it closes all that it has."""
-    net, links = _around_a_peer(nemesis, rng)
+    net, links = _choose_peer_links(nemesis, rng)
     for link in links:
-        net.wire.net._swallow(*link)
+        net.wire.net._blackhole(*link)
     try:
         await trio.sleep(seconds + rng.choice((0.0, 6.0)))
     finally:
@@ -436,53 +436,53 @@ async def bad_disk(
 ) -> bool:
     """Make the disk of one peer bad, often of a leader. `stall` and `error` are the shares of commits that stall or
     fail. If all stall, the disk hangs."""
-    peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.some(rng)
+    peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.random_peers(rng)
     writers = [writer for group, peer in peers for writer in (group.peers[peer].log, group.peers[peer].state)]
     for writer in writers:
         stall_s = (6.0, 9.0) if stall == 1.0 else (0.05, 1.0)
         writer.conditions = replace(writer.conditions, stall=stall, error=error, stall_s=stall_s)
-    with nemesis.suffers("disk", [(group.names[peer], text) for group, peer in peers]):
+    with nemesis.recording_fault("disk", [(group.names[peer], text) for group, peer in peers]):
         await trio.sleep(seconds)
     for writer in writers:
         writer.conditions = nemesis.shape.disk
     return bool(writers)
 
 
-@fault("disk stalls", 2.0)
+@register_fault("disk stalls", 2.0)
 async def disk_stalls(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Some commits take up to a second."""
     return await bad_disk(nemesis, rng, seconds, "the disk stalls", stall=0.2)
 
 
-@fault("disk hangs", 0.4)
+@register_fault("disk hangs", 0.4)
 async def disk_hangs(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """The disk hangs for so long that the peer ends itself."""
     return await bad_disk(nemesis, rng, seconds, "the disk hangs", stall=1.0)
 
 
-@fault("slow state", 0.7, tcp=True)
-async def slow_state(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("slow state", 0.7, tcp=True)
+async def slow_state_commits(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """The commits of a leader's state/ take seconds. Those of its log do not."""
     slow = [group.peers[peer] for group, peer in nemesis.leader(rng)]
     for alive in slow:
         alive.state.conditions = replace(alive.state.conditions, stall=1.0, stall_s=(2.0, 4.0))
-    with nemesis.suffers("disk", [(alive.host.name, "state/ is slow") for alive in slow]):
+    with nemesis.recording_fault("disk", [(alive.host.name, "state/ is slow") for alive in slow]):
         await trio.sleep(seconds)
     for alive in slow:
         alive.state.conditions = nemesis.shape.disk
     return bool(slow)
 
 
-@fault("disk errors", 1.0)
+@register_fault("disk errors", 1.0)
 async def disk_errors(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Some commits fail, which ends the peer."""
     return await bad_disk(nemesis, rng, seconds, "the disk fails", error=0.2)
 
 
-@fault("no space", 0.7)
+@register_fault("no space", 0.7)
 async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """The disk of a leader is nearly full, or those of a majority. Often another program takes the rest."""
-    peers = nemesis.majority(rng) if rng.random() < 0.5 else nemesis.leader(rng)
+    peers = nemesis.random_majority(rng) if rng.random() < 0.5 else nemesis.leader(rng)
     if (
         peers and rng.random() < 0.5
     ):  # first nobody hears the group, so that it refuses repeated writes that it has already applied
@@ -493,9 +493,9 @@ async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     for alive in full:
         alive.node.no_space = True
         if taken:
-            nemesis.mark("a disk filled by another program")
+            nemesis.count_event("a disk filled by another program")
             alive._fill_disk(rng.choice((0, rng.randrange(30))))
-    with nemesis.suffers("disk", [(alive.host.name, "the disk is full") for alive in full]):
+    with nemesis.recording_fault("disk", [(alive.host.name, "the disk is full") for alive in full]):
         await trio.sleep(seconds)
     for alive in full:
         alive._fill_disk(None)
@@ -513,30 +513,30 @@ def flip_a_bit(disk: MemoryDisk, rng: Random, *, often_the_last: bool = False) -
     return table
 
 
-@fault("corrupt a record", 0.5)
+@register_fault("corrupt a record", 0.5)
 async def corrupt_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Flip a bit in a record of a peer. The peer counts as lost, and must notice the damage before it says anything
     wrong."""
-    for group, peer in nemesis.some(rng):
+    for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
         disks = [disk for (host, _), disk in sorted(nemesis.world._disks.items()) if host == name]
-        if not nemesis.spare(group, name) or flip_a_bit(rng.choice(disks), rng) is None:
+        if not nemesis.has_quorum_without(group, name) or flip_a_bit(rng.choice(disks), rng) is None:
             return False
         nemesis.lost.add(name)
         await trio.sleep(seconds)
         group.crash(peer)
         found = nemesis.start(group, peer, although_lost=True)
-        nemesis.mark("corruption found at start" if found else "corruption not read at start")
+        nemesis.count_event("corruption found at start" if found else "corruption not read at start")
         return True
     return False
 
 
-@fault("lose a disk", 0.5)
+@register_fault("lose a disk", 0.5)
 async def lose_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a peer and lose its disk. It has forgotten its promises, so it must not start again."""
-    for group, peer in nemesis.some(rng):
+    for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
-        if nemesis.bad(name) or not nemesis.spare(group, name):
+        if nemesis.is_lost_or_damaged(name) or not nemesis.has_quorum_without(group, name):
             return False
         nemesis.lost.add(name)
         group.crash(peer)
@@ -548,12 +548,12 @@ async def lose_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return False
 
 
-@fault("make a new peer on an emptied disk", 1.0)
+@register_fault("make a new peer on an emptied disk", 1.0)
 async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a peer, lose its disk, and run `serve --new`. Its group knows the peer, so it must end."""
-    for group, peer in nemesis.some(rng):
+    for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
-        if nemesis.bad(name) or not nemesis.spare(group, name):
+        if nemesis.is_lost_or_damaged(name) or not nemesis.has_quorum_without(group, name):
             return False
         nemesis.lost.add(name)
         group.crash(peer)
@@ -569,42 +569,42 @@ async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seco
 # majority: if more disks are damaged at once, acknowledged data may really be lost.
 
 
-def _one_to_damage(nemesis: Nemesis, rng: Random) -> PeerOf | None:
-    for group, peer in nemesis.some(rng):
+def _choose_peer_to_damage(nemesis: Nemesis, rng: Random) -> PeerOf | None:
+    for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
-        if name not in nemesis.damaged and nemesis.spare(group, name):
+        if name not in nemesis.damaged and nemesis.has_quorum_without(group, name):
             nemesis.damaged.add(name)
             return group, peer
     return None
 
 
-@fault("heal a record", 2.0)
-async def heal_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("heal a record", 2.0)
+async def corrupt_and_repair_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Flip a bit. The peer finds it in a check of its disk, at a start, or when it reads the record."""
-    chosen = _one_to_damage(nemesis, rng)
+    chosen = _choose_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
     group, peer = chosen
-    if rng.random() < 0.3 and await damaged_in_need(nemesis, group, peer, seconds):
-        await _wait_until_whole(nemesis, group, peer)
-        nemesis.mark("healed: log/entries, in need")
+    if rng.random() < 0.3 and await corrupt_entry_of_bare_majority(nemesis, group, peer, seconds):
+        await _wait_until_repaired(nemesis, group, peer)
+        nemesis.count_event("healed: log/entries, in need")
         return True
     kind = rng.choice(("log", "log", "state"))
     table = flip_a_bit(nemesis.world._disks[group.names[peer], kind], rng, often_the_last=True) or ""
     way = rng.choice(("scrub", "crash", "nobody looks"))
     if way == "scrub":
-        _scrubbed_clean(group, peer)
+        _passes_scrub(group, peer)
     await trio.sleep(seconds)
     if way == "crash":
         group.crash(peer)
         await trio.sleep(rng.expovariate(1 / 0.3))
         nemesis.start(group, peer)
-    await _wait_until_whole(nemesis, group, peer)
-    nemesis.mark(f"healed: {kind}/{table.partition('@')[0]}, {way}")
+    await _wait_until_repaired(nemesis, group, peer)
+    nemesis.count_event(f"healed: {kind}/{table.partition('@')[0]}, {way}")
     return True
 
 
-async def damaged_in_need(nemesis: Nemesis, group: SimGroup, peer: int, seconds: float) -> bool:
+async def corrupt_entry_of_bare_majority(nemesis: Nemesis, group: SimGroup, peer: int, seconds: float) -> bool:
     """Damage the last entry when it is needed most: a bare majority has it, and the leader of that majority crashes.
     The remaining peers are a majority, but must not elect a leader without this entry."""
     leaders = [leader for leader in group.leaders() if leader != peer]
@@ -625,7 +625,7 @@ async def damaged_in_need(nemesis: Nemesis, group: SimGroup, peer: int, seconds:
     return True
 
 
-def _scrubbed_clean(group: SimGroup, peer: int) -> bool:
+def _passes_scrub(group: SimGroup, peer: int) -> bool:
     """Check the whole disk of a peer. Returns whether everything was in order. A peer whose state is damaged ends,
     and starts again."""
     alive = group.peers.get(peer)
@@ -633,13 +633,13 @@ def _scrubbed_clean(group: SimGroup, peer: int) -> bool:
         return False
     scrub = Scrub(alive.node, None)
     try:
-        scrub.whole_round()
+        scrub.scrub_all()
     except EngineFenced:
         return False
     return scrub.found == 0
 
 
-async def _wait_until_whole(nemesis: Nemesis, group: SimGroup, peer: int) -> None:
+async def _wait_until_repaired(nemesis: Nemesis, group: SimGroup, peer: int) -> None:
     """Wait until the peer counts as a voter, has its state, and has no damage on its disk."""
     while True:
         await trio.sleep(0.2)
@@ -648,18 +648,18 @@ async def _wait_until_whole(nemesis: Nemesis, group: SimGroup, peer: int) -> Non
             continue
         state = alive.node.core.state
         if state.mode is Mode.RECOVERING:
-            nemesis.mark("healing: recovering")
+            nemesis.count_event("healing: recovering")
         elif state.needs_snapshot:
-            nemesis.mark("healing: waits for a snapshot")
-        elif _scrubbed_clean(group, peer):
+            nemesis.count_event("healing: waits for a snapshot")
+        elif _passes_scrub(group, peer):
             nemesis.damaged.discard(group.names[peer])
             return
 
 
-@fault("replace a disk", 1.0)
+@register_fault("replace a disk", 1.0)
 async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Lose a disk, and let the group admit a replacement. If nobody can do that in time, the peer is lost."""
-    chosen = _one_to_damage(nemesis, rng)
+    chosen = _choose_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
     group, peer = chosen
@@ -672,33 +672,33 @@ async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     if not taken:
         nemesis.lost.add(name)
         return False
-    await _wait_until_whole(nemesis, group, peer)
+    await _wait_until_repaired(nemesis, group, peer)
     return True
 
 
-@fault("put back to an old copy", 2.0)
-async def put_back_to_an_old_copy(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Copy the disks of a peer, and later start it from the copy. See `OldCopy`."""
-    chosen = _one_to_damage(nemesis, rng)
+@register_fault("put back to an old copy", 2.0)
+async def roll_back_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Copy the disks of a peer, and later start it from the copy. See `DiskRollback`."""
+    chosen = _choose_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
     group, peer = chosen
     if peer in group.leaders():  # so that it no longer leads, and its copy has entries that are never committed
         await nemesis.cut(3 * group._config.election_max_s, between([group.names[peer]], group.names.values()))
-    copy = OldCopy(nemesis, group, peer)
+    copy = DiskRollback(nemesis, group, peer)
     await trio.sleep(0.2 + seconds)
-    if not await copy.put_back():
+    if not await copy.roll_back():
         nemesis.damaged.discard(group.names[peer])
         return False
-    await _wait_until_whole(nemesis, group, peer)
-    copy.filled()
+    await _wait_until_repaired(nemesis, group, peer)
+    copy.mark_caught_up()
     return True
 
 
 # --- what a group does itself ----------------------------------------------------------------------------------------
 
 
-@fault("transfer leadership", 2.0)
+@register_fault("transfer leadership", 2.0)
 async def transfer_leadership(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Ask a leader to hand over to any peer, which may be down."""
     for group, peer in nemesis.leader(rng):
@@ -707,7 +707,7 @@ async def transfer_leadership(nemesis: Nemesis, rng: Random, seconds: float) -> 
     return False
 
 
-@fault("compact", 2.0)
+@register_fault("compact", 2.0)
 async def compact(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Compact the log of a leader completely for a while, so that peers that are behind need a snapshot."""
     for group, peer in nemesis.leader(rng):
@@ -720,13 +720,13 @@ async def compact(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 # --- controllers -----------------------------------------------------------------------------------------------------
 
 
-def _controllers(nemesis: Nemesis) -> dict[str, Changer]:
+def _controllers(nemesis: Nemesis) -> dict[str, RandomReconfigurer]:
     """The running controllers on hosts of clients, by host."""
     controllers = [(changer.controller, changer) for changer in nemesis.changers]
     return {found.host.name: changer for found, changer in controllers if found is not None and found.host.alive}
 
 
-@fault("crash a controller", 1.5)
+@register_fault("crash a controller", 1.5)
 async def crash_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a controller in the middle of whatever it does."""
     alive = _controllers(nemesis)
@@ -735,14 +735,14 @@ async def crash_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> b
     return bool(alive)
 
 
-@fault("cut a controller", 1.5)
+@register_fault("cut a controller", 1.5)
 async def cut_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a controller off from everybody."""
     names = list(_controllers(nemesis))
     return bool(names) and await nemesis.cut(seconds, between([rng.choice(names)], nemesis.world.net.hosts))
 
 
-@fault("slow a controller", 2.0)
+@register_fault("slow a controller", 2.0)
 async def slow_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Delay or lose what a controller sends to some groups, and their answers. Meanwhile other controllers finish its
     change and begin the next one."""
@@ -760,7 +760,7 @@ async def slow_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     return bool(links)
 
 
-@fault("cancel a change", 2.0)
+@register_fault("cancel a change", 2.0)
 async def cancel_a_change(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cancel a change at any moment, as an operator could."""
     controller = nemesis.cluster._controller().controller
@@ -773,14 +773,14 @@ async def cancel_a_change(nemesis: Nemesis, rng: Random, seconds: float) -> bool
     return False
 
 
-@fault("a group dies for good", 1.0)
-async def a_group_dies(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+@register_fault("a group dies for good", 1.0)
+async def lose_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Lose a whole group for good, while it gets its first shards, or after it has left and before it has deleted its
     shards. It owns nothing, so no key is lost."""
     state = rng.choice((State.STAGING, State.FROZEN))
 
     def found() -> list[SimGroup]:
-        return [group for group in nemesis.groups() if _owns_nothing(nemesis, group, state)]
+        return [group for group in nemesis.groups() if _serves_no_shards(nemesis, group, state)]
 
     with trio.move_on_after(20 * seconds):
         while not (groups := found()):  # check again: much may happen before this task runs
@@ -795,16 +795,16 @@ async def a_group_dies(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return False
 
 
-def _owns_nothing(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
+def _serves_no_shards(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
     """Whether a group has shards in this state, but serves none, also according to the current configuration."""
     store, peers = nemesis.cluster.store, list(group.peers.values())
     if group._gid == 0 or not isinstance(store, SimGroup) or not store.peers or len(peers) < len(group.names):
         return False
-    if any(nemesis.bad(name) for name in group.names.values()) or len(nemesis.groups()) < 3:
+    if any(nemesis.is_lost_or_damaged(name) for name in group.names.values()) or len(nemesis.groups()) < 3:
         return False
     states: set[State] = set()
     for peer in peers:
-        states |= nemesis.states(peer)
+        states |= nemesis.shard_states(peer)
         if State.SERVING in states:  # most groups do: then the other peers need not be asked
             return False
     if state not in states:
@@ -813,6 +813,6 @@ def _owns_nothing(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
         read_routing(peer.machine, peer.node.view, nemesis.shape.shards)
         for peer in store.peers.values()
         if isinstance(peer.machine, VersionedMachine)
-        and not nemesis.bad(peer.host.name)  # it may be damaged just there
+        and not nemesis.is_lost_or_damaged(peer.host.name)  # it may be damaged just there
     ]
     return bool(known) and group._gid not in max(known, key=lambda routing: routing.current.num).current.groups

@@ -3,7 +3,7 @@
 It does not rely on what the state machines themselves remember about sessions and owners, so it notices if that is
 wrong.
 
-`wrong_contents` counts all rows of a peer. The state hash is not enough for that: it is updated with each write, so
+`state_inconsistencies` counts all rows of a peer. The state hash is not enough for that: it is updated with each write, so
 it does not show that a row has been lost or has never arrived.
 """
 
@@ -76,7 +76,7 @@ class Ledger:
         self.moved: set[tuple[int, int]] = set()
         """(shard, change) of the shards that were installed with keys."""
         self.other_moves: list[str] = []
-        """The `move_marks` of phases that have a ledger of their own."""
+        """The `shard_move_labels` of phases that have a ledger of their own."""
         self.replicas = 0
         self._first: dict[int, tuple[int, int]] = {}
         """For each group, the highest log index that one of its peers has applied, and which peer was the first."""
@@ -85,7 +85,7 @@ class Ledger:
         if self.strict and not holds:
             raise LedgerBroken(text)
 
-    def wrote(self, gid: int, at: LogId, key: bytes, value: bytes, version: int) -> None:
+    def record_write(self, gid: int, at: LogId, key: bytes, value: bytes, version: int) -> None:
         """A peer has applied a put that took effect."""
         where = (gid, at.index, key, value)
         known = self.effects.get(where)
@@ -98,32 +98,32 @@ class Ledger:
             )
             self._require(not self.exactly_once or before == version, again)
 
-    def timed(self, gid: int, applied: AppliedAt, before_ms: int) -> None:
+    def check_group_time(self, gid: int, applied: AppliedAt, before_ms: int) -> None:
         """A peer has applied a command. The group's time is the same on all peers, and never runs back."""
         index, time_ms = applied.position.index, applied.time_ms
         known = self.times.setdefault((gid, index), time_ms)
         self._require(known == time_ms, f"group {gid}, entry {index}: the time is {known} and {time_ms}")
         self._require(before_ms <= time_ms, f"group {gid}, entry {index}: time falls from {before_ms} to {time_ms}")
 
-    def leveled(self, gid: int, applied: AppliedAt, before: int) -> None:
+    def check_feature_level(self, gid: int, applied: AppliedAt, before: int) -> None:
         """A peer has applied a command. The level never falls."""
         where = f"group {gid}, entry {applied.position.index}"
         self._require(before <= applied.level, f"{where}: the level falls from {before} to {applied.level}")
 
-    def handed_over(self, gid: int, shard: int, num: int, level: int) -> None:
+    def record_handover(self, gid: int, shard: int, num: int, level: int) -> None:
         """A group at this level has frozen or installed a shard for change `num`. Source and target have one level."""
         levels = self.move_levels.setdefault((shard, num), {})
         levels.setdefault(gid, level)
         self._require(len({*levels.values()}) == 1, f"change {num} moves shard {shard} between levels: {levels}")
 
-    def move_marks(self) -> Counter[str]:
+    def shard_move_labels(self) -> Counter[str]:
         """How the shards with keys were moved."""
         kinds = dict.fromkeys(self.moved, "move: frozen")
         for (shard, num, _, _), patched in sorted(self.live_chunks.items(), key=lambda item: item[1]):
             kinds[shard, num] = "move: live, with patches" if patched else "move: live"
         return Counter([*kinds.values(), *self.other_moves])
 
-    def applied(self, gid: int, at: LogId, replica: int, served: Callable[[], set[int]]) -> None:
+    def record_ownership(self, gid: int, at: LogId, replica: int, served: Callable[[], set[int]]) -> None:
         """A peer has applied a command that may change the owner of a shard. `served` returns the shards that the
         group serves now. Only the first peer that applies an entry counts."""
         if (at.index, replica) != self._first.get(gid) and at.index <= self._first.get(gid, (0, 0))[0]:
@@ -138,13 +138,13 @@ class Ledger:
             owners.setdefault(gid, at.index)
             self._require(len(owners) == 1, f"shard {shard} is served by groups {sorted(owners)}, since {owners}")
 
-    def hashed(self, gid: int, at: LogId, state_hash: bytes) -> None:
+    def check_state_hash(self, gid: int, at: LogId, state_hash: bytes) -> None:
         """Compare the state hash of a peer with those of others at the same position."""
         known = self.hashes.setdefault((gid, at), state_hash)
         self._require(known == state_hash, f"group {gid}: two replicas that have applied {at} have different states")
 
 
-class WatchedMachine(GroupMachine):
+class RecordingMachine(GroupMachine):
     """The state machine of a simulated peer. It records in the ledger what it does."""
 
     def __init__(self, shards: int, gid: int, ledger: Ledger) -> None:
@@ -163,8 +163,8 @@ class WatchedMachine(GroupMachine):
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`."""
         reply = super().apply(txn, command, at, tick)
-        self._ledger.timed(self._gid, at, self._applied_ms)
-        self._ledger.leveled(self._gid, at, self._level)
+        self._ledger.check_group_time(self._gid, at, self._applied_ms)
+        self._ledger.check_feature_level(self._gid, at, self._level)
         self._level = at.level
         self._applied_ms, position = at.time_ms, at.position
         try:
@@ -174,13 +174,13 @@ class WatchedMachine(GroupMachine):
         if isinstance(found, Put):
             body = loads(reply)
             if body[0] == Code.OK:
-                self._ledger.wrote(self._gid, position, found.key, found.value, body[1])
+                self._ledger.record_write(self._gid, position, found.key, found.value, body[1])
         elif isinstance(found, Transact):
-            self._note_batch(position, found, loads(reply))
+            self._record_batch(position, found, loads(reply))
         elif not isinstance(found, Delete | Expire):
             if isinstance(found, Freeze | Install) and loads(reply)[0] == Code.OK:
-                self._ledger.handed_over(self._gid, found.shard, found.num, at.level)
-            self._ledger.applied(self._gid, position, self._replica, lambda: served_by(self, txn))
+                self._ledger.record_handover(self._gid, found.shard, found.num, at.level)
+            self._ledger.record_ownership(self._gid, position, self._replica, lambda: served_shards(self, txn))
             if self._ledger.wrong_pages and isinstance(found, InstallChunk | LiveChunk):
                 self._ledger.copies.add((self._gid, scope_of(found.shard, self.record(txn, found.shard))))
             self._check_copy(txn, found, loads(reply))
@@ -198,48 +198,52 @@ class WatchedMachine(GroupMachine):
             ledger._require(move in ledger.damaged, f"{where}: {body[1]}")
         elif body[0] == Code.OK and command.summary.rows:
             ledger.moved.add(move)
-            wrong = list(_wrong_shard(self, txn, command.shard))
+            wrong = list(_shard_inconsistencies(self, txn, command.shard))
             ledger._require(not wrong, f"{where}: installed {wrong}")
 
-    def _note_batch(self, at: LogId, command: Transact, body: list[Any]) -> None:
+    def _record_batch(self, at: LogId, command: Transact, body: list[Any]) -> None:
         """Record the puts of a transaction from `put_many`. Only the keys of the history, "k...", never get a value twice."""
         puts = [step for step in command.steps if isinstance(step, SetStep) and step.key.startswith(b"k")]
         if body[0] == Code.OK and not command.checks and len(command.steps) == len(puts):
             for step, version in zip(puts, body[1][1:], strict=True):
-                self._ledger.wrote(self._gid, at, step.key, step.value, version)
+                self._ledger.record_write(self._gid, at, step.key, step.value, version)
 
     def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
         """See `GroupMachine.read_shard` and `Ledger.wrong_pages`."""
-        return self._damaged(super().read_shard(txn, shard, num, after, self._page(max_bytes)), shard, num)
+        return self._maybe_corrupt_page(
+            super().read_shard(txn, shard, num, after, self._page_bytes(max_bytes)), shard, num
+        )
 
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
     ) -> list[Any]:
         """As `read_shard`."""
-        return self._damaged(super().read_live(txn, shard, num, after, self._page(max_bytes), rows_first), shard, num)
+        return self._maybe_corrupt_page(
+            super().read_live(txn, shard, num, after, self._page_bytes(max_bytes), rows_first), shard, num
+        )
 
-    def _page(self, max_bytes: int) -> int:
+    def _page_bytes(self, max_bytes: int) -> int:
         return max(max_bytes, self._ledger.least_page) if self._ledger.least_page else max_bytes
 
-    def _damaged(self, reply: list[Any], shard: int, num: int) -> list[Any]:
+    def _maybe_corrupt_page(self, reply: list[Any], shard: int, num: int) -> list[Any]:
         if self._ledger.wrong_pages and reply[0] == Code.OK and RIGHT_VALUE in reply[2]:
             self._ledger.damaged.add((shard, num))
             reply[2] = reply[2].replace(RIGHT_VALUE, RIGHT_VALUE.upper())
         return reply
 
 
-def served_by(machine: VersionedMachine, txn: ReadTxn) -> set[int]:
+def served_shards(machine: VersionedMachine, txn: ReadTxn) -> set[int]:
     """The shards that a group serves."""
     return {s for s in range(machine.shard_count(txn)) if machine.record(txn, s).state is State.SERVING}
 
 
-def wrong_contents(machine: VersionedMachine, view: ReadTxn) -> Iterator[str]:
+def state_inconsistencies(machine: VersionedMachine, view: ReadTxn) -> Iterator[str]:
     """All differences between the rows of a peer and what its records say about them."""
     for shard in range(machine.shard_count(view)):
-        yield from _wrong_shard(machine, view, shard)
+        yield from _shard_inconsistencies(machine, view, shard)
 
 
-def _wrong_shard(machine: VersionedMachine, view: ReadTxn, shard: int) -> Iterator[str]:
+def _shard_inconsistencies(machine: VersionedMachine, view: ReadTxn, shard: int) -> Iterator[str]:
     record = machine.record(view, shard)
     if record.state not in (State.SERVING, State.FROZEN):
         return

@@ -18,8 +18,8 @@ from shardkv.machine.shards import State
 from shardkv.raftlog.node import Node
 from shardkv.store.engine import StoreError
 from shardkv.tools.common.cuts import Link
-from shardkv.tools.simulate.config_changes import Changer
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.config_changes import RandomReconfigurer
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
@@ -28,12 +28,12 @@ PeerOf = tuple[SimGroup, int]
 """A peer of a group, running or not."""
 
 USUAL_WEIGHT = 23.0
-"""The average sum of the weights of a seed's faults. With this sum, a fault happens every `Shape.fault_every_s`
+"""The average sum of the weights of a seed's faults. With this sum, a fault happens every `SimParameters.fault_every_s`
 seconds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class SimFault:
     """A kind of fault. `weight` says how often it happens, compared with others. `act(nemesis, rng, seconds)` causes
     it, lets it last for about so long, and ends it. It returns whether the fault happened at all. With `tcp`, only
     seeds over TCP have it."""
@@ -45,7 +45,7 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class PeerFaultSpan:
     """What a fault did to one peer, for the picture. `kind` is "pause", "disk" or "cut"."""
 
     peer: str
@@ -59,7 +59,12 @@ class Nemesis:
     """Injects the faults of one world. Faults use its public methods."""
 
     def __init__(
-        self, world: SimWorld, cluster: SimCluster, shape: Shape, changers: list[Changer], faults: list[Fault]
+        self,
+        world: SimWorld,
+        cluster: SimCluster,
+        shape: SimParameters,
+        changers: list[RandomReconfigurer],
+        faults: list[SimFault],
     ) -> None:
         self.world = world
         self.cluster = cluster
@@ -76,7 +81,7 @@ class Nemesis:
         """Those of them that have no disk yet."""
         self.gone: set[int] = set()
         """Groups that are lost for good. They had no shards."""
-        self.troubles: list[Trouble] = []
+        self.troubles: list[PeerFaultSpan] = []
         self.resting = False
         """Whether the faults are over. From then on, only the last phase of the run starts peers."""
         self._compacting: dict[Node, int] = {}
@@ -85,11 +90,11 @@ class Nemesis:
         """Inject faults until cancelled. Several may happen at the same time. Peers that end because of their disks
         are started again."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._supervise)
+            nursery.start_soon(self._restart_failed_peers)
             for fault in self.faults:
-                nursery.start_soon(self._again_and_again, fault, nursery)
+                nursery.start_soon(self._inject_repeatedly, fault, nursery)
 
-    async def _again_and_again(self, fault: Fault, nursery: trio.Nursery) -> None:
+    async def _inject_repeatedly(self, fault: SimFault, nursery: trio.Nursery) -> None:
         rng = self.world.rng("fault", fault.name)
         rate = fault.weight / USUAL_WEIGHT / self.shape.fault_every_s
         number = 0
@@ -97,14 +102,14 @@ class Nemesis:
             await trio.sleep(rng.expovariate(rate))
             number += 1
             own = self.world.rng("fault", fault.name, number)
-            nursery.start_soon(self._once, fault, own, rng.expovariate(1 / self.shape.fault_s))
+            nursery.start_soon(self._inject_once, fault, own, rng.expovariate(1 / self.shape.fault_s))
 
-    async def _once(self, fault: Fault, rng: Random, seconds: float) -> None:
+    async def _inject_once(self, fault: SimFault, rng: Random, seconds: float) -> None:
         self.world._trace.add("fault", self.world.now(), fault.name, f"{seconds:.3f}")
         if await fault.act(self, rng, seconds):
-            self.mark(fault.name)
+            self.count_event(fault.name)
 
-    async def _supervise(self) -> None:
+    async def _restart_failed_peers(self) -> None:
         """Start peers again that have ended because of their disks, unless they are lost."""
         rng = self.world.rng("supervisor")
         while True:
@@ -115,24 +120,24 @@ class Nemesis:
                         self.start(group, peer)
                 group._died.clear()
 
-    def mark(self, name: str) -> None:
+    def count_event(self, name: str) -> None:
         """Count an event."""
         self.marks[name] = self.marks.get(name, 0) + 1
 
-    def happened(self, name: str) -> None:
+    def record_event(self, name: str) -> None:
         """Count an event that was not drawn as a fault, and show it among them in the run's story."""
         self.world._trace.add("fault", self.world.now(), name, "0.000")
-        self.mark(name)
+        self.count_event(name)
 
     @contextmanager
-    def suffers(self, kind: str, peers: Iterable[tuple[str, str]]) -> Iterator[None]:
+    def recording_fault(self, kind: str, peers: Iterable[tuple[str, str]]) -> Iterator[None]:
         """While the block runs, these peers have this trouble. `peers` are pairs of a name and a text."""
         begin = self.world.now()
         try:
             yield
         finally:
             end = self.world.now()
-            self.troubles += [Trouble(peer, kind, begin, end, text) for peer, text in peers]
+            self.troubles += [PeerFaultSpan(peer, kind, begin, end, text) for peer, text in peers]
 
     # --- whom -----------------------------------------------------------------------------------------------------
 
@@ -144,13 +149,13 @@ class Nemesis:
         """A random group."""
         return rng.choice(self.groups())
 
-    def some(self, rng: Random, count: int = 1, group: SimGroup | None = None) -> list[PeerOf]:
+    def random_peers(self, rng: Random, count: int = 1, group: SimGroup | None = None) -> list[PeerOf]:
         """Up to `count` random peers of a group that are running."""
         group = group or self.group(rng)
         up = sorted(group.peers)
         return [(group, peer) for peer in rng.sample(up, min(count, len(up)))]
 
-    def states(self, peer: SimPeer) -> set[State]:
+    def shard_states(self, peer: SimPeer) -> set[State]:
         """The states of the shards that a peer has."""
         machine = peer.machine
         assert isinstance(machine, VersionedMachine)
@@ -161,10 +166,10 @@ class Nemesis:
         group = self.group(rng)
         return [(group, peer) for peer in group.leaders()[:1]]
 
-    def majority(self, rng: Random) -> list[PeerOf]:
+    def random_majority(self, rng: Random) -> list[PeerOf]:
         """Enough peers of a random group to be a majority."""
         group = self.group(rng)
-        return self.some(rng, group._membership.quorum, group)
+        return self.random_peers(rng, group._membership.quorum, group)
 
     def clients(self) -> list[str]:
         """The hosts that are not peers: those of clients and their controllers."""
@@ -172,13 +177,13 @@ class Nemesis:
 
     # --- peers that are lost or damaged ---------------------------------------------------------------------------
 
-    def bad(self, name: str) -> bool:
+    def is_lost_or_damaged(self, name: str) -> bool:
         """Whether a peer is lost, or damaged and not known to be repaired. Nothing may depend on it."""
         return name in self.lost or name in self.damaged
 
-    def spare(self, group: SimGroup, name: str) -> bool:
+    def has_quorum_without(self, group: SimGroup, name: str) -> bool:
         """Whether the group has a majority of good peers without this one."""
-        gone = {other for other in group.names.values() if self.bad(other)} | {name}
+        gone = {other for other in group.names.values() if self.is_lost_or_damaged(other)} | {name}
         return len(group.names) - len(gone) >= group._membership.quorum
 
     def start(self, group: SimGroup, peer: int, *, although_lost: bool = False) -> bool:
@@ -201,7 +206,7 @@ class Nemesis:
         """Cut these links for `seconds`, or until `over` is set. Afterwards `over` is always set."""
         over = trio.Event() if over is None else over
         with self.world.cut(links):
-            with self.suffers("cut", cut_off(links)), trio.move_on_after(seconds):
+            with self.recording_fault("cut", describe_cuts(links)), trio.move_on_after(seconds):
                 await over.wait()
             over.set()
         return bool(links)
@@ -219,7 +224,7 @@ class Nemesis:
                 node.limits = self.shape.limits
 
 
-def cut_off(cuts: set[Link]) -> list[tuple[str, str]]:
+def describe_cuts(cuts: set[Link]) -> list[tuple[str, str]]:
     """For each peer in these cuts: whom it cannot reach, and who cannot reach it."""
     found = []
     for peer in sorted({name for cut in cuts for name in cut if name.startswith("server")}):

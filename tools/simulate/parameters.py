@@ -1,7 +1,8 @@
-"""What a simulated world is like: its cluster, its load, its network and disks, and the settings of Raft.
+"""The parameters of a simulated world: its cluster, its load, its network and disks, and the settings of Raft.
 
-To add a property, add a field to `Shape`, a line to `draw`, and one to `features`, so that campaigns count the worlds
-that have it. Each property has its own random numbers, `of("its name")`, so a new one does not change the others.
+To add a property, add a field to `SimParameters`, and lines to `draw_parameters` and `coverage_labels`, which counts
+the worlds that have it. Each property has its own random numbers, `of("its name")`, so a new one does not change the
+others.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ Streams = Callable[[str], Random]
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class SimParameters:
     """The properties of a world. Times are in seconds."""
 
     seed: int
@@ -117,13 +118,13 @@ class Shape:
     limits: NodeLimits
 
     @property
-    def floods(self) -> bool:
+    def has_write_floods(self) -> bool:
         """Whether a client makes thousands of changes that nobody watches. Small pages would make its keys slow to move."""
         return self.recipes and self.page_bytes >= 1 << 20 and not self.tcp
 
     @property
-    def side_pause(self) -> float:
-        """Liars and the clients of `recipes` pause so many times as long as usual. Over TCP they would leave few of the
+    def extra_client_pause_factor(self) -> float:
+        """Fuzz and feature clients pause so many times as long as usual. Over TCP they would leave few of the
         `events` to the faults."""
         return 3.0 if self.tcp else 1.0
 
@@ -143,7 +144,7 @@ class Shape:
         )
 
 
-def features(shape: Shape) -> list[str]:
+def coverage_labels(shape: SimParameters) -> list[str]:
     """The properties of a world, except its faults, for the counts of a campaign."""
     net = shape.net
     found = {
@@ -168,7 +169,7 @@ def features(shape: Shape) -> list[str]:
         "scans": shape.scans,
         "calls on many keys": shape.many,
         "counters, transactions, expiry, watches and locks": shape.recipes,
-        "thousands of unrelated writes": shape.floods,
+        "thousands of unrelated writes": shape.has_write_floods,
         "large values": shape.value_bytes > 0,
         "many rows": shape.rows > 0,
         "more clients than sessions": shape.crowd > shape.sessions_max,
@@ -194,26 +195,26 @@ def features(shape: Shape) -> list[str]:
     return [name for name, there in found.items() if there]
 
 
-def draw(seed: int) -> Shape:
-    """The shape of a seed."""
+def draw_parameters(seed: int) -> SimParameters:
+    """Draw the parameters of a seed."""
 
     def of(trait: str) -> Random:
         return sub_rng(seed, "trait", trait)
 
-    shape = _drawn(seed, of, tcp=of("tcp").random() < 0.27)
-    return _for_real_peers(shape) if shape.tcp else shape
+    shape = _draw_from_streams(seed, of, tcp=of("tcp").random() < 0.27)
+    return _scale_down_for_tcp(shape) if shape.tcp else shape
 
 
-def _drawn(seed: int, of: Streams, *, tcp: bool) -> Shape:
+def _draw_from_streams(seed: int, of: Streams, *, tcp: bool) -> SimParameters:
     store = "kvsrv" if of("store").random() < 0.12 and not tcp else "kvraft"
     sessions = of("sessions").random() < 0.75
     deletes = of("deletes").random() < 0.4
     hurry = of("crowd of changers").random() < 0.12  # each asks for a change while another one is still running
     value_bytes = of("value bytes").choice((0, 0, 0, 0, 3_000, 50_000))
-    raft, disk, rows = _raft_disk_and_rows(of)
+    raft, disk, rows = _draw_raft_disk_and_rows(of)
     service = tcp or (store == "kvraft" and of("service").random() < 0.4)
     least_page = rows * max(20, value_bytes) // 20  # otherwise a move takes minutes
-    return Shape(
+    return SimParameters(
         seed=seed,
         store=store,
         controllers=1 if store == "kvsrv" else of("controllers").choice((3, 3, 3, 5)),
@@ -241,7 +242,7 @@ def _drawn(seed: int, of: Streams, *, tcp: bool) -> Shape:
         value_bytes=value_bytes,
         rows=rows,
         crowd=of("crowd").choice((0, 0, 0, 0, 0, 0, 0, 60, 60, 200)),
-        drift=_maybe(of("drift"), 0.045, 0.5),
+        drift=_random_or_zero(of("drift"), 0.045, 0.5),
         wall_clocks_apart=of("wall clocks").random() < 0.5,
         fault_every_s=of("pace of faults").choice((0.3, 0.8, 2.0)),
         fault_s=of("length of faults").choice((0.3, 1.0, 2.5)),
@@ -256,14 +257,14 @@ def _drawn(seed: int, of: Streams, *, tcp: bool) -> Shape:
         upgrade=service and of("upgrade").random() < 0.6,
         old_level=of("old level").choice((FIRST_LEVEL, of("later level").randrange(FIRST_LEVEL + 1, LEVEL))),
         tcp=tcp,
-        net=_net(of),
+        net=_draw_network(of),
         disk=disk,
         raft=raft,
-        limits=_limits(of),
+        limits=_draw_node_limits(of),
     )
 
 
-def _for_real_peers(shape: Shape) -> Shape:
+def _scale_down_for_tcp(shape: SimParameters) -> SimParameters:
     """A peer and a call cost several times as much there, so the largest clusters and loads are left to other seeds."""
     return replace(
         shape,
@@ -275,33 +276,33 @@ def _for_real_peers(shape: Shape) -> Shape:
     )
 
 
-def _raft_disk_and_rows(of: Streams) -> tuple[RaftConfig, DiskConditions, int]:
-    raft = _raft(of)
-    disk, rows = _disk(of, raft.election_min_s), of("rows").choice((0, 0, 0, 0, 0, 15, 40))
+def _draw_raft_disk_and_rows(of: Streams) -> tuple[RaftConfig, DiskConditions, int]:
+    raft = _draw_raft_config(of)
+    disk, rows = _draw_disk(of, raft.election_min_s), of("rows").choice((0, 0, 0, 0, 0, 15, 40))
     if disk.commit_s[1] > raft.election_min_s / 2:
         rows = 0  # work that has piled up would take minutes if each entry needs its own commit
         raft = replace(raft, append_bytes_max=2 << 20, effects_bytes_max=4 << 20)
     return raft, disk, rows
 
 
-def _maybe(rng: Random, most: float, share: float = 0.4) -> float:
+def _random_or_zero(rng: Random, most: float, share: float = 0.4) -> float:
     return rng.uniform(0, most) if rng.random() < share else 0.0
 
 
-def _net(of: Streams) -> NetConditions:
+def _draw_network(of: Streams) -> NetConditions:
     return NetConditions(
         delay_s=(0.001, of("net delay").choice((0.004, 0.004, 0.027))),
-        request_loss=_maybe(of("request loss"), 0.12),
-        reply_loss=_maybe(of("reply loss"), 0.12),
-        duplicate=_maybe(of("duplication"), 0.2),
-        reorder=_maybe(of("reordering"), 0.1),
+        request_loss=_random_or_zero(of("request loss"), 0.12),
+        reply_loss=_random_or_zero(of("reply loss"), 0.12),
+        duplicate=_random_or_zero(of("duplication"), 0.2),
+        reorder=_random_or_zero(of("reordering"), 0.1),
         reorder_s=(0.01, of("reordering delay").choice((0.1, 1.0))),
         silent=of("silent loss").random() < 0.5,
-        slow_reader=_maybe(of("slow readers"), 0.8, 0.3),
+        slow_reader=_random_or_zero(of("slow readers"), 0.8, 0.3),
     )
 
 
-def _disk(of: Streams, election_min_s: float) -> DiskConditions:
+def _draw_disk(of: Streams, election_min_s: float) -> DiskConditions:
     """In most worlds two commits fit into the shortest election timeout. In some, a single one can take longer."""
     slow = min(of("slow disks").choice((1, 1, 10, 40, 100)), election_min_s / 0.0034)
     if of("disks slower than elections").random() < 0.08:
@@ -311,7 +312,7 @@ def _disk(of: Streams, election_min_s: float) -> DiskConditions:
     return DiskConditions(commit_s=commit_s, announce_s=(0.0001 * slow, 0.0005 * slow), at_once=at_once)
 
 
-def _raft(of: Streams) -> RaftConfig:
+def _draw_raft_config(of: Streams) -> RaftConfig:
     """Small limits split what usually fits into one message or one save."""
     heartbeat = of("heartbeat").choice((0.05, 0.1, 0.1, 0.2))
     shortest = heartbeat * of("shortest election").choice((2, 3, 4))
@@ -331,7 +332,7 @@ def _raft(of: Streams) -> RaftConfig:
     )
 
 
-def _limits(of: Streams) -> NodeLimits:
+def _draw_node_limits(of: Streams) -> NodeLimits:
     log_bytes = of("log bytes").choice((600, 2_000, 10_000, 16 << 20))
     limits = NodeLimits(
         batch_operations=of("batches").choice((1, 4, 128)),

@@ -1,4 +1,4 @@
-"""Play one seed, and give the verdict.
+"""Run one seed, and give the verdict.
 
 In the first phase everything may fail, and nothing that was acknowledged may be lost. In the second phase the faults
 are over. In each group a random majority is repaired, and the rest stays down forever. Then everything must work
@@ -27,24 +27,24 @@ from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.store.engine import StoreError
-from shardkv.tools.simulate.backups import Backups, has_backups
-from shardkv.tools.simulate.catch_up_deadlines import time_to_catch_up
-from shardkv.tools.simulate.clients import Liar, SwarmClient, crowd, key_name, value_of
-from shardkv.tools.simulate.config_changes import Changer
+from shardkv.tools.simulate.backups import BackupOperator, has_backups
+from shardkv.tools.simulate.catch_up_deadlines import extend_deadlines_for_catch_up
+from shardkv.tools.simulate.clients import FuzzClient, RandomClient, key_name, run_one_shot_clients, unique_value
+from shardkv.tools.simulate.config_changes import RandomReconfigurer
 from shardkv.tools.simulate.faults import draw_faults
-from shardkv.tools.simulate.feature_workload import Recipes
-from shardkv.tools.simulate.ledger import Ledger, WatchedMachine, wrong_contents
+from shardkv.tools.simulate.feature_workload import FeatureWorkload
+from shardkv.tools.simulate.ledger import Ledger, RecordingMachine, state_inconsistencies
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.parameters import Shape, draw, features
-from shardkv.tools.simulate.phases.catch_up import Returning, chosen
-from shardkv.tools.simulate.phases.order import AFTERWARDS, COSTLY, PHASES, Calm, Phase, phases_until
-from shardkv.tools.simulate.upgrade import Upgrade
+from shardkv.tools.simulate.parameters import SimParameters, coverage_labels, draw_parameters
+from shardkv.tools.simulate.phases.catch_up import CatchUpPhase, choose_down_peer
+from shardkv.tools.simulate.phases.order import COSTLY_PHASES, FINAL_PHASES, PHASES, Phase, PhaseContext, phases_until
+from shardkv.tools.simulate.upgrade import UpgradeOperator
 from shardkv.tools.testkit.history.history import History, Op
 from shardkv.tools.testkit.history.linearizability import HistoryBroken, Verdict
 from shardkv.tools.testkit.history.linearizability import judge as judge_history
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, SimHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate, sub_rng
 
@@ -68,7 +68,7 @@ class NoConvergence(Exception):
 
 
 @dataclass
-class Outcome:
+class SeedOutcome:
     """The result of a seed. `check` is the name of the check that failed. `virtual_s` and `cpu_s` say how long the
     run took."""
 
@@ -85,32 +85,32 @@ class Outcome:
     marks: dict[str, int] = field(default_factory=dict)
 
 
-def play(
-    seed: int, *, invariants: bool = True, story: Callable[[Run], None] | None = None, until: str | None = None
-) -> Outcome:
-    """Play a seed. With `invariants=False` only the history of the clients is checked. `story` is called with the run
+def run_seed(
+    seed: int, *, invariants: bool = True, story: Callable[[SeedRun], None] | None = None, until: str | None = None
+) -> SeedOutcome:
+    """Run a seed. With `invariants=False` only the history of the clients is checked. `story` is called with the run
     before it begins. With `until`, the run ends after that phase (see `phases_until`). Up to there it is the same as the
     whole run, and its logs and history are still checked."""
-    phases = (PHASES, AFTERWARDS) if until is None else (phases_until(until), ())
-    outcome = Outcome(seed)
+    phases = (PHASES, FINAL_PHASES) if until is None else (phases_until(until), ())
+    outcome = SeedOutcome(seed)
     began = process_time()
     try:
         simulate(
-            lambda world: Run(world, outcome, invariants, story).run(*phases),
+            lambda world: SeedRun(world, outcome, invariants, story).run(*phases),
             seed=seed,
             limit_s=10 * VIRTUAL_MAX_S,  # the run's own limit comes first, and says what was missing
-            tcp=draw(seed).tcp,
+            tcp=draw_parameters(seed).tcp,
         )
     except BaseException as group:  # tidy: any exception is the result of the seed
         if isinstance(group, KeyboardInterrupt):
             raise
-        judge(outcome, group)
+        record_failure(outcome, group)
     outcome.cpu_s = process_time() - began
     return outcome
 
 
 @contextmanager
-def _at_most(cpu_s: float) -> Iterator[None]:
+def _cpu_time_limit(cpu_s: float) -> Iterator[None]:
     """Cancel the block after so much CPU time, and raise `NoConvergence`. There is no limit if this is not the main
     thread, which alone gets signals."""
     if threading.current_thread() is not threading.main_thread():
@@ -137,7 +137,7 @@ def _at_most(cpu_s: float) -> Iterator[None]:
         raise late
 
 
-def judge(outcome: Outcome, error: BaseException) -> None:
+def record_failure(outcome: SeedOutcome, error: BaseException) -> None:
     """Turn the exception of a run into its result."""
     errors = leaves(error)
     worst = next((e for e in errors if isinstance(e, AssertionError)), errors[0])
@@ -156,37 +156,39 @@ def judge(outcome: Outcome, error: BaseException) -> None:
             outcome.text += f" at {where.tb_frame.f_code.co_qualname}, line {where.tb_lineno}"
 
 
-class Run:
+class SeedRun:
     """One run, with all its parts."""
 
     def __init__(
-        self, world: SimWorld, outcome: Outcome, invariants: bool, story: Callable[[Run], None] | None = None
+        self, world: SimWorld, outcome: SeedOutcome, invariants: bool, story: Callable[[SeedRun], None] | None = None
     ) -> None:
         self.world = world
         self.outcome = outcome
         self.invariants = invariants
-        self.shape: Shape = draw(world.seed)
+        self.shape: SimParameters = draw_parameters(world.seed)
         faults = draw_faults(world.seed)
         outcome.shape = f"{self.shape}; faults: {', '.join(fault.name for fault in faults) or 'none'}"
         self.history = History()
         self.ledger = Ledger(exactly_once=self.shape.sessions, strict=invariants)
-        self.watch = world._watch = Watch(invariants=invariants)
-        self.cluster = self._cluster()
-        self.clients: list[SwarmClient] = []
-        self.changers = [Changer(self.cluster, self.shape, world.rng("changer", n)) for n in range(self.shape.changers)]
+        self.watch = world._watch = InvariantMonitor(invariants=invariants)
+        self.cluster = self._build_cluster()
+        self.clients: list[RandomClient] = []
+        self.changers = [
+            RandomReconfigurer(self.cluster, self.shape, world.rng("changer", n)) for n in range(self.shape.changers)
+        ]
         self.nemesis = Nemesis(world, self.cluster, self.shape, self.changers, faults)
         calm = not (self.shape.drift or self.shape.wall_clocks_apart)
         clocks_agree = calm and all(fault.name != "set a wall clock" for fault in faults)
-        self.recipes = Recipes(
+        self.recipes = FeatureWorkload(
             self.cluster,
             world.rng("recipes"),
             self.shape.deadline_s,
             clocks_agree,
-            self.shape.floods,
-            self.shape.side_pause,
+            self.shape.has_write_floods,
+            self.shape.extra_client_pause_factor,
         )
-        self.upgrade = Upgrade(self.cluster, self.nemesis)
-        self.backups: Backups | None = None
+        self.upgrade = UpgradeOperator(self.cluster, self.nemesis)
+        self.backups: BackupOperator | None = None
         self.verdict = Verdict()
         self._awaited = "the cluster is set up"
         self._whole_limit, self._step_limit = trio.CancelScope(), trio.CancelScope()
@@ -194,7 +196,7 @@ class Run:
         if story is not None:
             story(self)
 
-    def _cluster(self) -> SimCluster:
+    def _build_cluster(self) -> SimCluster:
         shape, ledger = self.shape, self.ledger
         cluster = SimCluster(
             self.world,
@@ -210,7 +212,7 @@ class Run:
             store_sessions=shape.store_sessions,
             page_bytes=shape.page_bytes,
             forming=shape.forming,
-            machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
+            machine_of=lambda shards, gid: RecordingMachine(shards, gid, ledger),
             level=shape.old_level if shape.upgrade else LEVEL,
         )
         for gid in range(1, shape.groups + 1):
@@ -221,35 +223,37 @@ class Run:
             cluster._listed = wrong_addresses(cluster, sub_rng(shape.seed, "wrong addresses"))
         for name in [name for group in (*cluster._groups.values(), cluster.store) for name in group.names.values()]:
             if shape.drift:
-                self.world._clocks[name] = drifting(sub_rng(shape.seed, "clock", name), shape.drift, self.world.now)
+                self.world._clocks[name] = drifting_clock(
+                    sub_rng(shape.seed, "clock", name), shape.drift, self.world.now
+                )
             if shape.wall_clocks_apart:
-                self.world.wall_offsets_s[name] = wall_offset_s(sub_rng(shape.seed, "wall clock", name))
+                self.world.wall_offsets_s[name] = random_wall_offset_s(sub_rng(shape.seed, "wall clock", name))
         return cluster
 
     # --- the phases -----------------------------------------------------------------------------------------------
 
-    async def run(self, phases: Sequence[Phase] = PHASES, afterwards: Sequence[Phase] = AFTERWARDS) -> None:
+    async def run(self, phases: Sequence[Phase] = PHASES, afterwards: Sequence[Phase] = FINAL_PHASES) -> None:
         """Play the run, with these last phases. Raises an exception if something is wrong."""
         self.world._disk_conditions = self.shape.disk
         self.world._turns_at_once = self.shape.turns_at_once
         missing = None
         try:
-            with _at_most(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S) as self._whole_limit:
-                await self._begin()
-                await self._safety()
-                await self._liveness()
-                await self._last_phases(phases)
+            with _cpu_time_limit(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S) as self._whole_limit:
+                await self._start_cluster_and_clients()
+                await self._run_safety_phase()
+                await self._run_liveness_phase()
+                await self._run_last_phases(phases)
                 self._check_end()
                 self._whole_limit.deadline += VIRTUAL_MAX_S
-                await self._last_phases(afterwards)
+                await self._run_last_phases(afterwards)
         except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
-            missing = self._missing(f"at {self.world.now():.0f} virtual s")
+            missing = self._no_convergence_error(f"at {self.world.now():.0f} virtual s")
         finally:
-            self._account()
+            self._record_statistics()
         if missing is not None:
             raise missing
 
-    async def _begin(self) -> None:
+    async def _start_cluster_and_clients(self) -> None:
         cluster = self.cluster
         for group in cluster._groups.values():
             group.start()
@@ -262,33 +266,35 @@ class Run:
         for number in range(self.shape.clients):
             client = cluster.client(sessions=self.shape.sessions, resend=self.shape.resend)
             rng = self.world.rng("client", number)
-            self.clients.append(SwarmClient(f"c{number}", client, self.shape, self.history, rng, self._told))
+            self.clients.append(
+                RandomClient(f"c{number}", client, self.shape, self.history, rng, self._trace_client_event)
+            )
 
-    def _told(self, client: str, text: str) -> None:
+    def _trace_client_event(self, client: str, text: str) -> None:
         self.world._trace.add("client", self.world.now(), client, text)
 
-    async def _safety(self) -> None:
+    async def _run_safety_phase(self) -> None:
         """The first phase: faults, changes and clients at the same time, for a certain time and number of operations, or
-        until the world has had its `Shape.events`."""
+        until the world has had its `SimParameters.events`."""
         began, trace = self.world.now(), self.world._trace
         most = trace.count + self.shape.events
         self._awaited = "the first phase is over"
         async with trio.open_nursery() as nursery:
             tasks = [client.run for client in self.clients] + [changer.run for changer in self.changers]
-            for task in (*tasks, self.nemesis.run, self._look):
+            for task in (*tasks, self.nemesis.run, self._compare_replicas):
                 nursery.start_soon(task)
             if self.shape.liar > Role.NOBODY:
-                nursery.start_soon(self._liar("liar", self.shape.liar).run)
-                nursery.start_soon(self._liar("stranger", Role.NOBODY).run)
+                nursery.start_soon(self._new_fuzz_client("liar", self.shape.liar).run)
+                nursery.start_soon(self._new_fuzz_client("stranger", Role.NOBODY).run)
             if self.shape.recipes:
                 nursery.start_soon(self.recipes.run)
             if self.shape.upgrade:
-                nursery.start_soon(self.upgrade.during_faults, self.world.rng("upgrade"), SAFETY_S)
+                nursery.start_soon(self.upgrade.run_during_faults, self.world.rng("upgrade"), SAFETY_S)
             if has_backups(self.shape.seed):
-                self.backups = Backups(self.nemesis, self.history, self.ledger)
-                nursery.start_soon(self.backups.during_faults)
+                self.backups = BackupOperator(self.nemesis, self.history, self.ledger)
+                nursery.start_soon(self.backups.run_during_faults)
             if self.shape.crowd:
-                nursery.start_soon(crowd, self.clients[0].client, self.shape, self.world.rng("crowd"))
+                nursery.start_soon(run_one_shot_clients, self.clients[0].client, self.shape, self.world.rng("crowd"))
             while self.world.now() - began < SAFETY_MAX_S and trace.count < most:
                 await trio.sleep(0.5)
                 enough = sum(client.ops for client in self.clients) >= OPERATIONS
@@ -296,15 +302,17 @@ class Run:
                     break
             nursery.cancel_scope.cancel()
 
-    def _liar(self, name: str, role: Role) -> Liar:
+    def _new_fuzz_client(self, name: str, role: Role) -> FuzzClient:
         host = self.cluster._client_host()
         host.role = role
         groups = {
             group._gid: tuple(group.names.values()) for group in (*self.cluster._groups.values(), self.cluster.store)
         }
-        return Liar(self.world.net.rpc(host), groups, self.world.rng(name), role, self.shape.side_pause)
+        return FuzzClient(
+            self.world.net.rpc(host), groups, self.world.rng(name), role, self.shape.extra_client_pause_factor
+        )
 
-    async def _look(self) -> None:
+    async def _compare_replicas(self) -> None:
         """Compare the states of peers that have applied the same entries, again and again."""
         hashed: dict[SimHost, LogId] = {}
         while True:
@@ -312,11 +320,11 @@ class Run:
             for group in self.nemesis.groups():
                 for peer in group.peers.values():
                     rsm = peer.node.rsm
-                    if hashed.get(peer.host) != rsm.applied and not self.nemesis.bad(peer.host.name):
+                    if hashed.get(peer.host) != rsm.applied and not self.nemesis.is_lost_or_damaged(peer.host.name):
                         hashed[peer.host] = rsm.applied
-                        self.ledger.hashed(group._gid, rsm.applied, rsm.state_hash())
+                        self.ledger.check_state_hash(group._gid, rsm.applied, rsm.state_hash())
 
-    async def _liveness(self) -> None:
+    async def _run_liveness_phase(self) -> None:
         """The second phase: repair a random majority of each group, and let the rest be down."""
         rng = self.world.rng("liveness")
         self.nemesis.resting = True
@@ -328,36 +336,40 @@ class Run:
             group._died.clear()
         if not isinstance(self.cluster.store, SimGroup):
             self.cluster.store.start()
-        await self._in_time("every group has a leader", self._leaders)
+        await self._run_with_deadline("every group has a leader", self._wait_for_leaders)
         controller = self.cluster._controller().controller
-        await self._in_time("the running change is finished", lambda: self._finished(controller))
+        await self._run_with_deadline("the running change is finished", lambda: self._finish_pending_change(controller))
         if self.shape.upgrade:
-            await self._in_time("the upgrade is finished", self._upgraded)
-        await self._in_time("a group is there", lambda: self._a_group(controller))
-        await self._in_time("every key can be read and written", lambda: self._served(controller))
+            await self._run_with_deadline("the upgrade is finished", self._finish_upgrade)
+        await self._run_with_deadline("a group is there", lambda: self._ensure_one_group(controller))
+        await self._run_with_deadline(
+            "every key can be read and written", lambda: self._wait_until_keys_served(controller)
+        )
         if self.shape.recipes and not self.nemesis.gone:
-            await self._in_time("a watch shows what is stored", self.recipes.check)
-        await self._in_time("what moved away is deleted", lambda: self._deleted(controller))
+            await self._run_with_deadline("a watch shows what is stored", self.recipes.check)
+        await self._run_with_deadline("what moved away is deleted", lambda: self._wait_for_shard_cleanup(controller))
         if self.shape.returning:
-            await self._in_time("a peer that was away has caught up", lambda: self._returned(rng))
+            await self._run_with_deadline("a peer that was away has caught up", lambda: self._run_catch_up_phase(rng))
         self._awaited = "the history of the configurations can be read"
         await self._check_configurations(controller)
         for group in self.nemesis.groups():
             for number, peer in sorted(group.peers.items()):
                 if isinstance(peer.machine, VersionedMachine):
-                    wrong = list(wrong_contents(peer.machine, peer.node.view))
+                    wrong = list(state_inconsistencies(peer.machine, peer.node.view))
                     self._require(not wrong, f"peer {number} of group {group._gid}: {wrong}")
 
-    async def _last_phases(self, phases: Sequence[Phase]) -> None:
-        calm = Calm(self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key, self._restart_limit)
+    async def _run_last_phases(self, phases: Sequence[Phase]) -> None:
+        calm = PhaseContext(
+            self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key, self._reset_deadline
+        )
         for phase in phases:
-            if phase in COSTLY and self.world._trace.count > 2 * self.shape.events:
+            if phase in COSTLY_PHASES and self.world._trace.count > 2 * self.shape.events:
                 continue
             for what, step in phase(calm):
-                await self._in_time(what, step)
+                await self._run_with_deadline(what, step)
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
-        good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]
+        good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.is_lost_or_damaged(name)]
         kept = set(rng.sample(good, group._membership.quorum))
         if self.shape.full_leaders:  # the others must be a majority without the leader
             kept.update([peer for peer in good if peer not in kept][:1])
@@ -375,23 +387,23 @@ class Run:
             alive.host.resume()  # only now: the peer may begin a commit in this call, which must not hang or fail
             alive._fill_disk(None)
 
-    async def _in_time(self, what: str, wait: Callable[[], Awaitable[None]]) -> None:
+    async def _run_with_deadline(self, what: str, wait: Callable[[], Awaitable[None]]) -> None:
         self._awaited, self._step_limit = what, trio.CancelScope()
-        self._restart_limit()
-        with self._step_limit as scope, time_to_catch_up(self.nemesis, [scope, self._whole_limit]):
+        self._reset_deadline()
+        with self._step_limit as scope, extend_deadlines_for_catch_up(self.nemesis, [scope, self._whole_limit]):
             await wait()
         if scope.cancelled_caught:
-            raise self._missing(f"{self._step_s:.0f} s after the last fault")
+            raise self._no_convergence_error(f"{self._step_s:.0f} s after the last fault")
 
-    def _restart_limit(self) -> None:
-        self._step_s = CONVERGE_S + (COMMITS + 2 * self._uncommitted()) * self.shape.disk.commit_s[1]
+    def _reset_deadline(self) -> None:
+        self._step_s = CONVERGE_S + (COMMITS + 2 * self._max_uncommitted()) * self.shape.disk.commit_s[1]
         self._step_limit.deadline = trio.current_time() + self._step_s
 
-    def _missing(self, when: str) -> NoConvergence:
+    def _no_convergence_error(self, when: str) -> NoConvergence:
         """Says what the run waits for, which groups have no leader, and which peers have ended by themselves."""
         parts = [f"{when} it is not so that {self._awaited}"]
         for group in self.nemesis.groups():
-            if group._followed() is None:
+            if group._leader_with_quorum() is None:
                 states = {group.names[number]: peer.node.core.state for number, peer in sorted(group.peers.items())}
                 up = [
                     f"{name} is {state.role_name.name.lower()} in term {state.term}" for name, state in states.items()
@@ -400,12 +412,12 @@ class Run:
         died = [f"{g.names[p]}: {e}" for g in self.nemesis.groups() for p, e in g._died]
         return NoConvergence("; ".join([*parts, f"died: {died[:3]}"]))
 
-    def _uncommitted(self) -> int:
+    def _max_uncommitted(self) -> int:
         """The most entries that wait in a group. Some worlds save one at a time, while their clients go on writing."""
         cores = [peer.node.core.state for group in self.nemesis.groups() for peer in group.peers.values()]
         return max(core.log.last.index - core.commit for core in cores)
 
-    async def _leaders(self) -> None:
+    async def _wait_for_leaders(self) -> None:
         """Each group has one. In some worlds it is short of space then, and another peer must take over, or writes would be
         refused for good; but only if those that run are a majority without it. Otherwise that would be right."""
         for group in self.nemesis.groups():
@@ -413,11 +425,11 @@ class Run:
             if self.shape.full_leaders and len(group.peers) > group._membership.quorum:
                 node.no_space = True
 
-    async def _finished(self, controller: Controller) -> None:
+    async def _finish_pending_change(self, controller: Controller) -> None:
         """The controller peers finish it themselves; without them a controller that comes new does."""
         client = self.cluster.controller_client()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._operator)
+            nursery.start_soon(self._cancel_stuck_changes)
             running = True
             while running:
                 with suppress(KvError):
@@ -430,13 +442,13 @@ class Run:
                 await trio.sleep(0.1)
             nursery.cancel_scope.cancel()
 
-    async def _upgraded(self) -> None:
+    async def _finish_upgrade(self) -> None:
         """An upgrade waits for the running change. One that was asked for during the faults may be posted only now, and may
         wait for a group that is down for good."""
 
         async def operator() -> None:
             while True:
-                await self._operator()
+                await self._cancel_stuck_changes()
 
         if not self.nemesis.gone:
             await self.upgrade.finish()
@@ -446,7 +458,7 @@ class Run:
             await self.upgrade.finish()
             nursery.cancel_scope.cancel()
 
-    async def _operator(self) -> None:
+    async def _cancel_stuck_changes(self) -> None:
         """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the controllers'
         leader may still be short of space."""
         controller = self.cluster._controller().controller
@@ -459,18 +471,18 @@ class Run:
                     await controller.cancel(steps[0], num=change.config.num)
                 del steps[0]
 
-    async def _deleted(self, controller: Controller) -> None:
+    async def _wait_for_shard_cleanup(self, controller: Controller) -> None:
         """What moved away is deleted at every group that lives, whatever became of others."""
         for group in self.cluster._groups.values():
             while group._gid not in self.nemesis.gone:
                 leader = group.peers[await group.wait_leader(CONVERGE_S + 1)]
-                if not self.nemesis.states(leader) & {State.STAGING, State.FROZEN}:
+                if not self.nemesis.shard_states(leader) & {State.STAGING, State.FROZEN}:
                     break
                 with suppress(KvError):  # a leader without space hands over first
                     await controller.cleaner.clean()
                 await trio.sleep(0.1)
 
-    async def _a_group(self, controller: Controller) -> None:
+    async def _ensure_one_group(self, controller: Controller) -> None:
         """If two controllers remove one group each, there may be no group left. Then add one."""
         gid = min(self.cluster._groups.keys() - self.nemesis.gone)
         while True:
@@ -478,15 +490,15 @@ class Run:
                 if (await controller.current())[0].groups:
                     return
                 await controller.join({gid: self.cluster._servers(gid)})
-                self.changers[0].count("join of the first, again")
+                self.changers[0].count_change("join of the first, again")
 
-    async def _returned(self, rng: Random) -> None:
-        found = chosen(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
+    async def _run_catch_up_phase(self, rng: Random) -> None:
+        found = choose_down_peer(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
         if found is not None:
-            await Returning(self.world, *found, small_disk=self.shape.small_disk).run()
-            self.nemesis.happened("a peer returned under load")
+            await CatchUpPhase(self.world, *found, small_disk=self.shape.small_disk).run()
+            self.nemesis.record_event("a peer returned under load")
 
-    async def _served(self, controller: Controller) -> None:
+    async def _wait_until_keys_served(self, controller: Controller) -> None:
         """Until each client has read and written each key. After a cancelled change the source of a shard may not know yet
         that it keeps it. Controller peers tell it when they clean up; in the other worlds this controller does it."""
         async with trio.open_nursery() as nursery:
@@ -507,7 +519,7 @@ class Run:
                 while not await client.get(key_name(number)):
                     pass
                 client.ops += 1
-                while not await client.put(key_name(number), value_of(self.shape, client.name, client.ops), None):
+                while not await client.put(key_name(number), unique_value(self.shape, client.name, client.ops), None):
                     client.ops += 1
 
     # --- the verdict ----------------------------------------------------------------------------------------------
@@ -522,7 +534,7 @@ class Run:
         require([c.num for c in history] == list(range(1, current.num + 1)), f"numbers {[c.num for c in history]}")
         require(not history or history[-1] == current, f"the last of the history is not the one in force: {current}")
         for before, after in pairwise(history):
-            require(follows(before, after), f"{after} does not follow from {before}")
+            require(is_valid_successor(before, after), f"{after} does not follow from {before}")
         for request, num in (answer for changer in self.changers for answer in changer.answers):
             made = [past.config.num for past in pasts if past.request == request]
             require(
@@ -539,12 +551,12 @@ class Run:
             for peer, error in group._died:
                 if not isinstance(error, StoreError):
                     raise error
-                assert self.nemesis.bad(group.names[peer]), f"{group.names[peer]} died in peace: {error}"
-        self.verdict = judge_history(self.settled())
+                assert self.nemesis.is_lost_or_damaged(group.names[peer]), f"{group.names[peer]} died in peace: {error}"
+        self.verdict = judge_history(self.resolved_history())
         if self.verdict.verdict != "ok":
             raise HistoryBroken(self.verdict)
 
-    def settled(self) -> list[Op]:
+    def resolved_history(self) -> list[Op]:
         """The history. Where the outcome of a write is unknown, the state machines tell it. Deletes leave no trace."""
         for number, op in enumerate(self.history.ops):
             if op.op == "put" and op.result == "maybe" and op.value is not None:
@@ -552,7 +564,7 @@ class Run:
                 self.history.settle(number, version is not None, version)
         return self.history.ops
 
-    def _account(self) -> None:
+    def _record_statistics(self) -> None:
         outcome = self.outcome
         outcome.virtual_s = self.world.now()
         outcome.operations = len(self.history.ops)
@@ -560,11 +572,11 @@ class Run:
         outcome.trace = self.world._trace.hexdigest()
         marks = {f"fault: {name}": count for name, count in self.nemesis.marks.items()}
         marks |= {f"core: {name}": count for name, count in self.watch.marks.items()}
-        marks |= {f"world: {name}": 1 for name in features(self.shape)}
-        for name, count in self.ledger.move_marks().items():
+        marks |= {f"world: {name}": 1 for name in coverage_labels(self.shape)}
+        for name, count in self.ledger.shard_move_labels().items():
             marks[name] = marks.get(name, 0) + count
-        if self.recipes.resets:
-            marks["client: watch reset"] = self.recipes.resets
+        if self.recipes.watch_resets:
+            marks["client: watch reset"] = self.recipes.watch_resets
         for changer in self.changers:
             for name, count in changer.done.items():
                 marks[f"change: {name}"] = marks.get(f"change: {name}", 0) + count
@@ -577,7 +589,7 @@ class ConfigurationsBroken(AssertionError):
     """A configuration does not follow from the one before."""
 
 
-def follows(before: ShardConfig, after: ShardConfig) -> bool:
+def is_valid_successor(before: ShardConfig, after: ShardConfig) -> bool:
     """Whether one join, leave or move leads from one configuration to the next. A cancelled change may have done a
     part of it."""
     joined = {gid: names for gid, names in after.groups.items() if gid not in before.groups}
@@ -607,12 +619,12 @@ def wrong_addresses(cluster: SimCluster, rng: Random) -> dict[int, tuple[str, ..
     return listed
 
 
-def wall_offset_s(rng: Random) -> float:
+def random_wall_offset_s(rng: Random) -> float:
     """By how much a wall clock is wrong: not at all, a little, a year, or it was never set (1970)."""
     return rng.choice((0.0, rng.uniform(-5, 5), rng.uniform(-3e7, 3e7), -2e9))
 
 
-def drifting(rng: Random, most: float, now: Callable[[], float]) -> Callable[[], float]:
+def drifting_clock(rng: Random, most: float, now: Callable[[], float]) -> Callable[[], float]:
     """A clock with an offset, which runs too fast or too slow by up to `most`."""
     speed, offset = 1 + rng.uniform(-most, most), rng.uniform(0, 1000)
     return lambda: offset + speed * now()

@@ -1,4 +1,4 @@
-"""A seed for people: what happened, line by line, and as a page."""
+"""The timeline of a seed: what happened, line by line, and as a page."""
 
 from __future__ import annotations
 
@@ -6,64 +6,64 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 
 from shardkv.places import peer_name
-from shardkv.tools.common.page import BAD, ROLES, Axis, Grid, Kind, Lane, Lanes, Page, Span, group_name, roles
-from shardkv.tools.simulate.run import PASSED, Outcome, Run
-from shardkv.tools.testkit.history.html_report import OPERATIONS, key_lanes, operation, shortened
+from shardkv.tools.common.page import BAD, ROLES, Axis, Grid, Lane, Lanes, Page, Span, SpanKind, group_name, role_spans
+from shardkv.tools.simulate.run import PASSED, SeedOutcome, SeedRun
+from shardkv.tools.testkit.history.html_report import OPERATIONS, key_lanes, operation_span, shortened
 
 KINDS = (
-    Kind("fault", "a fault", colour=3, told=True),
+    SpanKind("fault", "a fault", colour=3, told=True),
     *ROLES,
-    Kind("crash", "crashes", "sign", BAD, "✕"),
-    Kind("pause", "paused", "over", told=True),
-    Kind("disk", "its disk fails, is slow or is full", "over", 7, told=True),
-    Kind("cut", "cut off from somebody", "under", 6, told=True),
+    SpanKind("crash", "crashes", "sign", BAD, "✕"),
+    SpanKind("pause", "paused", "over", told=True),
+    SpanKind("disk", "its disk fails, is slow or is full", "over", 7, told=True),
+    SpanKind("cut", "cut off from somebody", "under", 6, told=True),
     *OPERATIONS,
 )
 
 
-class Story:
-    """Collects what happens in one run; `attach` is given to `play`."""
+class SeedTimeline:
+    """Collects what happens in one run; `attach` is given to `run_seed`."""
 
     def __init__(self, on_line: Callable[[str], None] | None = None) -> None:
         self._on_line = on_line
-        self._run: Run | None = None
+        self._run: SeedRun | None = None
         self._lines: list[tuple[float, str]] = []
         self._changes: dict[str, list[tuple[float, str, int]]] = defaultdict(list)
-        """Of each peer, as `roles` takes them."""
+        """Of each peer, as `role_spans` takes them."""
         self._faults: list[Span] = []
 
-    def attach(self, run: Run) -> None:
+    def attach(self, run: SeedRun) -> None:
         """Watch this run."""
         self._run = run
-        run.world._trace.log = self._event
-        run.watch.on_role = self._role
+        run.world._trace.log = self._record_event
+        run.watch.on_role = self._record_role
 
-    def _line(self, now: float, text: str) -> None:
+    def _add_line(self, now: float, text: str) -> None:
         self._lines.append((now, text))
         if self._on_line is not None:
             self._on_line(f"{now:10.4f}  {text}")
 
-    def _event(self, kind: str, now: float, source: str, target: str, data: bytes) -> None:
+    def _record_event(self, kind: str, now: float, source: str, target: str, data: bytes) -> None:
         if kind in ("start", "crash"):
             before = self._changes[source]
             before.append((now, "follower" if kind == "start" else "", before[-1][2] if before else 0))
-            self._line(now, f"{source} {kind}s" if kind == "start" else f"{source} crashes")
+            self._add_line(now, f"{source} {kind}s" if kind == "start" else f"{source} crashes")
         elif kind == "fault":
             self._faults.append(Span("fault", now, now + float(target), f"for {target} s", source))
-            self._line(now, f"fault: {source}, for {target} s")
+            self._add_line(now, f"fault: {source}, for {target} s")
         elif kind == "client":
-            self._line(now, shortened(f"{source}: {target}"))
+            self._add_line(now, shortened(f"{source}: {target}"))
 
-    def _role(self, gid: int, peer: int, role: str, term: int) -> None:
+    def _record_role(self, gid: int, peer: int, role: str, term: int) -> None:
         assert self._run is not None
         now = self._run.world.now()
         name = peer_name(gid, peer)
         self._changes[name].append((now, role.removeprefix("pre_"), term))
-        self._line(now, f"{name} is {role} in term {term}")
+        self._add_line(now, f"{name} is {role} in term {term}")
 
     # --- the page -------------------------------------------------------------------------------------------------
 
-    def html(self, outcome: Outcome) -> str:
+    def html(self, outcome: SeedOutcome) -> str:
         """The page, as text."""
         assert self._run is not None
         axis = Axis(0.0, max(outcome.virtual_s, 1.0), unit="s")
@@ -72,11 +72,11 @@ class Story:
         lanes = []
         for name in sorted({fault.label for fault in self._faults}):
             lanes.append(Lane(name, [one for one in self._faults if one.label == name], "Faults", apart=True))
-        lanes += self._peers(axis.end)
+        lanes += self._peer_lanes(axis.end)
         for client in sorted({op.client for op in ops}):
             own = [op for op in ops if op.client == client]
             ends = [*(op.start for op in own[1:]), axis.end]  # of an operation without an answer: until it goes on
-            spans = [operation(op, end, wrong.get(op, "")) for op, end in zip(own, ends, strict=True)]
+            spans = [operation_span(op, end, wrong.get(op, "")) for op, end in zip(own, ends, strict=True)]
             lanes.append(Lane(client, spans, "Clients"))
         events = Grid("Events", ["time, s", "what happened"], 2)
         for now, text in self._lines:
@@ -90,11 +90,11 @@ class Story:
             outcome.text.splitlines(),
         ).html()
 
-    def _peers(self, end: float) -> Iterator[Lane]:
+    def _peer_lanes(self, end: float) -> Iterator[Lane]:
         assert self._run is not None
         for name, changes in sorted(self._changes.items()):
             if name.startswith("server"):
-                spans = list(roles(changes, end))
+                spans = list(role_spans(changes, end))
                 spans += [Span("crash", at, None, f"crashes ({at:.3f} s)") for at, role, _ in changes if not role]
                 for one in self._run.nemesis.troubles:
                     if one.peer == name:

@@ -18,14 +18,14 @@ class UpgradeBroken(AssertionError):
     """The controllers have said that the cluster is upgraded, and it is not."""
 
 
-class Upgrade:
+class UpgradeOperator:
     """The upgrade of one cluster."""
 
     def __init__(self, cluster: SimCluster, nemesis: Nemesis) -> None:
         self._cluster = cluster
         self._nemesis = nemesis
 
-    async def during_faults(self, rng: Random, within_s: float) -> None:
+    async def run_during_faults(self, rng: Random, within_s: float) -> None:
         """Ask at a random moment, and perhaps not wait for the end. Half of the operators try again until it is done; after
         the others, groups may stay behind until a shard moves."""
         client, persistent = self._cluster.controller_client(), rng.random() < 0.5
@@ -33,7 +33,7 @@ class Upgrade:
             await trio.sleep(rng.uniform(0, within_s / 2))
             with suppress(KvError):
                 await upgrade(client, LEVEL, rng.choice((0.05, 1.0, 20.0)))
-                self._nemesis.happened("an upgrade during the faults")
+                self._nemesis.record_event("an upgrade during the faults")
                 return
             if not persistent:
                 return

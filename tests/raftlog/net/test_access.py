@@ -34,7 +34,7 @@ from shardkv.raftlog.net.frames import (
     frame,
 )
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
-from shardkv.raftlog.net.tcp_link import Meeting
+from shardkv.raftlog.net.tcp_link import ClientHandshake
 from shardkv.raftlog.net.tcp_server import NO_TOKEN, TcpServer
 
 PEER, USER, STRANGER = (Token(bytes([number]) * 32) for number in range(3))
@@ -88,9 +88,9 @@ def test_a_caller_finds_out_a_server_that_does_not_know_its_token() -> None:
         Welcome(Answer.PROVE, nonce=b"n", proof=server_proof(STRANGER.verifier, b"", b"n")),
     ):
         with pytest.raises(OSError, match="does not prove"):
-            Meeting(Hello(Kind.CLIENT), USER).answer_to(answer)
+            ClientHandshake(Hello(Kind.CLIENT), USER).answer_to(answer)
     with pytest.raises(OSError, match="does not prove"):
-        Meeting(Hello(Kind.CLIENT), None).answer_to(Welcome(Answer.PROVE))
+        ClientHandshake(Hello(Kind.CLIENT), None).answer_to(Welcome(Answer.PROVE))
 
 
 class Door:
@@ -147,7 +147,7 @@ async def test_a_recorded_proof_opens_no_second_connection_and_a_stranger_learns
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             _, address = await opened(nursery)
-            meeting = Meeting(Hello(Kind.CLIENT, gid=1), USER)
+            meeting = ClientHandshake(Hello(Kind.CLIENT, gid=1), USER)
             async with await trio.open_tcp_stream(*address) as stream:
                 await stream.send_all(meeting.hello)
                 (challenge,) = Deframer().feed(bytes(await stream.receive_some()))
@@ -169,7 +169,7 @@ async def test_a_client_can_be_no_peer() -> None:
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             _, address = await opened(nursery)
-            meeting = Meeting(Hello(Kind.PEER, CLUSTER, 1, sender=1, incarnation=1), USER)
+            meeting = ClientHandshake(Hello(Kind.PEER, CLUSTER, 1, sender=1, incarnation=1), USER)
             challenge, *_ = await exchange(address, meeting.hello, frame(b"x" * 32))
             assert decode_welcome(challenge).answer is Answer.PROVE
             transport = TcpTransport(CLUSTER, 1, 1, 1, {0: address, 1: address}, Random(1), USER)
@@ -184,7 +184,7 @@ async def test_a_client_can_be_no_peer() -> None:
 
 def test_the_whole_handshake_is_covered_by_the_proof() -> None:
     """Who changes the group in it on the way is found out."""
-    meeting = Meeting(Hello(Kind.CLIENT, CLUSTER, 1), USER)
+    meeting = ClientHandshake(Hello(Kind.CLIENT, CLUSTER, 1), USER)
     said = decode_hello(meeting.hello[4:])
     changed = Hello(said.kind, said.cluster, 2, token=said.token, nonce=said.nonce).encode()[4:]
     answer = Welcome(
@@ -196,7 +196,7 @@ def test_the_whole_handshake_is_covered_by_the_proof() -> None:
 
 def test_a_nonce_has_one_length_and_the_parts_of_a_transcript_too() -> None:
     """Else somebody in between could hide one connection's handshake in another one's nonce, and relay both proofs."""
-    meeting = Meeting(Hello(Kind.CLIENT, CLUSTER, 1), USER, b"c" * 32)
+    meeting = ClientHandshake(Hello(Kind.CLIENT, CLUSTER, 1), USER, b"c" * 32)
     said = transcript(meeting.hello[4:], b"c" * 32)
     for nonce in (b"", b"n" * 15, b"n" * 17, b"n" * 200):
         with pytest.raises(OSError, match="does not prove"):

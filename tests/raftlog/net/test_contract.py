@@ -23,7 +23,7 @@ from shardkv.raftlog.messages import (
     TransferNow,
     VoteReply,
 )
-from shardkv.raftlog.net.base import CallFailed, Request, RpcClient, StillOut, WrongServer
+from shardkv.raftlog.net.base import CallFailed, ReplyPending, Request, RpcClient, WrongServer
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
 from tests.raftlog.net.worlds import GID, Inbox, Requests, World, play, play_sim, play_tcp
@@ -181,7 +181,7 @@ def test_a_call_that_is_kept_can_be_waited_for_after_its_time_is_over(kind: str)
         rpc, requests = await connected_to_a_silent_peer(world)
         waits: list[Callable[[float], Awaitable[Any]]] = []
         for number in range(3):
-            with pytest.raises(StillOut) as late:
+            with pytest.raises(ReplyPending) as late:
                 await rpc.call(world.address(0), 42, [number], gid=GID, timeout_s=0.05, keep=True)
             waits.append(late.value.reply)
         await requests.wait_count(3)
@@ -205,7 +205,7 @@ def test_a_timeout_that_is_over_already_ends_the_call(kind: str) -> None:
 
     async def body(world: World) -> None:
         rpc, _ = await connected_to_a_silent_peer(world)
-        with pytest.raises(StillOut) as late:
+        with pytest.raises(ReplyPending) as late:
             await rpc.call(world.address(0), 42, [], gid=GID, timeout_s=0.05, keep=True)
         with pytest.raises(CallFailed, match="no answer"):
             await late.value.reply(-0.3)

@@ -35,7 +35,7 @@ from shardkv.raftlog.net.frames import (
     encode_reply,
     encode_request,
     frame,
-    in_parts,
+    split_request_frame,
 )
 
 NUMBERS = st.integers(0, (1 << 63) - 1)
@@ -187,13 +187,15 @@ def test_requests_and_replies_come_back_in_order() -> None:
 )
 def test_a_long_frame_is_decoded_in_parts(requests: list[tuple[int, int, list[Any]]], part_bytes: int) -> None:
     body = dumps(requests)
-    parts = [decode_requests(part) for part in in_parts(body, part_bytes)]
+    parts = [decode_requests(part) for part in split_request_frame(body, part_bytes)]
     assert [request for part in parts for request in part] == requests
     if len(body) > part_bytes:
-        assert [decode_requests(part) for part in in_parts(body, part_bytes, 1)] == [[request] for request in requests]
+        assert [decode_requests(part) for part in split_request_frame(body, part_bytes, 1)] == [
+            [request] for request in requests
+        ]
         for damaged in (body + b"\0", body[:-1]):
             with pytest.raises(CodecError):
-                for part in in_parts(damaged, part_bytes):
+                for part in split_request_frame(damaged, part_bytes):
                     decode_requests(part)
 
 
@@ -212,7 +214,7 @@ def test_a_long_frame_is_decoded_in_parts(requests: list[tuple[int, int, list[An
 def test_of_a_frame_of_empty_arrays_hardly_anything_is_decoded(attack: bytes) -> None:
     """8 MiB of them would take a second."""
     with pytest.raises(CodecError) as caught:
-        next(in_parts(attack, 1 << 16))
+        next(split_request_frame(attack, 1 << 16))
     assert len(str(caught.value)) < 100
 
 

@@ -34,7 +34,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
 from shardkv.tools.testkit.world import LinkConditions, World
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests
-from tests.support.peers import told_by
+from tests.support.peers import record_link_events
 
 ADDRESS = ("server", 7000)
 TOKEN = TOKENS[Role.PEER]
@@ -53,7 +53,7 @@ def server(world: World) -> TcpServer:
 async def sending(told: list[Any]) -> AsyncIterator[TcpTransport]:
     """A connected peer that sends heartbeats. `told` gets what it tells its node, and then its troubles."""
     transport = TcpTransport(CLUSTER, GID, 0, 1, {1: ADDRESS}, Random(0), TOKEN)
-    told[:] = told_by(transport), []
+    told[:] = record_link_events(transport), []
     transport.on_trouble = told[1].append
 
     async def beat() -> None:
@@ -103,8 +103,8 @@ async def test_a_silent_peer_is_dialled_again_and_does_not_count_as_unreachable(
     async with sending(told) as transport:
         await trio.sleep(3 * SILENT_ROUNDS)
         assert told == [[], []]
-        world.net._swallow("server", world.here.name)
-        world.net._swallow(world.here.name, "server")
+        world.net._blackhole("server", world.here.name)
+        world.net._blackhole(world.here.name, "server")
         world.net.hosts["server"].kill()
         await trio.sleep(SILENT_ROUNDS + 2)
         assert not transport.reaches(1) and told[0] == [] and SILENT in told[1][0]
@@ -130,7 +130,7 @@ async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: Wo
     async with TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
         with pytest.raises(CallFailed, match="no answer"):
             await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
-        world.net._swallow("server", world.here.name)
+        world.net._blackhole("server", world.here.name)
         with pytest.raises(CallFailed, match=SILENT) as failed, trio.fail_after(SILENT_ROUNDS + 2):
             await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
         assert failed.value.sent

@@ -11,7 +11,7 @@ from shardkv.raftlog.net.base import REDIALS_TOLD, Transport
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.tools.proxy import open_proxy
 from tests.raftlog.net.worlds import Inbox, SimWorld, TcpWorld, World, play, play_tcp
-from tests.support.peers import told_by
+from tests.support.peers import record_link_events
 
 BEAT = Envelope(0, 1, Heartbeat(1, 0))
 BROKEN, UNREACHABLE = "broken 1", "unreachable 1"
@@ -22,7 +22,7 @@ async def connected(world: World) -> tuple[Transport, Inbox, list[str]]:
     await world.start(1, envelopes=inbox)
     transport = await world.start(0)
     await inbox.wait_sending(transport, BEAT)
-    return transport, inbox, told_by(transport)
+    return transport, inbox, record_link_events(transport)
 
 
 async def until_told(told: list[str], count: int) -> None:
@@ -58,7 +58,7 @@ def test_behind_a_proxy_a_peer_is_unreachable_only_when_it_has_died() -> None:
             while not proxy.link("a", "b").passed:
                 await trio.sleep(0.002)
             await inbox.wait_sending(transport, BEAT)
-            told = told_by(transport)
+            told = record_link_events(transport)
             assert proxy.reset("a", "b") == 1
             await until_told(told, 1)
             while not transport.reaches(1):
@@ -99,7 +99,7 @@ def test_what_a_peer_notices_of_simulated_faults(how: str, expected: list[str]) 
             if how == "cut link":
                 net.isolate(target)
             await world.stop(1)
-        with net._rejecting([source] if how == "rejected" else [], target):
+        with net._firewall_rejecting([source] if how == "rejected" else [], target):
             transport.send([Envelope(0, 1, Heartbeat(2, 0))])
             await trio.sleep(10)
         assert told == expected and (Heartbeat(2, 0) in inbox.messages) == (how == "broken")

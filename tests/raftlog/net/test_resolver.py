@@ -13,7 +13,7 @@ from shardkv.raftlog.net.resolver import FALLBACK_S, LOOKUP_S, Resolver, connect
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.testkit.sim_cluster.tcp import ACCESS, TOKENS
-from shardkv.tools.testkit.world.net.dns import Names
+from shardkv.tools.testkit.world.net.dns import SimResolver
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox
 
 
@@ -30,9 +30,9 @@ def dns(monkeypatch):
         await trio.sleep(server.delay_s)
         if server.error:
             raise socket.gaierror(server.error, "no luck")
-        return names.find(server.alias or host, *args)
+        return names.resolve(server.alias or host, *args)
 
-    monkeypatch.setattr(Names, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(SimResolver, "getaddrinfo", getaddrinfo)
     return server
 
 

@@ -68,14 +68,14 @@ def test_requests_of_any_size_have_time_while_their_bytes_move_and_not_because_t
     assert len(made.take(0.0)) == 3
 
     def hear(sign: bytes, now: float) -> None:
-        made.answered(*made.replies_in(encode_batch([sign])[0], now)[0])
+        made.answered(*made.parse_replies(encode_batch([sign])[0], now)[0])
 
     for second in range(100):
         hear(MOVING, second + 0.5)
-        made.end_late(second + 1.1)
+        made.expire_calls(second + 1.1)
     assert late(calls) == []
     hear(ALIVE, 100.4)
-    made.end_late(100.6)
+    made.expire_calls(100.6)
     assert late(calls) == [1, 2, 3]
     assert all(call.failed is not None and call.failed.sent for call in calls)
 
@@ -86,9 +86,9 @@ def test_what_waits_for_room_has_time_as_long_as_anything_is_answered() -> None:
     made.heard(0.8, busy=False)
     made.answered(1, None)
     assert len(made.take(0.8)) == 1
-    made.end_late(1.5)
+    made.expire_calls(1.5)
     assert late(calls) == [2, 3], "they were sent, and nothing says that they move"
-    made.end_late(1.9)
+    made.expire_calls(1.9)
     assert {5, 6, 7, 8} <= set(late(calls))
     assert calls[7].failed is not None and not calls[7].failed.sent, "it can be sent elsewhere"
 
@@ -97,12 +97,12 @@ def test_no_call_is_late_while_a_long_answer_comes_in_or_the_server_says_that_it
     made, calls = connection([10])
     made.take(0.0)
     made.heard(0.9, busy=True)
-    made.end_late(1.5)
+    made.expire_calls(1.5)
     made.heard(1.8, busy=False)
     made.answered(AT_WORK, None)
-    made.end_late(2.7)
+    made.expire_calls(2.7)
     assert late(calls) == []
-    made.end_late(2.9)
+    made.expire_calls(2.9)
     assert late(calls) == [1]
 
 

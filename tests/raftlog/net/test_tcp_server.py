@@ -42,7 +42,7 @@ from shardkv.raftlog.net.frames import (
 )
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_link import Meeting
+from shardkv.raftlog.net.tcp_link import ClientHandshake
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Stream
 from shardkv.raftlog.types import Member, Membership
@@ -585,13 +585,13 @@ async def test_a_flood_does_not_close_a_slow_handshake_of_another_token(flooder:
             address = await nursery.start(server.serve, ("127.0.0.1", 0))
             slow, meeting = (
                 await stack.enter_async_context(await trio.open_tcp_stream(*address)),
-                Meeting(CLIENT, OPERATOR),
+                ClientHandshake(CLIENT, OPERATOR),
             )
             await slow.send_all(meeting.hello)
             proof = meeting.answer_to(decode_welcome(bytes(await slow.receive_some(512))[4:]))
             for _ in range(50):
                 other = await stack.enter_async_context(await trio.open_tcp_stream(*address))
-                await other.send_all(Meeting(CLIENT, flooder).hello if flooder else b"\0")
+                await other.send_all(ClientHandshake(CLIENT, flooder).hello if flooder else b"\0")
             while server.counts.cut["connections"] < 51 - 8:
                 await trio.sleep(0.01)
             await slow.send_all(proof or b"")

@@ -28,7 +28,7 @@ from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypted, server_name
+from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypt_if_wanted, server_name
 from shardkv.tools.cluster.files.settings import certificate_files
 from tests.raftlog.net.worlds import CLUSTER, GID, SECRET, Requests, certificate, certificate_text, signed
 
@@ -60,7 +60,7 @@ class Between:
         if self.own is not None:
             near = self.own.serve(raw)
             await near.shake_hands()
-            far = await encrypted(there, Token(bytes(32), encrypt=True))
+            far = await encrypt_if_wanted(there, Token(bytes(32), encrypt=True))
         async with near, far, trio.open_nursery() as nursery:
             nursery.start_soon(self.copy, near, far, nursery.cancel_scope)
             nursery.start_soon(self.copy, far, near, nursery.cancel_scope)
@@ -188,7 +188,8 @@ async def test_a_broken_record_ends_one_connection_and_nothing_else() -> None:
 
 
 async def test_other_machines_must_encrypt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_handshake, "is_near", lambda stream: False)  # as if all callers were on other machines
+    # As if all callers were on other machines.
+    monkeypatch.setattr(server_handshake, "is_same_machine", lambda stream: False)
     plain = Token(SECRET.secret, encrypt=False)
     troubles: list[str] = []
     with trio.fail_after(30):
@@ -317,7 +318,7 @@ def test_what_openssl_skips_does_not_count(tmp_path: Path) -> None:
     signed(tmp_path, "old", datetime(2002, 1, 1))
     for skipped in (commented, lambda text: indent(text, "  ")):
         cert.write_text(skipped((tmp_path / "old.crt").read_text()) + own)
-        served = tls._read_served(cert, key, None)
+        served = tls._load_certificate(cert, key, None)
         assert served.hash == sha256(ssl.PEM_cert_to_DER_cert(own)).digest()
         assert served.expires_s == x509.load_pem_x509_certificate(own.encode()).not_valid_after_utc.timestamp()
         ca.write_text(skipped(signer) + other)
@@ -403,7 +404,7 @@ def test_files_that_could_not_be_used_are_read_again_later(tmp_path: Path, monke
     clock, reads = [0.0], iter(["1", "not yet", "2"])
     monkeypatch.setattr(tls, "monotonic", lambda: clock[0])
     (tmp_path / "file").write_text("old")
-    files = tls._Reloading([tmp_path / "file"], lambda: int(next(reads)))
+    files = tls._ReloadingFiles([tmp_path / "file"], lambda: int(next(reads)))
     (tmp_path / "file").write_text("renewed")
     assert files.current() == files.current() == 1 and "not yet" in files.problem
     for _ in range(2):

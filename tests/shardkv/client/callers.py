@@ -49,12 +49,12 @@ class Faulty(Cluster):
 
     def lose_connection(self, request):
         self.lose_reply(request)
-        request._client.limit_time(0)
+        request._client.set_deadline(0)
 
     def close_connections(self):
         async def close():
             for connection in self.connections:
-                connection.limit_time(0)
+                connection.set_deadline(0)
             await trio.testing.wait_all_tasks_blocked()
 
         trio.from_thread.run(close, trio_token=self._token)

@@ -20,7 +20,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.client.loop import Loop, loop
+from shardkv.client.loop import BackgroundLoop, loop
 from shardkv.client.session import WINDOW
 from shardkv.raftlog.net import tcp_client
 from shardkv.wire.protocol import Method
@@ -71,7 +71,7 @@ def test_an_error_may_be_copied_so_it_may_go_to_another_process() -> None:
 
 
 def test_who_can_open_no_more_files_is_told_and_may_try_again() -> None:
-    loop = Loop()
+    loop = BackgroundLoop()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
     try:

@@ -20,7 +20,7 @@ from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionM
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from shardkv.wire.replies import Page, Row
-from tests.support.client_calls import play
+from tests.support.client_calls import run_with_sim_client
 
 
 async def seconds_of(call: Callable[[], Awaitable[Any]], error: type[KvError]) -> float:
@@ -65,7 +65,7 @@ def test_versions_count_up_also_when_a_key_was_deleted() -> None:
             await kv.get("k")
         assert await kv.put("k", b"again", 0) == 5
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -87,7 +87,7 @@ def test_the_limits_are_those_that_are_told() -> None:
                 await call()
         assert kv.requests_sent == sent, "nothing may be sent of a call that is over a limit"
 
-    play(body)
+    run_with_sim_client(body)
 
 
 # --- deadlines -------------------------------------------------------------------------------------------------------
@@ -115,7 +115,7 @@ def test_a_call_ends_at_its_deadline_whatever_it_waits_for() -> None:
         for call in (lambda: stranger.get("k"), lambda: stranger.put("k", b"w"), lambda: stranger.delete("k")):
             assert await seconds_of(call, Unavailable) == pytest.approx(3.0, abs=0.01)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 async def swallowed(call: Callable[[], Awaitable[Any]]) -> None:
@@ -142,7 +142,7 @@ def test_without_a_deadline_a_call_waits_for_ever() -> None:
                 cluster.group(gid).start()
         assert found == [(b"v", 1)]
 
-    play(body)
+    run_with_sim_client(body)
 
 
 # --- many keys -------------------------------------------------------------------------------------------------------
@@ -166,7 +166,7 @@ def test_many_keys_give_a_result_or_an_error_per_key() -> None:
             dead = shards[shard_of(str(key).encode(), 12)] == 1
             assert isinstance(result, Unavailable) if dead else result == (values[key], 1)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 async def keys_of(kv: Client, **bounds: Any) -> list[bytes]:
@@ -188,7 +188,7 @@ def test_a_scan_gives_its_range_in_key_order_across_shards_and_pages() -> None:
         assert await keys_of(kv, limit=0) == [] and await keys_of(kv, prefix="none") == []
         assert await keys_of(kv, start="c", stop="b") == []
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.slow
@@ -199,7 +199,7 @@ def test_a_scan_goes_on_behind_a_longest_key() -> None:
         await kv.put_many(dict.fromkeys(values, bytes(MAX_VALUE_BYTES)))
         assert await keys_of(kv) == values
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -211,7 +211,7 @@ def test_a_scan_that_makes_no_sense_is_refused_at_the_call() -> None:
             with pytest.raises(TypeError):
                 kv.scan(**bounds)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ def test_a_scan_that_failed_is_gone_on_with_where_it_stood(limit: int | None) ->
         assert found == names[:limit]
         assert errors
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.parametrize("failing", range(6))
@@ -284,7 +284,7 @@ def test_silent_controllers_are_asked_for_as_long_as_the_longest_call_waits() ->
                 nursery.start_soon(ask, deadline_s)
         assert waited == {deadline_s: pytest.approx(deadline_s, abs=0.01) for deadline_s in (0.5, 1.0, 3.0)}
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -296,7 +296,7 @@ def test_the_first_step_of_a_scan_has_a_deadline_too() -> None:
         with trio.fail_after(10.0):
             assert await seconds_of(lambda: anext(kv.scan(deadline_s=2.0)), Unavailable) == pytest.approx(2.0)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.slow
@@ -323,7 +323,7 @@ def test_a_silent_group_does_not_hold_up_large_values_for_others() -> None:
             assert trio.current_time() - began < 2.0
         assert min(map(len, of.values())) > 10
 
-    play(body)
+    run_with_sim_client(body)
 
 
 async def test_what_is_on_its_way_is_limited_by_its_bytes() -> None:

@@ -19,7 +19,7 @@ import pytest
 
 import shardkv
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.support.pages import ROOT, blocks
+from tests.support.pages import ROOT, code_blocks
 from tests.support.samples import assert_is_excerpt
 
 EXAMPLES = ROOT / "docs/examples/client"
@@ -45,7 +45,7 @@ def test_a_program_of_the_chapter_prints_its_sample_in_each_loop(
     name: str, loop: str, cluster: Cluster, tmp_path: Path
 ) -> None:
     rest = (ROOT / "docs/guide/using-it.md").read_text(encoding="utf-8").partition(f"`{name}`:")[2]
-    program, sample = blocks(rest, "python")[0], blocks(rest, "text")[0]
+    program, sample = code_blocks(rest, "python")[0], code_blocks(rest, "text")[0]
     definitions, _ = program.split("asyncio.run(main())")
     # The cluster in memory has no timer that expires keys. tests/test_pages.py runs the chapter on a real one.
     store = f'open("{tmp_path}")' if name == "follow.py" else f'connect("{cluster.address}")'

@@ -14,7 +14,7 @@ import trio
 import shardkv
 from shardkv import txn
 from shardkv.errors import LockLost, NoKey, VersionMismatch
-from tests.support.client_calls import play
+from tests.support.client_calls import run_with_sim_client
 
 
 @pytest.mark.medium
@@ -25,7 +25,7 @@ def test_the_default_of_a_get_may_follow_the_key():
         await kv.put("k", b"v")
         assert await kv.get("k", None) == (b"v", 1)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -46,7 +46,7 @@ def test_a_delete_may_find_nothing(locked):
             assert await kv.delete("{a}k", version, missing_ok=True, **how) == version
             assert await kv.get("{a}k", None) is None
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -62,7 +62,7 @@ def test_who_has_lost_the_lock_deletes_nothing(key):
             await kv.delete(key, lock=lock, missing_ok=True)
         assert (await kv.get("{a}k")).value == b"v"
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -80,7 +80,7 @@ def test_a_ttl_may_be_a_timedelta():
             with pytest.raises(TypeError, match="positive timedelta"):
                 await kv.put("a", b"v", ttl=wrong)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -100,7 +100,7 @@ def test_a_ttl_in_the_place_of_the_version_is_named():
             with pytest.raises(TypeError, match="ttl"):
                 await kv.put("k", b"v", wrong)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 def test_a_wrong_lock_step_or_check_is_named(tmp_path):
@@ -148,7 +148,7 @@ def test_a_deadline_that_is_no_number_is_named(wrong):
                 await call()
         assert await kv.get("k", None, deadline_s=Fraction(5)) is None
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -174,7 +174,7 @@ def test_a_closed_watch_ends_its_loop_and_sends_nothing_more(down):
         await trio.sleep(30)
         assert (seen, watch.position, kv.requests_sent) == ([] if down else [b"k"], position, sent)
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium
@@ -189,7 +189,7 @@ def test_a_cancelled_block_closes_its_watch_and_another_continues_there():
         assert await anext(watch, None) is None
         assert (await anext(kv.watch("k", after=watch.position))).value == b"2"
 
-    play(body)
+    run_with_sim_client(body)
 
 
 def test_a_watch_on_asyncio_is_closed_also_after_its_client(tmp_path):

@@ -380,10 +380,10 @@ def test_a_write_that_was_paused_until_its_deadline_is_not_sent(cluster, connect
 
 def test_a_leader_that_answers_others_is_not_given_up_for_a_call_that_ends_early():
     group = group_caller.GroupCaller(None, 1, "abc", rng=Random(1))
-    group.replied("a", 0, 10.5, None)
-    group.gave_up("a", 10.0, 1.0)
+    group.record_reply("a", 0, 10.5, None)
+    group.record_cancelled("a", 10.0, 1.0)
     assert group.likely_leader == "a"
-    group.gave_up("a", 11.0, 1.0)
+    group.record_cancelled("a", 11.0, 1.0)
     assert group.likely_leader == "b"
 
 
@@ -448,8 +448,10 @@ def with_asyncio(cluster, body):
 
 def test_the_calls_of_one_turn_leave_together(cluster, patient, monkeypatch):
     async def body(kv):
-        write, sizes = tcp_shared.Wire._write, []
-        monkeypatch.setattr(tcp_shared.Wire, "_write", lambda wire, some: sizes.append(len(some)) or write(wire, some))
+        write, sizes = tcp_shared.SharedConnection._write, []
+        monkeypatch.setattr(
+            tcp_shared.SharedConnection, "_write", lambda wire, some: sizes.append(len(some)) or write(wire, some)
+        )
         await asyncio.gather(*(kv.get("k") for _ in range(64)))
         assert sum(sizes) == 64 and len(sizes) <= 3
 
@@ -494,9 +496,9 @@ def test_the_background_writes_while_a_blocked_loop_has_all_places_of_the_sessio
         with ThreadPoolExecutor(1) as pool:
             assert pool.submit(asyncio.run, kv.get_and_put("k", b"w")).result(LIMIT_S).value in (b"first", b"v")
         await asyncio.gather(*writes)
-        assert len(kv._kept_values()) == 1
-        await kv._runtime.run(kv._release_values)
-        assert not kv._kept_values() and (await kv.get("k")).version == WINDOW + 2
+        assert len(kv._sessions_with_values()) == 1
+        await kv._runtime.run(kv._release_cached_replies)
+        assert not kv._sessions_with_values() and (await kv.get("k")).version == WINDOW + 2
 
     with_asyncio(cluster, body)
 
@@ -596,13 +598,13 @@ def test_ctrl_c_while_a_frame_is_half_sent_ends_only_that_call(cluster, monkeypa
 
     with shardkv.connect_sync(cluster.address) as kv:
         kv.put("k", b"first")
-        monkeypatch.setattr(tcp_shared.Wire, "_some_of", half)
+        monkeypatch.setattr(tcp_shared.SharedConnection, "_send_nonblocking", half)
         with pytest.raises(KeyboardInterrupt):
             kv.put("k", b"half")
         assert kv.put("k", b"whole") == 2 and kv.opened()._session.of(0).open == {}
 
 
-@pytest.mark.parametrize("name", ["bisect_left", "_wanted"])
+@pytest.mark.parametrize("name", ["bisect_left", "_pages_to_read"])
 def test_a_scan_that_ctrl_c_has_interrupted_in_its_merge_goes_on_whole(name, monkeypatch):
     def interrupt(*args, **more):
         found = real(*args, **more)
@@ -677,22 +679,22 @@ def test_a_handler_has_the_whole_client_while_its_thread_is_in_a_connection(clus
     """It makes more writes than a session has places. No reply counts as late, so nothing is mended by a time-out."""
 
     def interrupted(wire, data):
-        monkeypatch.setattr(tcp_shared.Wire, "_some_of", some_of)
+        monkeypatch.setattr(tcp_shared.SharedConnection, "_send_nonblocking", some_of)
         assert [kv.add("n") for _ in range(3 * WINDOW)] == [*range(2, 3 * WINDOW + 2)]
         assert kv.put_many({"a": b"", "b": b""}) == {"a": 1, "b": 1}
         return some_of(wire, data)
 
-    some_of = tcp_shared.Wire._some_of
+    some_of = tcp_shared.SharedConnection._send_nonblocking
     with shardkv.connect_sync(cluster.address, deadline_s=LIMIT_S) as kv:
         kv.add("n")
-        monkeypatch.setattr(tcp_shared.Wire, "_some_of", interrupted)
+        monkeypatch.setattr(tcp_shared.SharedConnection, "_send_nonblocking", interrupted)
         assert kv.add("n") == 3 * WINDOW + 2
 
 
 def test_nobody_waits_for_the_bytes_of_a_caller():
     async def main():
         room = InFlightBytes(1000)
-        assert room.enter_outside("paused", 1000) and not room.enter_outside("other", 1000)
+        assert room.try_enter_from_thread("paused", 1000) and not room.try_enter_from_thread("other", 1000)
         assert await room.enter(1000, 0.0) == 1000
 
     trio.run(main)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.shardkv.served import Cluster
-from tests.support.client_programs import said
+from tests.support.client_programs import program_output
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +53,7 @@ def test_a_child_uses_its_own_client_and_exits(opener, tmp_path):
         place = (
             tmp_path if opener == "open" else cluster.address.replace("127.0.0.1", "localhost")
         )  # a lookup needs a thread
-        *worked, refused, last = said(BEGINNING + ANY_CLIENT, opener, place).splitlines()
+        *worked, refused, last = program_output(BEGINNING + ANY_CLIENT, opener, place).splitlines()
     finally:
         cluster.end()
     assert (worked, last) == (["2", "3", "4", "no call"], "5")
@@ -62,7 +62,7 @@ def test_a_child_uses_its_own_client_and_exits(opener, tmp_path):
 
 def test_a_child_is_refused_the_exclusive_store_of_its_parent(tmp_path):
     program = 'kv = shardkv.open_sync(sys.argv[1]); kv.add("n"); in_a_child(lambda: kv.add("n")); print(kv.add("n"))'
-    refused, last = said(BEGINNING + program, tmp_path).splitlines()
+    refused, last = program_output(BEGINNING + program, tmp_path).splitlines()
     assert "in use by another process" in refused and last == "2"
 
 
@@ -77,7 +77,7 @@ in_a_child(lambda: kv.add("n"))
 
 
 def test_the_error_says_if_py_lmdb_has_dropped_its_private_name(tmp_path):
-    (refused,) = said(BEGINNING + WITHOUT_THE_NAME, tmp_path).splitlines()
+    (refused,) = program_output(BEGINNING + WITHOUT_THE_NAME, tmp_path).splitlines()
     assert "lacks the private `lmdb._envid._file_key`" in refused
 
 
@@ -100,6 +100,6 @@ print(kv.add("n"))
 def test_a_grandchild_with_the_id_of_the_first_process_has_its_own_client():
     cluster = Cluster()
     try:
-        assert said(WITH_A_REUSED_ID, cluster.address) == "2\n"
+        assert program_output(WITH_A_REUSED_ID, cluster.address) == "2\n"
     finally:
         cluster.end()

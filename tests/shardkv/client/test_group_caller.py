@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from shardkv.client.api import Client, make_group_client
-from shardkv.client.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, GroupCaller, RoundTrip
+from shardkv.client.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, GroupCaller, RttEstimator
 from shardkv.errors import Maybe, NotANumber, Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.net.access import Access, Role, Token
@@ -228,7 +228,7 @@ def test_an_answer_while_another_request_is_out_leaves_open_what_that_one_did() 
 
 
 def test_an_answer_is_late_by_what_others_took() -> None:
-    trip = RoundTrip()
+    trip = RttEstimator()
     assert trip.late_s == FIRST_LATE_S
     for _ in range(50):
         trip.add(0.001)
@@ -299,7 +299,7 @@ async def test_a_refusal_of_the_token_that_comes_late_is_no_group_of_exceptions(
 
     async def late(stream: trio.SocketStream) -> None:
         await trio.sleep(1.5 * FIRST_LATE_S)
-        await server._connection(stream)
+        await server._handle_connection(stream)
 
     async with trio.open_nursery() as nursery, TcpRpcClient(token=TOKEN) as rpc:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")

@@ -14,7 +14,7 @@ import trio
 
 import shardkv
 from shardkv.client.session import WINDOW
-from shardkv.client.sync import _finished
+from shardkv.client.sync import _run_to_completion
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import check_history
 from shardkv.tools.testkit.history.models import CounterModel
@@ -153,7 +153,7 @@ def test_calls_to_a_cluster_may_be_interrupted_anywhere(seed):
         with shardkv.connect_sync(cluster.address, deadline_s=DEADLINE_S) as kv:
             play(kv, seed)
             client = kv.opened()
-            _finished(client._runtime.run(lambda: nothing_is_held(client)))
+            _run_to_completion(client._runtime.run(lambda: nothing_is_held(client)))
     finally:
         cluster.end()
 

@@ -112,7 +112,7 @@ def test_two_threads_close_a_client_whose_group_is_silent(monkeypatch):
         await trio.sleep_forever()
 
     waits, kv = threading.Event(), shardkv.connect_sync("127.0.0.1:1")
-    monkeypatch.setattr(shardkv.Client, "_kept_values", lambda client: [(None, b"key")])
+    monkeypatch.setattr(shardkv.Client, "_sessions_with_values", lambda client: [(None, b"key")])
     monkeypatch.setattr(shardkv.Client, "_send", silence)
     kv.opened()
     with ThreadPoolExecutor(1) as pool:

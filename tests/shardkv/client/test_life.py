@@ -18,12 +18,12 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.client.loop import Loop, loop
+from shardkv.client.loop import BackgroundLoop, loop
 from shardkv.embedded import database
 from shardkv.store.directory import has_owner
 from shardkv.store.writer import ThreadWriter
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.support.client_programs import PROGRAMS, said
+from tests.support.client_programs import PROGRAMS, program_output
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # Ctrl-C may come before a call begins
@@ -167,7 +167,7 @@ def test_a_write_waits_for_an_interrupted_write_until_its_deadline_and_for_nothi
         with pytest.raises(KeyboardInterrupt):
             paused(client._runtime.run, lambda: kv.put_many({"k": b""}, check=True))
         with pytest.raises(shardkv.Unavailable, match="this thread has interrupted"):
-            paused(client._writing(None, [b"other"]), lambda: kv.put("k", b"", deadline_s=0.01))
+            paused(client._write_runner(None, [b"other"]), lambda: kv.put("k", b"", deadline_s=0.01))
         assert kv.put("k", b"") == 2
 
 
@@ -325,7 +325,7 @@ def test_who_gets_no_thread_is_told_and_may_try_again(tmp_path: Path, monkeypatc
     with shardkv.open_sync(tmp_path) as kv:
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", refuse)
-            for call in (Loop().started, lambda: kv.add("n")):
+            for call in (BackgroundLoop().started, lambda: kv.add("n")):
                 with pytest.raises(RuntimeError, match="can't start new thread"):
                     call()
         assert kv.add("n") == 1
@@ -335,7 +335,7 @@ def test_who_gets_no_thread_is_told_and_may_try_again(tmp_path: Path, monkeypatc
 def test_a_loop_that_cannot_start_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("select.epoll")
     with pytest.raises(RuntimeError, match=r"cannot start: .*epoll"):
-        Loop().started()
+        BackgroundLoop().started()
 
 
 # --- dropped ---------------------------------------------------------------------------------------------------------
@@ -432,4 +432,4 @@ def test_a_client_without_a_call_may_be_sent_to_another_process(tmp_path: Path) 
 def test_a_client_lives_as_long_as_its_program_needs_it(
     cluster: Cluster, tmp_path: Path, opener: str, program: str, expected: str
 ) -> None:
-    assert said(program, opener, tmp_path if opener == "open_sync" else cluster.address) == expected
+    assert program_output(program, opener, tmp_path if opener == "open_sync" else cluster.address) == expected

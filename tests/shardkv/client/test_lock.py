@@ -324,8 +324,8 @@ def test_asyncio_enters_only_with_the_lock_and_leaves_none_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(time, "CLOCK_BOOTTIME", raising=False)
-    machine_s, keep, got = locks.boot_clock, locks._Hold._keep, threading.Semaphore(0)
-    monkeypatch.setattr(locks._Hold, "_keep", lambda hold: got.release() or keep(hold))
+    machine_s, keep, got = locks.boot_clock, locks._Hold._renew_until_lost, threading.Semaphore(0)
+    monkeypatch.setattr(locks._Hold, "_renew_until_lost", lambda hold: got.release() or keep(hold))
 
     async def work() -> None:
         async with shardkv.open(tmp_path) as kv:

@@ -25,7 +25,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.codes import Code, error
 from shardkv.wire.limits import MAX_VALUE_BYTES
 from shardkv.wire.protocol import Freeze, Method, Put, decode_command, encode_command
-from tests.support.client_calls import play
+from tests.support.client_calls import run_with_sim_client
 
 
 def values_of(count: int, value: bytes = b"v") -> dict[bytes, bytes]:
@@ -232,7 +232,7 @@ def test_a_group_that_is_down_fails_only_its_keys_and_after_one_deadline() -> No
                 assert isinstance(found, KvError) == (kv._router.owner(key) == 1)
             assert trio.current_time() - began < 2.1
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.slow
@@ -248,7 +248,7 @@ def test_a_shard_that_nobody_serves_fails_only_its_keys() -> None:
                 assert isinstance(found, Unavailable | Maybe) == (shard_of(key, 12) == 0)
             assert trio.current_time() - began < 0.7
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.slow
@@ -265,7 +265,7 @@ def test_both_calls_follow_shards_that_move() -> None:
         cluster.group(1).crash()
         assert set((await reader.get_many(values)).values()) == {(b"v", 7)}, "its configuration is outdated"
 
-    play(body)
+    run_with_sim_client(body)
 
 
 @pytest.mark.medium

@@ -10,13 +10,13 @@ import trio
 
 import shardkv
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from tests.support.cluster_files import command
+from tests.support.cluster_files import run_command
 
 CLIENTS, TTL_S = 250, 30
 
 
 def output(*words: object) -> str:
-    done = command(*words)
+    done = run_command(*words)
     assert done.exit_code == 0, done.output
     return done.stdout.strip()
 
@@ -27,7 +27,7 @@ def output(*words: object) -> str:
 @pytest.mark.timeout(300)
 def test_250_clients_with_tls_keep_their_locks_when_the_leader_is_killed(tmp_path: Path) -> None:
     def leader() -> str:
-        rows = map(json.loads, command("status", "--json", "--dir", tmp_path).stdout.splitlines())
+        rows = map(json.loads, run_command("status", "--json", "--dir", tmp_path).stdout.splitlines())
         return next(row["name"] for row in rows if row["gid"] == 1 and row.get("role") == "leader")
 
     async def work() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 import shardkv
 from tests.shardkv.served import Cluster
-from tests.support.client_programs import said
+from tests.support.client_programs import program_output
 
 DAEMON = """
 import asyncio, ctypes, gc, os, sys, warnings, shardkv
@@ -84,7 +84,7 @@ def client(kind, place):
 )
 def test_a_daemon_keeps_the_files_that_it_opens_under_the_numbers_of_its_parent(tmp_path, place, kind, fork, action):
     (logs := tmp_path / "logs").mkdir()
-    said(DAEMON, place, logs, kind, FORKS[fork], action)
+    program_output(DAEMON, place, logs, kind, FORKS[fork], action)
     assert [log.read_text() for log in logs.iterdir()] == ["a line"] * 40
     with client(kind, place) as kv:
         assert kv.get("k").value == (b"child" if action == "put" else b"parent")
@@ -107,4 +107,4 @@ with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as worker:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shared", "cluster"])
 def test_a_used_client_is_pickled_for_a_spawned_worker(kind, place):
-    assert said(SPAWNS, place, kind) == "2 b'2'\nthis client is closed\n"
+    assert program_output(SPAWNS, place, kind) == "2 b'2'\nthis client is closed\n"

@@ -13,7 +13,7 @@ from shardkv.raftlog.net.base import Request
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
-from tests.support.client_programs import said
+from tests.support.client_programs import program_output
 
 FORKED = """
 import ctypes, os, sys
@@ -74,4 +74,4 @@ os.kept = kv, sys.modules["shardkv.client.presence"]
 @pytest.mark.medium
 def test_a_client_that_is_freed_after_its_modules_ends_quietly(tmp_path) -> None:
     """That happens in a worker of uWSGI."""
-    assert said(OUTLIVES_ITS_MODULES, tmp_path) == "1\n"
+    assert program_output(OUTLIVES_ITS_MODULES, tmp_path) == "1\n"

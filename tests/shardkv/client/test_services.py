@@ -19,8 +19,8 @@ import pytest
 
 import shardkv
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.support.client_programs import FIRST_CALL_AT_EXIT, PROGRAMS, said
-from tests.support.inner_pytest import installed
+from tests.support.client_programs import FIRST_CALL_AT_EXIT, PROGRAMS, program_output
+from tests.support.inner_pytest import use_installed_tools
 from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.system
@@ -57,7 +57,7 @@ def count_at(port: socket.socket) -> int:
 
 
 def test_gunicorn_with_threads_and_preload(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    installed("services", monkeypatch)
+    use_installed_tools("services", monkeypatch)
     (tmp_path / "counter.py").write_text(APPLICATION.format(address=cluster.address))
     monkeypatch.setenv("HOME", str(tmp_path))  # for gunicorn's control socket
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
@@ -127,9 +127,9 @@ COUNTED = "b'100'\nTrue\n"
 
 
 def test_uvloop(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    installed("services", monkeypatch)
+    use_installed_tools("services", monkeypatch)
     for opener, place in (("connect_sync", cluster.address), ("open_sync", tmp_path)):
-        assert said(f"from uvloop import run{TASKS_AND_THREADS}", opener, place) == COUNTED
+        assert program_output(f"from uvloop import run{TASKS_AND_THREADS}", opener, place) == COUNTED
 
 
 GEVENT = """
@@ -153,9 +153,9 @@ for opener, where in (("open_sync", sys.argv[2]), ("connect_sync", sys.argv[3]))
 def test_gevent_is_refused_in_one_line(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
-    installed("services", monkeypatch)
+    use_installed_tools("services", monkeypatch)
     assert re.fullmatch(
-        r"(shardkv does not work after gevent's .*\n){2}", said(GEVENT, when, tmp_path, cluster.address)
+        r"(shardkv does not work after gevent's .*\n){2}", program_output(GEVENT, when, tmp_path, cluster.address)
     )
 
 
@@ -178,7 +178,7 @@ shardkv.client.Optoins()
 @pytest.mark.parametrize("checker", ["mypy", pytest.param("pyright", marks=pytest.mark.long)])
 def test_a_type_checker_finds_a_mistyped_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, checker: str) -> None:
     if checker == "pyright":
-        installed("pyright", monkeypatch)
+        use_installed_tools("pyright", monkeypatch)
     (tmp_path / "program.py").write_text(TYPED)
     (tmp_path / "shardkv").symlink_to(ROOT / "shardkv")
     monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")  # or it asks the network for a newer version
@@ -204,12 +204,12 @@ def test_another_python(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         place = tmp_path / "a" if opener == "open_sync" else cluster.address
         try:
             for program, expected in PROGRAMS:
-                found = said(program, opener, place, python=python)
+                found = program_output(program, opener, place, python=python)
                 is_refused = name == "python3.12" and program == FIRST_CALL_AT_EXIT and "interpreter shutdown" in found
                 assert found == expected or is_refused
             program = f"from asyncio import run{TASKS_AND_THREADS}"
             if name.endswith("t"):  # lmdb is not safe without the GIL, and turns it on; a client of a cluster must not
                 program += f"assert sys._is_gil_enabled() == {opener == 'open_sync'}"
-            assert said(program, opener, place, python=python) == COUNTED
+            assert program_output(program, opener, place, python=python) == COUNTED
         finally:
             cluster.end()

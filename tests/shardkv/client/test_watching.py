@@ -287,7 +287,7 @@ def test_an_error_goes_to_the_caller_and_the_watch_goes_on(monkeypatch: pytest.M
         await anext(watch)
         await kv.put("k", b"v")
         with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
-            patch.setattr(Watch, "_take", lambda *args: 1 / 0)
+            patch.setattr(Watch, "_accept_changes", lambda *args: 1 / 0)
             await anext(watch)
         assert await anext(watch) == Change(b"k", b"v", 1)
         with pytest.raises(Refused):
@@ -330,5 +330,5 @@ def test_a_watch_that_waits_ends_with_its_client(tmp_path: Path, monkeypatch: py
             nursery.start_soon(wait, watch)
             await waits.wait()
 
-    monkeypatch.setattr(Watch, "_wait", unanswered)
+    monkeypatch.setattr(Watch, "_long_poll", unanswered)
     trio.run(work)

@@ -102,7 +102,7 @@ def test_a_wrong_hint_does_not_keep_a_call_from_its_group(is_up: bool) -> None:
         stop_controllers(cluster)
         if not is_up:
             cluster.group(3 - right).crash(*cluster.group(3 - right).names)
-        assert kv._router.moved(shard_of(b"k", 2), Hint(2, 3 - right, cluster.group(3 - right)._addresses))
+        assert kv._router.record_hint(shard_of(b"k", 2), Hint(2, 3 - right, cluster.group(3 - right)._addresses))
         assert await kv.put("k", b"2") == 2
         assert kv._router.owner(b"k") == right
 
@@ -200,7 +200,7 @@ async def test_calls_of_other_tasks_end_when_their_client_closes(knows_its_group
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
         async with trio.open_nursery() as nursery, connect(address, deadline_s=None) as kv:
             if knows_its_group:
-                kv._router._take(Routing(ShardConfig.initial(1).join({1: (address,)}), None, {1: (address,)}))
+                kv._router._adopt_routing(Routing(ShardConfig.initial(1).join({1: (address,)}), None, {1: (address,)}))
             for work in (lambda: kv.get("k"), *[lambda: kv.put("k", b"v")] * 70):
                 nursery.start_soon(call, work)
             await trio.testing.wait_all_tasks_blocked()

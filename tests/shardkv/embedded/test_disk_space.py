@@ -21,7 +21,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import CLOSED_BYTES
 from tests.shardkv.embedded.conftest import store_of
 from tests.shardkv.embedded.modes import MODES
-from tests.support.client_programs import said
+from tests.support.client_programs import program_output
 from tests.support.small_disks import MIB, small_disk
 
 both_modes = pytest.mark.parametrize("shared", MODES)
@@ -178,7 +178,7 @@ print(os.stat(sys.argv[1] + "/state/data.mdb").st_blocks * 512)
 @pytest.mark.slow
 @both_modes
 def test_a_forked_child_gives_none_of_its_parents_space_back(folder, shared):
-    assert int(said(FORKS, folder, shared)) > RESERVE_BYTES and taken(folder) < MIB // 4
+    assert int(program_output(FORKS, folder, shared)) > RESERVE_BYTES and taken(folder) < MIB // 4
 
 
 @pytest.mark.system
@@ -267,7 +267,7 @@ def test_a_full_disk_kills_no_reader_for_a_page_of_the_lock_file(tmp_path, kind,
         if lock_file == "missing":
             (disk / "s/state/lock.mdb").unlink()
         fill(disk)
-        assert outcome in said(MANY_READS, disk / "s")
+        assert outcome in program_output(MANY_READS, disk / "s")
         (disk / "other.log").unlink()
         with shardkv.open_sync(disk / "s") as kv:
             assert kv.get("k").value == b"v"
@@ -354,7 +354,7 @@ def test_a_full_btrfs_kills_no_process_and_only_the_lock_file_gives_up_copy_on_w
                 lock = disk / name / "state/lock.mdb"
                 shutil.copyfile(lock, disk / "copy")
                 assert copies_on_write((disk / "copy").replace(lock))
-        lines = said(ON_A_FULL_DISK, disk, shared).splitlines()
+        lines = program_output(ON_A_FULL_DISK, disk, shared).splitlines()
         assert len(lines) == 4 and all("value=b'v'" in line for line in lines[: 2 if shared else 3])
         for name in ("new", "old"):
             files = (disk / name / "state").iterdir()

@@ -187,7 +187,7 @@ def test_a_full_disk_takes_only_deletes(kv: shardkv.SyncClient) -> None:
 def test_a_short_file_gets_its_full_length(kv: shardkv.SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """LMDB leaves one only now and then, so this one is only said to be short."""
     lengthened = threading.Event()
-    monkeypatch.setattr(SharedEngine, "is_short", lambda self: True)
+    monkeypatch.setattr(SharedEngine, "is_file_short", lambda self: True)
     monkeypatch.setattr(LmdbEngine, "_lengthen", lambda self: lengthened.set())
     kv.put("k", b"v")
     assert lengthened.wait(30)

@@ -145,7 +145,7 @@ def test_a_store_that_was_deleted_is_created_anew_beside_its_old_client(tmp_path
 
 
 def test_a_client_stops_using_a_store_that_was_replaced_by_a_copy(tmp_path, monkeypatch, shared):
-    monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 3600 if shared else 0.01)  # a sharer checks at each write
+    monkeypatch.setattr("shardkv.embedded.server.POLL_S", 3600 if shared else 0.01)  # a sharer checks at each write
     with shardkv.open_sync(tmp_path, shared=shared) as kv:
         kv.add("n")
         (tmp_path / "state").rename(tmp_path / "old")

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import shardkv
-from tests.support.inner_pytest import installed
+from tests.support.inner_pytest import use_installed_tools
 from tests.support.pages import ROOT
 
 PAGE = (ROOT / "docs/guide/embedded.md").read_text(encoding="utf-8")
@@ -38,7 +38,7 @@ def test_a_notebook_cell_runs_again_while_its_old_clients_live(tmp_path, monkeyp
     ids=["gunicorn", "gunicorn with preload", "FastAPI"],
 )
 def test_a_web_server_counts_each_request_once(tmp_path, monkeypatch, command, requests):
-    installed("services", monkeypatch)
+    use_installed_tools("services", monkeypatch)
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     monkeypatch.setenv("HOME", str(tmp_path))  # for gunicorn's control socket

@@ -89,7 +89,7 @@ def test_a_watch_that_has_missed_too_much_starts_over(kv, other):
 
 def test_a_stopped_writer_blocks_no_read_and_no_deadline_and_its_death_blocks_nobody(kv, other, monkeypatch, caplog):
     monkeypatch.setattr("shardkv.embedded.server.WARN_S", 0.05)
-    monkeypatch.setattr("shardkv.peer.disk.LOOK_S", 0.01)
+    monkeypatch.setattr("shardkv.peer.disk.POLL_S", 0.01)
     kv.put("k", b"")
     watch = kv.watch(prefix="k")
     next(watch)
@@ -233,6 +233,6 @@ def test_sharing_is_refused_where_it_is_not_safe(folder, other, monkeypatch):
             patch.setattr("shardkv.store.directory.lock_range", lambda *args: None)
             kv.add("n")
         assert other("kv.add('n')") == 1
-        monkeypatch.setattr(multi_process, "_system", lambda: "another")
+        monkeypatch.setattr(multi_process, "_system_identity", lambda: "another")
         with pytest.raises(shardkv.Unavailable, match="in another container"):
             kv.add("n")

@@ -10,7 +10,7 @@ import pytest
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.machine import Operation, encode_operations, plain
 from shardkv.raftlog.rsm import Rsm
-from shardkv.raftlog.storage import fill_state, state_tables, write_flip
+from shardkv.raftlog.storage import fill_state, state_tables, write_slot_switch
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.protocol import DeleteShard, Freeze, Install, Put, encode_command
@@ -50,7 +50,7 @@ def test_nothing_from_before_a_snapshot_is_written_over_it(looked: bool) -> None
         for table in leader.machine.tables:
             for key, payload in leader.view.scan(table):
                 txn.put(f"{table}@1", key, payload)
-        write_flip(txn, 1, leader.applied, leader.membership, leader.state_hash())
+        write_slot_switch(txn, 1, leader.applied, leader.membership, leader.state_hash())
     late.reopen()
     put = entry(5, Operation(8, 1, 1, 0, encode_command(Put(b"k", b"lost", None))))
     for peer in (leader, late):

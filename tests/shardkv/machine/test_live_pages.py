@@ -30,8 +30,8 @@ from shardkv.wire.protocol import (
     SetStep,
     Transact,
     encode_command,
-    for_group,
-    in_epoch,
+    wrap_with_epoch,
+    wrap_with_identity,
 )
 from shardkv.wire.shard_copy import decode_entries, encode_entries, is_live_position, live_position, unpack_summary
 from tests.shardkv.boxes import Box, install_empty
@@ -186,20 +186,20 @@ def test_the_largest_rows_and_patches_take_turns_and_fit_into_a_command():
         chunk = copy.page(rows_first=rows_first)
         assert (bool(chunk.entries), bool(chunk.patches)) == (rows_first, not rows_first)
     longest = chunk._replace(entries=bytes(MAX_VALUE_BYTES + 2048))
-    assert len(in_epoch(1, for_group(1, encode_command(longest)))) <= COMMAND_BYTES_MAX
+    assert len(wrap_with_epoch(1, wrap_with_identity(1, encode_command(longest)))) <= COMMAND_BYTES_MAX
     copy.finish()
 
 
 @pytest.mark.medium
 def test_the_memory_of_notes_is_bounded(monkeypatch):
     monkeypatch.setattr(notes, "NOTES_BYTES", 1 << 20)
-    taken = notes.Notes()
+    taken = notes.ChangedKeyNotes()
     for shard in range(2):
         taken.begin(shard, b"", 1, 0)
     tracemalloc.start()
     try:
         for index in range(2, 12_000):
-            taken.enter(index, 0)
+            taken.begin_entry(index, 0)
             taken.shards[index % 2].add(b"key%020d" % index, 1000 + index)
         used = tracemalloc.get_traced_memory()[0]
     finally:

@@ -10,7 +10,7 @@ from shardkv.config import MAX_SHARDS
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog.codec import dumps
-from shardkv.tools.cluster.remote.peer_calls import with_absent
+from shardkv.tools.cluster.remote.peer_calls import with_absent_shards
 from shardkv.wire.protocol import DeleteShard, Install, ListShards, Method
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.shardkv.boxes import Box
@@ -35,7 +35,7 @@ def test_the_held_shards_tell_the_whole_table(had):
         assert box.do(Install(shard, 1, EMPTY_SUMMARY)) == [0]
     held = box.read(Method.STATUS, True)[1]
     assert [row[0] for row in held] == sorted({*had, 299})
-    assert with_absent(held) == box.read(Method.STATUS)[1] == box.read(Method.STATUS, False)[1]
+    assert with_absent_shards(held) == box.read(Method.STATUS)[1] == box.read(Method.STATUS, False)[1]
 
 
 def test_absent_shards_are_not_looked_up():

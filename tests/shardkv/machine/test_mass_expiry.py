@@ -15,7 +15,7 @@ from shardkv.raftlog.features import FAIR_EXPIRY
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.store import overlay
-from shardkv.tools.simulate.phases.expiry_and_lock_load import backlog
+from shardkv.tools.simulate.phases.expiry_and_lock_load import expired_row_count
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.protocol import Expire, ExpireStep, SetStep, Transact, encode_command
@@ -102,7 +102,7 @@ def test_four_writers_do_not_outrun_expiry(level: int, keys: int, size: int) -> 
         async with trio.open_nursery() as nursery:
             for writer in range(4):
                 nursery.start_soon(write, writer)
-        assert backlog(cluster.group(1), 0) < 20 * keys
+        assert expired_row_count(cluster.group(1), 0) < 20 * keys
 
     simulate(body)
 

@@ -3,10 +3,10 @@
 import pytest
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.move_refusals import has_lost_it, is_wrong_copy
+from shardkv.machine.move_refusals import is_data_lost_reply, is_wrong_copy
 from shardkv.raftlog.machine import plain
 from shardkv.wire.codes import Code
-from shardkv.wire.protocol import DeleteShard, Freeze, Identify, Install, encode_command, for_group
+from shardkv.wire.protocol import DeleteShard, Freeze, Identify, Install, encode_command, wrap_with_identity
 from shardkv.wire.replies import decode_reply
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.shardkv.boxes import Box
@@ -20,7 +20,7 @@ DIFFERS = "shard 0: 0 rows, 0 sessions staged, not the source's 1, 0, or their c
     ("commands", "text", "lost"),
     [
         ([FREEZE], "freeze of shard 0 at num 2: it is absent at num 0", True),
-        ([for_group(7, INSTALL)], "this is another group with that number", True),
+        ([wrap_with_identity(7, INSTALL)], "this is another group with that number", True),
         ([encode_command(DeleteShard(0, 1)), FREEZE], "freeze of shard 0 at num 2: it is deleted at num 1", False),
         (
             [encode_command(Identify(7, bytes(2)))],
@@ -34,4 +34,4 @@ def test_a_group_sends_the_released_words_and_they_are_understood(commands, text
     box = Box(GroupMachine(1))
     *_, body = [box.run(plain(command)) for command in commands]
     assert body == [Code.REFUSED, text]
-    assert (has_lost_it(decode_reply(body, 0)), is_wrong_copy(body)) == (lost, text == DIFFERS)
+    assert (is_data_lost_reply(decode_reply(body, 0)), is_wrong_copy(body)) == (lost, text == DIFFERS)

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.config import all_in_shard, shard_of
-from shardkv.machine.pages import ROW, SESSION, Page, Rows, checked_page, page_of, store_rows
+from shardkv.machine.pages import ROW, SESSION, Page, Rows, checked_page, fill_page, store_rows
 from shardkv.machine.shards import NO_SHARD
-from shardkv.machine.versioned import EXPIRY, ROWS, Contents, encode_row, is_row, row_hash
+from shardkv.machine.versioned import EXPIRY, ROWS, ShardContents, encode_row, is_row, row_hash
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_VALUE_BYTES
@@ -54,7 +54,7 @@ def test_the_limits_of_keys_and_values_are_exact(expires_ms: int) -> None:
 @given(st.dictionaries(KEYS, VALID))
 def test_a_page_is_stored_and_counted_like_its_rows(found: dict[bytes, bytes]) -> None:
     rows = Rows(sorted(found), [found[key] for key in sorted(found)])
-    contents = Contents(0, NO_SHARD)
+    contents = ShardContents(0, NO_SHARD)
     first, second = (MemoryEngine(MemoryDisk((ROWS, EXPIRY))) for _ in range(2))
     with first.write() as one, second.write() as other:
         store_rows(one, contents.scope, rows)
@@ -71,8 +71,8 @@ def test_a_page_ends_at_its_limits_and_skips_nothing() -> None:
     rows, session = [(b"..a", bytes(10)), (b"..b", bytes(100))], [(b"s", b"")]
     entries = [(ROW + b"a", bytes(10)), (ROW + b"b", bytes(100)), (SESSION + b"s", b"")]
     for max_bytes, count in ((0, 1), (145, 1), (146, 2), (163, 2), (164, 3)):
-        assert page_of(rows, max_bytes, 2, session) == (encode_entries(entries[:count]), entries[count - 1][0])
-    assert page_of([], 100) == Page(b"", b"")
+        assert fill_page(rows, max_bytes, 2, session) == (encode_entries(entries[:count]), entries[count - 1][0])
+    assert fill_page([], 100) == Page(b"", b"")
     many = [(b"%05d" % n, b"") for n in range(MAX_COPY_ROWS + 1)]
-    page = page_of(many, 1 << 30, then=session)
+    page = fill_page(many, 1 << 30, then=session)
     assert (len(decode_entries(page.entries)), page.last) == (MAX_COPY_ROWS, ROW + many[-2][0])

@@ -30,8 +30,8 @@ from shardkv.wire.protocol import (
     SetStep,
     Transact,
     encode_command,
-    for_group,
-    in_epoch,
+    wrap_with_epoch,
+    wrap_with_identity,
 )
 from shardkv.wire.shard_copy import decode_entries, encode_entries, unpack_summary
 from tests.shardkv.boxes import Box, install_empty, move
@@ -52,8 +52,8 @@ def do(box, *steps, checks=()):
 @pytest.mark.parametrize(
     ("command", "level"),
     [
-        (in_epoch(5, DELETE), features.REPAIRS),
-        (for_group(5, DELETE), features.IDENTITIES),
+        (wrap_with_epoch(5, DELETE), features.REPAIRS),
+        (wrap_with_identity(5, DELETE), features.IDENTITIES),
         (encode_command(Identify(5)), features.IDENTITIES),
         (encode_command(Transact((), (ExpiryStep(b"k"),))), features.EXPIRY_STEPS),
     ],
@@ -75,11 +75,11 @@ def test_a_shard_moves_only_between_groups_of_one_level():
 
 def test_after_a_rebuild_older_controllers_move_nothing_but_may_look_and_keys_still_expire():
     box = serving()
-    box.run(plain(in_epoch(5, encode_command(ListShards()))))
+    box.run(plain(wrap_with_epoch(5, encode_command(ListShards()))))
     freeze = encode_command(Freeze(0, 2, 2, ("b",)))
-    assert [box.run(plain(in_epoch(epoch, freeze)))[0] for epoch in (0, 4)] == [Code.REFUSED] * 2
+    assert [box.run(plain(wrap_with_epoch(epoch, freeze)))[0] for epoch in (0, 4)] == [Code.REFUSED] * 2
     assert (box.do(ListShards())[:2], box.do(Expire())) == ([Code.OK, 5], [Code.OK, False])
-    assert box.run(plain(in_epoch(5, freeze)))[0] == Code.OK
+    assert box.run(plain(wrap_with_epoch(5, freeze)))[0] == Code.OK
 
 
 @pytest.mark.parametrize("level", [features.FREEZES_TELL_TIME - 1, features.FREEZES_TELL_TIME])

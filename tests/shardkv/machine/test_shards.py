@@ -14,12 +14,12 @@ from shardkv.machine.shards import (
     Relation,
     ShardRecord,
     State,
+    copy_restart_count,
     decode_record,
-    draw,
     encode_record,
+    format_transitions,
     incarnation_of,
     relation,
-    restarts_of,
 )
 from shardkv.raftlog.codec import loads
 from shardkv.store.engine import CorruptRecord, FormatMismatch
@@ -168,7 +168,7 @@ def record_of(box: Box) -> ShardRecord:
 
 
 def test_the_drawing_has_every_cell() -> None:
-    lines = draw().splitlines()
+    lines = format_transitions().splitlines()
     assert lines[0].split() == ["state", "num", "freeze", "chunk", "install", "delete", "keep", "revoke"]
     assert len(lines) == 1 + len(POSSIBLE) // len(Event)
     assert "serving  >    freeze       refused     refused              refused      keep         refused" in lines
@@ -216,6 +216,6 @@ def test_a_damaged_record_is_named_and_a_later_one_refused() -> None:
 
 def test_incarnations_are_used_once() -> None:
     assert incarnation_of(3) > incarnation_of(2, 65535)
-    assert restarts_of(NO_SHARD._replace(incarnation=incarnation_of(3, 7))) == 7
+    assert copy_restart_count(NO_SHARD._replace(incarnation=incarnation_of(3, 7))) == 7
     with pytest.raises(AssertionError, match="was started again 65536 times"):
         incarnation_of(3, 65536)

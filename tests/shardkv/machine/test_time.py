@@ -234,7 +234,7 @@ def test_the_scrub_writes_a_damaged_time_again() -> None:
         await trio.sleep(1)
         node = group.peers[0].node
         world._disks[group.names[0], "log"].corrupt("meta", b"clock")
-        Scrub(node, None).whole_round()
+        Scrub(node, None).scrub_all()
         await node.log.drain()
         with node.log.engine.read() as log:
             stored = read_clock(log, node.core.state.boot)

@@ -12,9 +12,9 @@ from shardkv.machine.watches import (
     LENGTHS_MAX,
     RECENT_KEYS,
     SLICE,
-    ChangesElsewhere,
+    BufferedNotifications,
     RecentKeys,
-    Waiting,
+    WaitingRequest,
     Watch,
     Watchers,
 )
@@ -43,7 +43,7 @@ class Peer:
         """A name that ends with * is a prefix."""
         calls = (partial(lambda calls, at: calls.append((name, at)), calls) for calls in (self.woken, self.ended))
         watch = Watch(shard, name.removesuffix("*").encode(), not name.endswith("*"))
-        return self.watchers.add(watch, Waiting(token, trio.current_time() + seconds, *calls), position)
+        return self.watchers.add(watch, WaitingRequest(token, trio.current_time() + seconds, *calls), position)
 
     async def wakes(self):
         await wait_all_tasks_blocked()
@@ -176,11 +176,11 @@ async def test_a_request_is_woken_by_whatever_changes_its_answer(nursery, autoju
 
 async def test_changes_of_another_thread_wake_requests_when_they_are_told(nursery, autojump_clock):
     peer, box = Peer(nursery), Box(KvMachine())
-    box.machine.watchers = elsewhere = ChangesElsewhere()
+    box.machine.watchers = elsewhere = BufferedNotifications()
     peer.wait("k")
     box.do(Put(b"k", b"v"))
     assert await peer.wakes() == []
-    elsewhere.tell(peer.watchers)
+    elsewhere.deliver_to(peer.watchers)
     assert await peer.wakes() == [("k", 0)]
 
 

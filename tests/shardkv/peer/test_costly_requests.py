@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.watches import WAITING_MAX, Waiting, Watch, Watchers
+from shardkv.machine.watches import WAITING_MAX, WaitingRequest, Watch, Watchers
 from shardkv.peer.server import GroupServer
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import loads
@@ -270,7 +270,7 @@ def test_large_values_are_not_kept_while_their_gets_wait_for_a_majority() -> Non
 def test_one_token_cannot_take_all_places_for_watches() -> None:
     async def body(world: SimWorld) -> None:
         watchers, watch = Watchers((await leading(world, NodeLimits())).node), Watch(0, b"k", exact=True)
-        greedy = Waiting(b"greedy", 99.0, lambda _: None, lambda _: None)
+        greedy = WaitingRequest(b"greedy", 99.0, lambda _: None, lambda _: None)
         assert sum(bool(watchers.add(watch, greedy, 0)) for _ in range(WAITING_MAX)) == WAITING_MAX // 2
         assert watchers.add(watch, greedy._replace(token=b"modest"), 0)
         watchers.changed(0, [b"k"], 1)
@@ -283,7 +283,9 @@ def test_prefixes_of_many_lengths_cost_few_lookups_and_are_all_woken() -> None:
     async def body(world: SimWorld) -> None:
         watchers = Watchers((await leading(world, NodeLimits())).node)
         for length in reversed(range(400)):
-            watchers.add(Watch(0, b"k" * length, exact=False), Waiting(b"", 99.0, lambda _: None, lambda _: None), 0)
+            watchers.add(
+                Watch(0, b"k" * length, exact=False), WaitingRequest(b"", 99.0, lambda _: None, lambda _: None), 0
+            )
         lengths = {len(watch.prefix) for watch in watchers.waiting}
         assert len(lengths) < 90 and lengths >= set(range(33))
         watchers.changed(0, [b"k" * 400], 1)
@@ -298,7 +300,7 @@ def test_a_watch_that_waits_again_ends_at_its_own_time() -> None:
         assert server is not None
         ended: list[int] = []
         for seconds in (20, 3):
-            request = Waiting(b"", trio.current_time() + seconds, lambda _: None, ended.append)
+            request = WaitingRequest(b"", trio.current_time() + seconds, lambda _: None, ended.append)
             server.watchers.add(Watch(seconds, b"k", exact=True), request, seconds)
             await trio.sleep(5)
         assert ended == [3]

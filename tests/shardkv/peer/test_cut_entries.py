@@ -13,7 +13,16 @@ from shardkv.store import failpoints
 from shardkv.store.engine import DamagedFile, StoreError
 from shardkv.store.stamp import TooNew
 from shardkv.tools.cluster.files.peer_directory import set_aside
-from tests.support.cut_log import BEHIND, DAMAGED, PUTS, damage_entry, logged_behind, make_damaged, saves, start
+from tests.support.cut_log import (
+    BEHIND,
+    DAMAGED,
+    PUTS,
+    damage_entry,
+    entries_after_damage,
+    make_damaged,
+    open_initial_state,
+    saved_cut_entries,
+)
 from tests.support.systems import before_each_sync
 
 
@@ -23,35 +32,39 @@ def peer(tmp_path):
 
 
 def test_a_start_saves_what_it_cuts_and_says_where(peer):
-    initial = start(peer)
-    assert (initial.hard.mode, logged_behind(peer), saves(peer)) == (Mode.RECOVERING, [], {"cut-entries.1": BEHIND})
+    initial = open_initial_state(peer)
+    assert (initial.hard.mode, entries_after_damage(peer), saved_cut_entries(peer)) == (
+        Mode.RECOVERING,
+        [],
+        {"cut-entries.1": BEHIND},
+    )
     assert "6 to 9 were cut, and saved in cut-entries.1" in initial.repaired[-1]
     assert (peer / "cut-entries.1").stat().st_mode & 0o077 == 0
 
 
 def test_entries_behind_a_second_damaged_one_are_saved_too(peer):
     damage_entry(peer, 7)
-    start(peer)
-    assert [entry.index for entry in saves(peer)["cut-entries.1"]] == [6, 8, 9]
+    open_initial_state(peer)
+    assert [entry.index for entry in saved_cut_entries(peer)["cut-entries.1"]] == [6, 8, 9]
 
 
 @pytest.mark.parametrize(("index", "wrong"), [(5, 13), (5, 7), (5, 4), (3, 3 + 2**40), (7, 3), (9, 1), (9, 11)])
 def test_a_flipped_bit_in_a_key_hides_no_other_entry(peer, index, wrong):
     file, key_length = peer / "log" / "data.mdb", b"\x08\0"
     file.write_bytes(file.read_bytes().replace(key_length + index_key(index), key_length + index_key(wrong)))
-    initial = start(peer)
+    initial = open_initial_state(peer)
     readable = [entry for entry in PUTS if entry.index not in (index, DAMAGED)]
-    assert [*initial.entries[1:], *saves(peer).get("cut-entries.1", ())] == readable
+    assert [*initial.entries[1:], *saved_cut_entries(peer).get("cut-entries.1", ())] == readable
     assert (initial.hard.mode, initial.hard.recover_to) == (Mode.RECOVERING, PUTS[-1].id)
 
 
 def test_each_later_repair_that_cuts_a_readable_entry_has_its_own_file(peer):
-    start(peer)
+    open_initial_state(peer)
     (peer / "cut-entries.1").rename(peer / "cut-entries.9")
     for index in (4, 2):  # nothing lies behind the first
         damage_entry(peer, index)
-        start(peer)
-    assert list(saves(peer).items()) == [("cut-entries.9", BEHIND), ("cut-entries.10", PUTS[1:2])]
+        open_initial_state(peer)
+    assert list(saved_cut_entries(peer).items()) == [("cut-entries.9", BEHIND), ("cut-entries.10", PUTS[1:2])]
 
 
 def test_crashes_between_the_save_and_the_cut_leave_one_file(peer, monkeypatch):
@@ -63,17 +76,17 @@ def test_crashes_between_the_save_and_the_cut_leave_one_file(peer, monkeypatch):
         patch.setattr(failpoints, "OBSERVERS", [crash])
         for _ in range(2):
             with pytest.raises(SystemExit):
-                start(peer)
-            assert (logged_behind(peer), saves(peer)) == (BEHIND, {"cut-entries.1": BEHIND})
-    start(peer)
-    assert (logged_behind(peer), saves(peer)) == ([], {"cut-entries.1": BEHIND})
+                open_initial_state(peer)
+            assert (entries_after_damage(peer), saved_cut_entries(peer)) == (BEHIND, {"cut-entries.1": BEHIND})
+    open_initial_state(peer)
+    assert (entries_after_damage(peer), saved_cut_entries(peer)) == ([], {"cut-entries.1": BEHIND})
 
 
 def test_a_damaged_save_of_the_same_entries_is_neither_trusted_nor_overwritten(peer):
     file = peer / save_cut_entries(peer, 1, 0, BEHIND)
     file.write_bytes(file.read_bytes().replace(b"order-6", b"order-0"))
-    start(peer)
-    assert saves(peer) == {"cut-entries.1": BEHIND[1:], "cut-entries.2": BEHIND}
+    open_initial_state(peer)
+    assert saved_cut_entries(peer) == {"cut-entries.1": BEHIND[1:], "cut-entries.2": BEHIND}
 
 
 @pytest.mark.parametrize(("code", "advice"), [(errno.ENOSPC, "Free 1 MiB"), (errno.EIO, "Remove the cause")])
@@ -85,16 +98,16 @@ def test_a_start_that_cannot_save_cuts_nothing_and_its_advice_works(peer, monkey
     with monkeypatch.context() as patch:
         before_each_sync(patch, fail)
         with pytest.raises(StoreError, match=f"not cut. {advice}"):
-            start(peer)
-    assert (logged_behind(peer), sorted(path.name for path in peer.iterdir())) == (BEHIND, ["log", "state"])
-    start(peer)
-    assert saves(peer) == {"cut-entries.1": BEHIND}
+            open_initial_state(peer)
+    assert (entries_after_damage(peer), sorted(path.name for path in peer.iterdir())) == (BEHIND, ["log", "state"])
+    open_initial_state(peer)
+    assert saved_cut_entries(peer) == {"cut-entries.1": BEHIND}
 
 
 def test_a_save_stays_with_the_disk_that_is_replaced(peer):
-    start(peer)
+    open_initial_state(peer)
     set_aside(peer)
-    assert saves(peer.with_suffix(".replaced")) == {"cut-entries.1": BEHIND}
+    assert saved_cut_entries(peer.with_suffix(".replaced")) == {"cut-entries.1": BEHIND}
 
 
 @pytest.mark.medium

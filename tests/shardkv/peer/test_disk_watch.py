@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.disk import LOOK_S, SHRINK_LOG_BYTES, open_disk, open_shrunk, watch_disk
+from shardkv.peer.disk import POLL_S, SHRINK_LOG_BYTES, open_disk, open_shrunk, watch_disk
 from shardkv.raftlog.storage import LOG_TABLES, fill_log
 from shardkv.raftlog.types import Member, Membership
 from shardkv.store.engine import WriteTxn
@@ -52,7 +52,7 @@ def test_a_commit_that_does_not_return_is_fatal() -> None:
         began = trio.current_time()
         (error,) = await watched(writer, 5.0, 60.0)
         assert isinstance(error, CommitStalled) and "the disk hangs" in str(error)
-        assert 5.0 <= trio.current_time() - began <= 5.0 + 2 * LOOK_S
+        assert 5.0 <= trio.current_time() - began <= 5.0 + 2 * POLL_S
 
     simulate(body)
 
@@ -72,13 +72,13 @@ def test_a_pause_between_two_looks_counts_as_one() -> None:
     async def body(world: SimWorld) -> None:
         writer = writer_of(world, commit_s=1e6)
         writer.submit(write, lambda _: None)
-        patience = StallDetector(3.0, LOOK_S)
+        patience = StallDetector(3.0, POLL_S)
         for _ in range(3):
             assert writer.busy_since is not None
-            patience.look(writer.finished)
+            patience.poll(writer.finished)
             await trio.sleep(500.0)
         with pytest.raises(CommitStalled):
-            patience.look(writer.finished)
+            patience.poll(writer.finished)
 
     simulate(body)
 

@@ -30,7 +30,7 @@ from shardkv.raftlog.storage import LOG_TABLES, state_tables
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.files.peer_directory import set_aside
-from shardkv.tools.cluster.procedures.replacement import agreed_disk
+from shardkv.tools.cluster.procedures.replacement import negotiate_incarnation
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_status
 from shardkv.wire.protocol import Method
@@ -242,7 +242,8 @@ async def heal(group, place, check_answers):
         assert bool(refusal) == (place == ("log", "meta", b"format")), refusal
         if refusal:
             assert f"`shardkv peer replace {victim.name} " in refusal
-            victim, position = await agreed_disk(rpc, victim, addresses(group), LIMIT_S, print)  # that command's steps
+            # That command's steps.
+            victim, position = await negotiate_incarnation(rpc, victim, addresses(group), LIMIT_S, print)
             set_aside(victim.directory)
             create(victim, recover_to=position)
             async with running([victim], events):

@@ -31,7 +31,7 @@ from shardkv.wire.protocol import Method, Put, SetStep, Transact, encode_command
 from tests.failed_requests import failed_in_logs, failed_requests
 from tests.shardkv.peer.odd_calls import LIMIT_S, running
 from tests.shardkv.served import Cluster
-from tests.support.peers import code_of
+from tests.support.peers import reply_code
 
 pytestmark = pytest.mark.pure
 
@@ -54,7 +54,7 @@ def bug(*args: Any, **options: Any) -> Any:
         # Not PEER_INFO: this peer is its own controller, and sends itself that request in the background.
         ("group", "shardkv.peer.admin.Admin._recent_status", Method.PEER_STATUS, [], Code.REFUSED),
         ("group", "shardkv.peer.admin.admit_replacement", Method.PEER_REPLACE, [7, 2], Code.MAYBE),
-        ("group", "shardkv.peer.shard_views.ShardViews._head", Method.BACKUP_OPEN, [0, bytes(16)], Code.REFUSED),
+        ("group", "shardkv.peer.shard_views.ShardViews._open_reply", Method.BACKUP_OPEN, [0, bytes(16)], Code.REFUSED),
         ("kvsrv", f"{MACHINE}.scan", Method.SCAN, [0, b"", None, 1, 1], Code.REFUSED),
         ("kvsrv", f"{MACHINE}.for_client", Method.WRITE, PUT, Code.MAYBE),
         ("controller", f"{SERVICE}.encode_routing", Control.QUERY, [None], Code.REFUSED),
@@ -67,7 +67,7 @@ async def test_a_bug_fails_only_its_request_and_is_logged_once(
     kind: str, broken: str, method: int, args: list[Any], code: Code, tmp_path: Path
 ) -> None:
     async with running(kind, tmp_path) as peer:
-        while kind == "controller" and code_of(await peer.call(Control.STATUS, [])) != Code.OK:
+        while kind == "controller" and reply_code(await peer.call(Control.STATUS, [])) != Code.OK:
             await trio.sleep(0.01)
         with pytest.MonkeyPatch.context() as patch, failed_requests() as failed:
             patch.setattr(broken, bug)
@@ -104,7 +104,7 @@ async def test_a_bug_after_a_wait_fails_only_its_request(tmp_path: Path, lease_r
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(watch)
                 await seen.wait()
-                assert code_of(await peer.call(Method.WRITE, PUT)) == Code.OK
+                assert reply_code(await peer.call(Method.WRITE, PUT)) == Code.OK
             await peer.call(Method.WRITE, [0, 0, 0, 0, encode_command(Transact((), (SetStep(b"k", b"v", 1),)))])
             while (reply := await peer.call(Method.GET, [b"k"]))[0] == Code.OK:
                 pass
@@ -141,7 +141,7 @@ def disk_fails(*args: Any) -> Any:
         (f"{MACHINE}.get", disk_fails, Method.GET, [b"k"]),
         (f"{MACHINE}.get", lambda self, txn, *_: txn.get(versioned.ROWS, []), Method.GET, [b"k"]),
         (f"{MACHINE}.apply", bug, Method.WRITE, PUT),
-        ("shardkv.raftlog.member_rules.against_removing", bug, Method.PEER_REMOVE, [7]),
+        ("shardkv.raftlog.member_rules.removal_refusal", bug, Method.PEER_REMOVE, [7]),
         ("shardkv.raftlog.node.submitted_size", bug, Method.WRITE, PUT),
     ],
     ids=["disk", "store", "apply", "Raft in a task", "Raft at once"],
@@ -181,10 +181,13 @@ async def test_in_a_folder_a_bug_fails_only_its_call(tmp_path: Path, caplog: pyt
 async def test_a_bug_in_decoding_a_frame_closes_only_its_connection(tmp_path: Path) -> None:
     async with running("group", tmp_path) as peer:
         with pytest.MonkeyPatch.context() as patch, failed_requests() as failed:
-            patch.setattr("shardkv.raftlog.net.tcp_server._size", lambda args, size: bug() if args == [b"k"] else size)
+            patch.setattr(
+                "shardkv.raftlog.net.tcp_server._estimate_request_bytes",
+                lambda args, size: bug() if args == [b"k"] else size,
+            )
             with pytest.raises(CallFailed):
                 await peer.call(Method.GET, [b"k"])
-        assert len(failed) == 1 and code_of(await peer.call(Method.GET, [b"k"], Role.READ)) == Code.NO_KEY
+        assert len(failed) == 1 and reply_code(await peer.call(Method.GET, [b"k"], Role.READ)) == Code.NO_KEY
 
 
 async def test_a_bug_closes_only_the_connection_of_a_monitor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,17 +198,17 @@ async def test_a_bug_closes_only_the_connection_of_a_monitor(tmp_path: Path, mon
             async with await trio.open_tcp_stream(*address) as stream:
                 await stream.send_all(b"GET /livez HTTP/1.1\r\n\r\n")
                 assert await stream.receive_some() == b""
-        assert len(failed) == 1 and code_of(await peer.call(Method.GET, [b"k"])) == Code.NO_KEY
+        assert len(failed) == 1 and reply_code(await peer.call(Method.GET, [b"k"])) == Code.NO_KEY
 
 
 @pytest.mark.parametrize(
     ("port", "broken", "command", "reply"),
     [
-        (0, "actions.Entry.check", b"GET k", b"-ERR the server has a bug"),
-        (0, "server.answers", b"GET k", b"-ERR the server has a bug"),
-        (0, "server.answers", b"SET k v", b"-MAYBE "),
+        (0, "actions.CommandSpec.check", b"GET k", b"-ERR the server has a bug"),
+        (0, "server.build_replies", b"GET k", b"-ERR the server has a bug"),
+        (0, "server.build_replies", b"SET k v", b"-MAYBE "),
         (1, "jobs.Job.replies", b"SET k v", b"-MAYBE "),
-        (1, "server._Share.run", b"KEYS *", b"-MAYBE "),
+        (1, "server._TokenQuota.run", b"KEYS *", b"-MAYBE "),
         (0, "protocol.CommandReader.feed", b"GET k", b""),
         (0, "server._finish_actions", b"GET k", b""),
         (1, "server._finish_actions", b"GET k", b""),

@@ -78,7 +78,7 @@ def test_time_goes_on_if_the_clock_was_set_back_while_the_server_was_down() -> N
         await writer.drain()
         again = KvServer(server.machine, writer, lambda: world._wall_ms("") - 3_600_000)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(again.follow_alarms)
+            nursery.start_soon(again.run_alarms)
             await trio.sleep(8)
             assert not list(again.view.scan("rows"))
             nursery.cancel_scope.cancel()
@@ -92,7 +92,7 @@ def test_a_correction_before_a_crash_is_no_downtime() -> None:
         server.submit(plain(encode_command(Transact((), (SetStep(b"k", b"v", ttl_ms=60_000),)))), lambda _: None)
         began_ms = server.time_ms()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(server.follow_alarms)
+            nursery.start_soon(server.run_alarms)
             await trio.sleep(0.5)
             world.wall_offsets_s[""] = 3600
             await trio.sleep(1.5)

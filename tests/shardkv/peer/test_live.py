@@ -17,7 +17,7 @@ from shardkv.peer.status import WRITES_LOST
 from shardkv.raftlog import rollback
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord, StoreError
-from tests.support.peers import leads, spec_of
+from tests.support.peers import single_peer_settings, wait_until_leader
 
 
 class Replica:
@@ -82,7 +82,7 @@ DAMAGE = CorruptRecord("meta", b"applied", "wrong checksum")
 
 async def starts_of(folder: Path, happens: Callable[[RaftReplica], Any]) -> int:
     """Run a real peer. When it leads, `happens` is called with its first replica, and then the peer is stopped."""
-    spec, stop, replicas = spec_of(folder), trio.Event(), []
+    spec, stop, replicas = single_peer_settings(folder), trio.Event(), []
     create_peer(spec, KvMachine())
 
     def make(**after: Any) -> RaftReplica:
@@ -95,7 +95,7 @@ async def starts_of(folder: Path, happens: Callable[[RaftReplica], Any]) -> int:
 
         async def run(self) -> None:
             if len(replicas) == 1:
-                await leads(self.replica)
+                await wait_until_leader(self.replica)
                 happens(self.replica)
             stop.set()
 
@@ -131,8 +131,8 @@ async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path
             replica.close()
 
     async def see_a_fork(replica: RaftReplica) -> None:
-        await leads(replica)
-        rollback.lacks_committed(replica.node.core.state, 2, LogId(1, 7))
+        await wait_until_leader(replica)
+        rollback.on_committed_conflict(replica.node.core.state, 2, LogId(1, 7))
         replica.node.wake()
 
     class Meanwhile:
@@ -143,7 +143,7 @@ async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path
             await see_a_fork(self.replica)
             stop.set()
 
-    spec, stop = spec_of(tmp_path), trio.Event()
+    spec, stop = single_peer_settings(tmp_path), trio.Event()
     create_peer(spec, KvMachine())
     await host(RaftReplica(spec, KvMachine(), lambda event: None), stop, Meanwhile)
     for _ in range(2):

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.lock import _Place
+from shardkv.client.lock import _QueuePosition
 from shardkv.errors import LockHeld, Unavailable
 from shardkv.machine import expiry
 from shardkv.peer import lock_queues
@@ -145,7 +145,7 @@ def test_dead_waiters_cost_their_time_once_although_others_take_the_lock_out_of_
 def test_places_last_and_a_waiter_that_dies_with_the_key_keeps_its_ttl() -> None:
     async def body(world: SimWorld) -> None:
         first, *clients = await connected(await small_cluster(world), 5)
-        assert await _Place(first, b"job", bytes(16)).ask() == 0
+        assert await _QueuePosition(first, b"job", bytes(16)).ask() == 0
         async with trio.open_nursery() as nursery:
             await (turns := Turns()).line_up(nursery, clients)
             await first.put("job", bytes(16), 0, ttl=25)
@@ -171,15 +171,15 @@ def test_an_expired_lock_is_taken_although_its_row_is_not_removed(monkeypatch: p
 @pytest.mark.medium
 @pytest.mark.parametrize("what", ["old peers", "some old clients", "a full peer"])
 def test_waiters_without_a_place_still_get_the_lock_alone(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = _Place.ask
+    ask = _QueuePosition.ask
 
-    async def some_ask(place: _Place) -> int | None:
+    async def some_ask(place: _QueuePosition) -> int | None:
         return await ask(place) if place._value[0] % 2 else None
 
     if what == "old peers":
         monkeypatch.delitem(METHODS, Method.LOCK_TURN)
     elif what == "some old clients":
-        monkeypatch.setattr(_Place, "ask", some_ask)
+        monkeypatch.setattr(_QueuePosition, "ask", some_ask)
     else:
         monkeypatch.setattr(lock_queues, "WAITING_MAX", 6)
 

@@ -20,9 +20,9 @@ from shardkv.peer.metrics import (
     PROMETHEUS_TEXT,
     SHARDS_AT_ONCE,
     MetricsServer,
-    format_asked,
     metrics_text,
-    reason_against,
+    negotiate_format,
+    not_ready_reason,
 )
 
 STATUS: dict[str, Any] = {
@@ -133,13 +133,13 @@ def test_both_formats_have_the_same_samples() -> None:
     ],
 )
 def test_the_caller_chooses_the_format(header: str, kind: str) -> None:
-    assert format_asked(f"GET /metrics HTTP/1.1\r\n{header}".encode()) == kind
+    assert negotiate_format(f"GET /metrics HTTP/1.1\r\n{header}".encode()) == kind
 
 
 def test_who_cannot_do_its_part_says_why() -> None:
-    assert reason_against(STATUS) == ""
-    assert "no leader" in reason_against({**STATUS, "leader": None})
-    assert reason_against({**STATUS, "health": "the disk is full"}) == "the disk is full"
+    assert not_ready_reason(STATUS) == ""
+    assert "no leader" in not_ready_reason({**STATUS, "leader": None})
+    assert not_ready_reason({**STATUS, "health": "the disk is full"}) == "the disk is full"
 
 
 async def test_who_says_nothing_keeps_no_monitor_out() -> None:

@@ -19,7 +19,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
 from shardkv.wire.codes import Code
-from shardkv.wire.methods import METHODS, Way
+from shardkv.wire.methods import METHODS, Dispatch
 from shardkv.wire.protocol import STEPS, Method, Tag
 from tests.failed_requests import failed_requests
 from tests.shardkv.peer.odd_calls import (
@@ -34,7 +34,7 @@ from tests.shardkv.peer.odd_calls import (
     running,
     twice_changed,
 )
-from tests.support.peers import code_of
+from tests.support.peers import reply_code
 
 REFUSALS = (Code.BAD_REQUEST, Code.TOO_LARGE)
 WAIT_S = 0.2
@@ -60,14 +60,16 @@ async def send(peer: Peer, method: int, odd: Odd, role: Role, *, named: bool = T
     denied = role < (Role.ADMIN if row is None else row.role)
     if method == Method.PEER_SHUTDOWN and not denied:
         return
-    waits = row is not None and (row.way in (Way.WATCH, Way.CHANGE, Way.MEMBERS) or method == Control.PASS_ON)
+    waits = row is not None and (
+        row.way in (Dispatch.WATCH, Dispatch.CHANGE, Dispatch.MEMBERS) or method == Control.PASS_ON
+    )
     with trio.move_on_after(WAIT_S if waits and not (odd.wrong or denied) else float("inf")):
-        code = code_of(await peer.call(method, odd.args, role, named=named))
+        code = reply_code(await peer.call(method, odd.args, role, named=named))
         assert (code == Code.DENIED) == denied, what
         if odd.wrong and not denied and method not in LENIENT:
             assert code in REFUSALS or (method, code) == (Control.WITHDRAW, Code.REFUSED), what
         return
-    if row is not None and row.way is Way.CHANGE:  # or the next changes would only wait behind it
+    if row is not None and row.way is Dispatch.CHANGE:  # or the next changes would only wait behind it
         await peer.call(Control.CANCEL, [(await peer.call(Control.STATUS, []))[1]["next"], True])
 
 
@@ -110,8 +112,8 @@ async def test_a_peer_outlives_odd_arguments(kind: str, seed: int, tmp_path: Pat
             async with running(kind, tmp_path) as peer:
                 await peer.call(Control.INIT, examples(group.address)[Control.INIT][0])
                 await send_methods(peer, group, methods, rng)
-                assert code_of(await peer.call(Control.QUERY, [None])) == Code.OK
-        assert code_of(await group.call(Method.TICK, [0])) in (Code.OK, Code.WRONG_GROUP)
+                assert reply_code(await peer.call(Control.QUERY, [None])) == Code.OK
+        assert reply_code(await group.call(Method.TICK, [0])) in (Code.OK, Code.WRONG_GROUP)
 
 
 @pytest.mark.slow
@@ -137,10 +139,12 @@ def test_raft_can_ask_about_odd_commands_before_they_are_applied() -> None:
 @pytest.mark.slow
 async def test_a_peer_with_a_machine_of_ones_own_outlives_odd_arguments(tmp_path: Path) -> None:
     async with running("machine", tmp_path) as peer:
-        await send_methods(peer, peer, [method for method in Method if METHODS[method].way is not Way.WRITE], Random(1))
+        await send_methods(
+            peer, peer, [method for method in Method if METHODS[method].way is not Dispatch.WRITE], Random(1)
+        )
         for odd in odd_arguments([9, 1, 0, 0, b"command"], Random(1)):
             reply = await peer.call(Method.WRITE, odd.args, Role.WRITE)
-            assert code_of(reply) in REFUSALS if odd.wrong else reply
+            assert reply_code(reply) in REFUSALS if odd.wrong else reply
 
 
 @pytest.mark.slow
@@ -151,7 +155,7 @@ async def test_a_folder_outlives_odd_arguments_and_commands(tmp_path: Path) -> N
     async with Connection(tmp_path / "folder") as server:
         for method, odd in calls:
             with trio.move_on_after(WAIT_S if method == Method.WATCH and not odd.wrong else float("inf")):
-                code = code_of(await server.call("", method, odd.args))
+                code = reply_code(await server.call("", method, odd.args))
                 assert code in REFUSALS or not odd.wrong, (method, odd)
 
 
@@ -166,4 +170,4 @@ async def test_a_watch_whose_last_argument_is_used_unchecked_is_found(
         with pytest.raises(AssertionError, match=r"method 9 with \[0, b'', False\] as READ"):
             await send_methods(peer, peer, [Method.WATCH], Random(1))
         assert FAILED in repr(peer.events)
-        assert code_of(await peer.call(Method.GET, [b"k"])) == Code.NO_KEY
+        assert reply_code(await peer.call(Method.GET, [b"k"])) == Code.NO_KEY

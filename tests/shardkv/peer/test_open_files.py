@@ -4,14 +4,14 @@ import resource
 
 import pytest
 
-from shardkv.peer.open_files import OWN_FILES, REDIS_CONNECTIONS, allow_files, share_files
+from shardkv.peer.open_files import OWN_FILES, REDIS_CONNECTIONS, allow_files, divide_file_limit
 from shardkv.raftlog.net.server_limits import ServerLimits
 
 
 @pytest.mark.parametrize("redis", [0, REDIS_CONNECTIONS])
 def test_the_shares_fit_and_leave_room_for_a_whole_group(redis):
     for files in range(128, 1500):
-        limits, for_redis, warning = share_files(files, ServerLimits(), redis)
+        limits, for_redis, warning = divide_file_limit(files, ServerLimits(), redis)
         assert limits.connections_max + for_redis + OWN_FILES <= files and bool(for_redis) == bool(redis)
         assert (
             limits.connections_max - limits.clients_max >= 16 and 0 < limits.clients_of_token_max < limits.clients_max
@@ -22,9 +22,9 @@ def test_the_shares_fit_and_leave_room_for_a_whole_group(redis):
 
 
 def test_the_figures_of_the_page():
-    limits = share_files(128, ServerLimits(), 0).limits
+    limits = divide_file_limit(128, ServerLimits(), 0).limits
     assert (limits.clients_max, limits.clients_of_token_max) == (48, 42)
-    assert share_files(11_024, ServerLimits(), REDIS_CONNECTIONS) == (ServerLimits(), 10_000, "")
+    assert divide_file_limit(11_024, ServerLimits(), REDIS_CONNECTIONS) == (ServerLimits(), 10_000, "")
 
 
 @pytest.mark.parametrize(

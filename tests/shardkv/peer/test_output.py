@@ -173,7 +173,7 @@ def wait(stream, timeout_s):
 
 replica.FATAL_LOG_TIMEOUT_S = output.EXIT_S = {LIMIT_S}
 output.QueuedStream.wait, sys.stdout = wait, output.QueuedStream(sys.stderr, str)
-serve._arm("job.begin=exit", report := serve.EventWriter(False))
+serve._arm_failpoints("job.begin=exit", report := serve.EventWriter(False))
 {end}
 """
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=LIMIT_S).stdout == b"it waits"

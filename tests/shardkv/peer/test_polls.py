@@ -10,7 +10,7 @@ from shardkv.client.controller_caller import ALL_S, ControllerCaller, digest_of
 from shardkv.client.router import STANDING
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.followers import ANSWERED_S
-from shardkv.peer.standing import OwnPast, Retired, Standing
+from shardkv.peer.standing import Retired, Standing, StoredHistory
 from shardkv.peer.tokens import ASK_S
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -34,7 +34,7 @@ class Peer:
         self.replies = {"a:1": leader(), "b:1": FOLLOWER, "c:1": FOLLOWER}
         self.members, self.asked, self.tokens, self.delays = ALL, [], [], {}
         self.caller = ControllerCaller(self, ALL, rng=Random(1))
-        self.standing = Standing(self.caller, 1, {}, OwnPast, None)
+        self.standing = Standing(self.caller, 1, {}, StoredHistory, None)
 
     async def call(self, address, method, args, **_):
         self.asked.append(address)
@@ -75,7 +75,7 @@ async def test_a_controller_that_only_the_leader_reaches_is_still_asked(autojump
 @pytest.mark.parametrize("address", ["c:1", "new:1"])
 async def test_a_new_controller_outweighs_the_old_leader_at_the_next_poll(autojump_clock, idle, address):
     idle.replies |= {"a:1": leader(hears=None if address in ALL else ALL), address: leader(epoch=1, retired=True)}
-    idle.caller.know([address], replace=False)
+    idle.caller.add_addresses([address], replace=False)
     with pytest.raises(Retired):
         await idle.poll()
 
@@ -104,7 +104,7 @@ async def test_addresses_are_asked_for_as_soon_as_they_change(autojump_clock, id
     stored = []
     book = SimpleNamespace(controllers=ALL, set_controllers=stored.append)
     replica = SimpleNamespace(book=book, rpc=idle, level=SimpleNamespace(committed=lambda: LEVEL))
-    nursery.start_soon(AddressReport(replica)._follow, idle.caller)
+    nursery.start_soon(AddressReport(replica)._poll_controller_addresses, idle.caller)
     await trio.sleep(10.5)
     assert not stored
     idle.members = [*ALL[:2], "moved:1"]

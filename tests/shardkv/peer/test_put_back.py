@@ -25,8 +25,8 @@ from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.testing import check_crashes
-from shardkv.tools.cluster.files.peer_directory import aside_place
-from shardkv.tools.inspect.disk.peer_directory import NotThere, environments
+from shardkv.tools.cluster.files.peer_directory import set_aside_path
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, environments
 from tests.support.waiting import until
 
 COPY = "rescued-20260102T030405Z"
@@ -135,7 +135,7 @@ def test_in_doubt_nothing_is_moved_or_read(peer, doubt):
     before = contents(peer)
     with pytest.raises(CannotOpen, match=f"{words}.*{COPY}"):
         put_back(peer)
-    with pytest.raises(NotThere, match=words):
+    with pytest.raises(NothingToRead, match=words):
         environments(peer)
     assert contents(peer) == before
 
@@ -180,7 +180,7 @@ def test_a_bind_mount_from_the_same_disk_is_refused_before_anything_is_moved(pee
     try:
         with pytest.raises(CannotOpen, match="state is a link or a mount point"):
             put_back(peer)
-        assert aside_place(peer / "state").parent == peer / "state"
+        assert set_aside_path(peer / "state").parent == peer / "state"
     finally:
         subprocess.run(["umount", peer / "state"], check=True)
     assert (peer / "log").exists()

@@ -52,7 +52,7 @@ from tests.support.waiting import LIMIT_S, eventually, until
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
-    monkeypatch.setattr(disk, "LOOK_S", 0.02)
+    monkeypatch.setattr(disk, "POLL_S", 0.02)
     monkeypatch.setattr(rescue, "FIRST_TRY_S", 0)
     monkeypatch.setattr(rescue, "RETRY_S", 0.02)
 
@@ -196,7 +196,7 @@ def test_a_file_with_a_leaked_page_is_copied_too(tmp_path):
 
 
 async def test_a_peer_that_is_stopped_before_its_next_look_saves_them_too(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk, "LOOK_S", 1e6)
+    monkeypatch.setattr(disk, "POLL_S", 1e6)
     async with running(tmp_path) as peer:
         await trio.testing.wait_all_tasks_blocked()
         shutil.rmtree(peer.directory / "log")
@@ -392,7 +392,7 @@ def test_a_peer_outlives_a_hangup_and_knows_its_tokens_after_a_rescue(in_a_folde
 @pytest.mark.process
 @pytest.mark.slow
 async def test_stopping_a_peer_does_not_kill_it_before_it_has_a_copy(tmp_path, monkeypatch):
-    async with clusters.running(tmp_path / "cluster", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
+    async with clusters.running_cluster(tmp_path / "cluster", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
         directory, process = cluster.folder / "server-1-0", cluster.process("server-1-0")
         (obstacle := directory / f"{UNFINISHED_RESCUE_PREFIX}{process.pid()}").touch()
         shutil.rmtree(directory / "log")

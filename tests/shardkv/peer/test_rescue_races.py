@@ -168,7 +168,7 @@ class Round:
     ],
 )
 async def test_no_acknowledged_write_is_lost(tmp_path, monkeypatch, phase, accident):
-    monkeypatch.setattr(disk, "LOOK_S", 0.02)
+    monkeypatch.setattr(disk, "POLL_S", 0.02)
     monkeypatch.setattr(rescue, "FIRST_TRY_S", 0)
     monkeypatch.setattr(rescue, "RETRY_S", 0.02)
     peer = Peer(tmp_path / "cluster", "kvraft")

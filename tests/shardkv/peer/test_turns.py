@@ -23,7 +23,7 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
-from tests.support.peers import leads, spec_of
+from tests.support.peers import single_peer_settings, wait_until_leader
 
 
 def put(key: bytes) -> Operation:
@@ -63,7 +63,7 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
 ) -> None:
     """A part of an entry may be applied by then: a flush would store it under a position that does not cover it, and after
     the next start the entry were applied a second time."""
-    spec = spec_of(tmp_path)
+    spec = single_peer_settings(tmp_path)
     create_peer(spec, KvMachine())
     apply = Sessions.apply
 
@@ -76,7 +76,7 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
     with pytest.RaisesGroup(Died, flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(host, replica, trio.Event())
-            await leads(replica)
+            await wait_until_leader(replica)
             monkeypatch.setattr(Sessions, "apply", dies)
             node = replica.node
             for key in (b"first", b"second"):
@@ -91,7 +91,7 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
             turn([])
             assert replica.rsm.applied == before and replica.rsm.flushing is None
             with trio.move_on_after(0.05, shield=True):
-                await node.maintenance.all_flushed()
+                await node.maintenance.wait_until_flushed()
             assert replica.rsm.flushing is None
             await trio.sleep_forever()
 
@@ -101,7 +101,7 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(host, again, stop)
-        await leads(again)
+        await wait_until_leader(again)
         for key in (b"first", b"second"):
             with trio.fail_after(
                 20

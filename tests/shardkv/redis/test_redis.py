@@ -30,7 +30,7 @@ from shardkv.redis import jobs, multi
 from shardkv.redis.actions import RedisError
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.commands import key_commands
-from shardkv.redis.connection import STRANGER_COMMANDS, Connection, Kept
+from shardkv.redis.connection import STRANGER_COMMANDS, BufferLimit, Connection
 from shardkv.redis.connection_commands import NAME_BYTES
 from shardkv.redis.jobs import KEYS_TOGETHER, STEPS_TOGETHER, Job
 from shardkv.redis.patterns import PATTERN_BYTES, glob
@@ -42,7 +42,7 @@ from shardkv.wire.limits import MAX_STEPS
 from shardkv.wire.protocol import DeleteStep, Transact
 from shardkv.wire.replies import TxnOutcome
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
+from tests.support.redis_port import LEADER, OTHER, authenticated_socket, exchange_bytes, raw_reply, redis_client
 
 pytestmark = pytest.mark.linux("the Redis port")
 
@@ -156,16 +156,16 @@ COMMANDS: list[tuple[str, Any]] = [
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_each_command_has_its_reply(shared: Cluster, peer: int, protocol: int) -> None:
-    with connected(shared, peer, protocol=protocol) as client:
-        said(client, "FLUSHDB")
-        assert [(line, said(client, *line.split())) for line, _ in COMMANDS] == COMMANDS
+    with redis_client(shared, peer, protocol=protocol) as client:
+        raw_reply(client, "FLUSHDB")
+        assert [(line, raw_reply(client, *line.split())) for line, _ in COMMANDS] == COMMANDS
 
 
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 def test_commands_in_one_go_do_the_same_as_one_by_one(shared: Cluster, peer: int) -> None:
     """Also if one of them is impossible: the others take effect."""
-    with connected(shared, peer, protocol=2) as client:
-        said(client, "FLUSHDB")
+    with redis_client(shared, peer, protocol=2) as client:
+        raw_reply(client, "FLUSHDB")
         assert client.connection is not None
         client.connection.send_packed_command(client.connection.pack_commands([line.split() for line, _ in COMMANDS]))
         for line, wanted in COMMANDS:
@@ -177,7 +177,7 @@ def test_commands_in_one_go_do_the_same_as_one_by_one(shared: Cluster, peer: int
 
 def test_long_replies_and_long_commands(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "REPLY_BYTES", 4 << 20)
-    with connected(shared) as client:
+    with redis_client(shared) as client:
         value = bytes(1 << 20)
         client.set("large", value)
         assert client.get("large") == value
@@ -197,10 +197,10 @@ def test_long_replies_and_long_commands(shared: Cluster, monkeypatch: pytest.Mon
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 def test_a_key_that_is_too_long_gets_an_error(shared: Cluster, peer: int) -> None:
     """And the other commands that are sent with it are done."""
-    with connected(shared, peer) as client:
+    with redis_client(shared, peer) as client:
         client.set("short", 1)
         for name in ("GET", "MGET", "STRLEN", "EXISTS", "TTL", "DEL", "WATCH"):
-            assert "a key of 401 bytes" in said(client, name, "k" * 401), name
+            assert "a key of 401 bytes" in raw_reply(client, name, "k" * 401), name
         with client.pipeline(transaction=False) as pipe:
             one, error, two = pipe.get("short").get("k" * 401).get("short").execute(raise_on_error=False)
         assert (one, type(error), two) == (b"1", redis.ResponseError, b"1")
@@ -214,15 +214,15 @@ def test_many_keys_are_read_some_at_a_time(shared: Cluster, monkeypatch: pytest.
         return await call_each(keys, call)
 
     monkeypatch.setattr(jobs, "call_each", counted)
-    with connected(shared) as client:
+    with redis_client(shared) as client:
         client.set("a", 1)
         assert client.exists(*["a"] * 300) == 300
         assert max(sizes) <= KEYS_TOGETHER
-        assert said(client, "WATCH", *range(MAX_STEPS + 1)).startswith("a client can watch at most")
+        assert raw_reply(client, "WATCH", *range(MAX_STEPS + 1)).startswith("a client can watch at most")
 
 
 def test_large_values_can_be_deleted_together(shared: Cluster) -> None:
-    with connected(shared) as client:
+    with redis_client(shared) as client:
         names = [f"{{large}}{number}" for number in range(6)]
         for name in names:
             client.set(name, bytes(1_000_000))
@@ -267,7 +267,7 @@ def test_a_delete_that_is_partly_done_does_not_say_that_nothing_was() -> None:
 
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 def test_multi_is_all_or_nothing(shared: Cluster, peer: int) -> None:
-    with connected(shared, peer) as client, connected(shared, OTHER - peer) as other:
+    with redis_client(shared, peer) as client, redis_client(shared, OTHER - peer) as other:
         client.flushdb()
         with client.pipeline() as pipe:
             pipe.set("{m}a", "x").incr("{m}n").set("{m}a", "y", nx=True).get("{m}a").ttl("{m}a").mget("{m}n", "{m}b")
@@ -293,17 +293,17 @@ def test_multi_is_all_or_nothing(shared: Cluster, peer: int) -> None:
             pipe.multi()
             pipe.set("{m}n", 7)
             assert pipe.execute() == [True]
-        assert said(client, "MULTI") == b"OK"
-        assert said(client, "MULTI") == "MULTI calls can not be nested"
-        assert said(client, "DBSIZE") == "DBSIZE is not possible between MULTI and EXEC"
-        assert said(client, "EXEC").startswith("Transaction discarded")
-        assert [said(client, word) for word in ("MULTI", "EXEC")] == [b"OK", []]
+        assert raw_reply(client, "MULTI") == b"OK"
+        assert raw_reply(client, "MULTI") == "MULTI calls can not be nested"
+        assert raw_reply(client, "DBSIZE") == "DBSIZE is not possible between MULTI and EXEC"
+        assert raw_reply(client, "EXEC").startswith("Transaction discarded")
+        assert [raw_reply(client, word) for word in ("MULTI", "EXEC")] == [b"OK", []]
 
 
 def test_with_one_shard_all_keys_go_together() -> None:
     cluster = Cluster(1)
     try:
-        with connected(cluster) as client:
+        with redis_client(cluster) as client:
             assert client.mset({"a": 1, "b": 2})
             with client.pipeline() as pipe:
                 assert pipe.incr("a").incr("b").execute() == [2, 3]
@@ -313,7 +313,7 @@ def test_with_one_shard_all_keys_go_together() -> None:
 
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 def test_the_lock_of_redis_py(shared: Cluster, peer: int) -> None:
-    with connected(shared, peer) as client:
+    with redis_client(shared, peer) as client:
         client.flushdb()
         lock = client.lock("job", timeout=10)
         assert lock.acquire(blocking=False)
@@ -332,7 +332,7 @@ def test_the_lock_of_redis_py(shared: Cluster, peer: int) -> None:
 
 
 def test_a_scan_goes_on_over_any_connection(shared: Cluster) -> None:
-    with connected(shared) as one, connected(shared) as two:
+    with redis_client(shared) as one, redis_client(shared) as two:
         one.flushdb()
         for number in range(60):
             one.set(f"key{number:02}", number)
@@ -346,12 +346,12 @@ def test_a_scan_goes_on_over_any_connection(shared: Cluster) -> None:
         assert calls >= 9
         one.set("key07", 1)
         assert list(one.scan_iter("key*7")) == [b"key07"]
-        assert "invalid cursor" in said(one, "SCAN", 12345)
+        assert "invalid cursor" in raw_reply(one, "SCAN", 12345)
 
 
 def test_a_quick_scan_does_not_end_a_slow_one(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_calls, "CURSORS", 4)
-    with connected(shared) as client:
+    with redis_client(shared) as client:
         client.flushdb()
         names = {b"key%02d" % number for number in range(40)}
         for name in names:
@@ -404,7 +404,7 @@ def test_no_pattern_takes_for_ever() -> None:
 def test_an_unknown_outcome_is_an_error_and_the_connection_stays() -> None:
     cluster = Cluster()
     try:
-        with connected(cluster) as client:
+        with redis_client(cluster) as client:
             assert client.incr("n") == 1
             cluster.holding = True
             assert client.connection is not None
@@ -434,11 +434,11 @@ SCRIPT_CALLS = st.tuples(st.just(b"EVALSHA"), st.sampled_from(sorted(SCRIPTS)), 
     st.lists(st.tuples(st.sampled_from(NAMES).map(lambda name: (name,)) | SCRIPT_CALLS, st.lists(WORDS, max_size=5)))
 )
 def test_any_words_get_a_reply(shared: Cluster, commands: list[tuple[tuple[Any, ...], list[str]]]) -> None:
-    with connected(shared, protocol=2) as client:
+    with redis_client(shared, protocol=2) as client:
         for name, words in commands:
-            said(client, *name, *words)
-        said(client, "DISCARD")
-        assert said(client, "PING") == b"PONG"
+            raw_reply(client, *name, *words)
+        raw_reply(client, "DISCARD")
+        assert raw_reply(client, "PING") == b"PONG"
 
 
 def test_only_tokens_of_the_cluster_get_in(shared: Cluster) -> None:
@@ -447,11 +447,11 @@ def test_only_tokens_of_the_cluster_get_in(shared: Cluster) -> None:
     assert own is not None
     shared.access.grant({reader.verifier: Role.READ})
     for wrong in (stranger.text, "no token", "é"):
-        with pytest.raises(redis.AuthenticationError), connected(shared, password=wrong):
+        with pytest.raises(redis.AuthenticationError), redis_client(shared, password=wrong):
             pass
-    with pytest.raises(redis.AuthenticationError), connected(shared, password=None) as client:
+    with pytest.raises(redis.AuthenticationError), redis_client(shared, password=None) as client:
         client.get("a")
-    with connected(shared, password=reader.text, username="anyone") as client:
+    with redis_client(shared, password=reader.text, username="anyone") as client:
         assert client.get("none") is None
         with pytest.raises(redis.exceptions.NoPermissionError, match="role write"):
             client.set("a", 1)
@@ -465,10 +465,10 @@ def test_a_command_goes_to_another_peer_with_the_token_of_its_user(shared: Clust
     shared.access.grant({reader.verifier: Role.READ, writer.verifier: Role.WRITE})
     reads = ("GET mine", "TTL mine", "MGET mine other", "EXISTS mine other", "STRLEN mine", "KEYS mine", "SCAN 0")
     for token, commands in ((writer, ("SET mine 1", "EXPIRE mine 99")), (reader, reads)):
-        with connected(shared, OTHER, password=token.text) as client:
+        with redis_client(shared, OTHER, password=token.text) as client:
             for command in commands:
                 shared.last_token = b""
-                assert not isinstance(said(client, *command.split()), str), command
+                assert not isinstance(raw_reply(client, *command.split()), str), command
                 assert shared.last_token == token_id(token.verifier), command
     shared.access.grant({})
 
@@ -478,10 +478,10 @@ def test_a_new_user_needs_no_controller_and_flushdb_fits_into_short_frames() -> 
     cluster, user = Cluster(limits=ServerLimits(frame_bytes_max=16 << 10)), new_token()
     try:
         cluster.access.grant({user.verifier: Role.WRITE})
-        with connected(cluster, OTHER) as client:
+        with redis_client(cluster, OTHER) as client:
             for number in range(100):
                 client.set(f"{number:300}", 1)
-        with connected(cluster, OTHER, password=user.text) as client:
+        with redis_client(cluster, OTHER, password=user.text) as client:
             queries = cluster.queries
             assert client.exists(f"{0:300}") and cluster.queries == queries
             assert client.flushdb() and client.dbsize() == 0
@@ -491,7 +491,8 @@ def test_a_new_user_needs_no_controller_and_flushdb_fits_into_short_frames() -> 
 
 def test_people_can_type_commands(shared: Cluster) -> None:
     assert (
-        asked(shared, b'SET typed "a"\r\n\r\nget typed\nQUIT\r\nGET typed\r\n') == b"+OK\r\n+OK\r\n$1\r\na\r\n+OK\r\n"
+        exchange_bytes(shared, b'SET typed "a"\r\n\r\nget typed\nQUIT\r\nGET typed\r\n')
+        == b"+OK\r\n+OK\r\n$1\r\na\r\n+OK\r\n"
     )
 
 
@@ -508,20 +509,20 @@ def test_people_can_type_commands(shared: Cluster) -> None:
     ],
 )
 def test_what_is_no_command_ends_the_connection(shared: Cluster, data: bytes) -> None:
-    assert re.fullmatch(rb"(\+OK\r\n)?-ERR Protocol error: .*\r\n", asked(shared, data))
+    assert re.fullmatch(rb"(\+OK\r\n)?-ERR Protocol error: .*\r\n", exchange_bytes(shared, data))
 
 
 def test_a_stranger_may_not_send_much(shared: Cluster) -> None:
-    assert b"invalid bulk length" in asked(shared, b"*1\r\n$%d\r\n" % (STRANGER_BYTES + 1), known=False)
+    assert b"invalid bulk length" in exchange_bytes(shared, b"*1\r\n$%d\r\n" % (STRANGER_BYTES + 1), known=False)
 
 
 @pytest.mark.parametrize(("line", "replies"), [(b"a\n", STRANGER_COMMANDS), (b"\n", 0), (b"*0\r\n", 0)])
 def test_a_stranger_may_not_send_many_commands(shared: Cluster, line: bytes, replies: int) -> None:
-    assert asked(shared, line * 1000 + b"a\n", known=False).count(b"-NOAUTH") == replies
+    assert exchange_bytes(shared, line * 1000 + b"a\n", known=False).count(b"-NOAUTH") == replies
 
 
 def test_many_commands_take_several_turns(shared: Cluster) -> None:
-    assert asked(shared, b"PING\r\n" * 1000 + b"QUIT\r\n") == b"+OK\r\n" + b"+PONG\r\n" * 1000 + b"+OK\r\n"
+    assert exchange_bytes(shared, b"PING\r\n" * 1000 + b"QUIT\r\n") == b"+OK\r\n" + b"+PONG\r\n" * 1000 + b"+OK\r\n"
 
 
 @pytest.mark.parametrize("times", [1, 2, 3, 4])
@@ -534,26 +535,26 @@ def test_commands_go_on_after_the_socket_was_full(shared: Cluster, monkeypatch: 
         return os.write(fd, data)
 
     monkeypatch.setattr(redis_connection, "os", SimpleNamespace(read=os.read, write=write))
-    assert asked(shared, b"PING\r\n" * 100 + b"QUIT\r\n").count(b"PONG") == 100
+    assert exchange_bytes(shared, b"PING\r\n" * 100 + b"QUIT\r\n").count(b"PONG") == 100
 
 
 def test_what_follows_an_error_is_no_command(shared: Cluster) -> None:
     """Also if the command before it is still being done."""
-    with connected(shared) as client:
+    with redis_client(shared) as client:
         client.set("kept", 1)
-        found = asked(shared, b"SET x 1\r\n*2\r\n$3\r\nSET\r\n$x\r\nDEL kept\r\nQUIT\r\n")
+        found = exchange_bytes(shared, b"SET x 1\r\n*2\r\n$3\r\nSET\r\n$x\r\nDEL kept\r\nQUIT\r\n")
         assert found == b"+OK\r\n+OK\r\n-ERR Protocol error: invalid bulk length\r\n"
         assert client.get("kept") == b"1"
 
 
 def test_a_command_that_is_too_long_gets_an_error_and_the_connection_stays(shared: Cluster) -> None:
-    with connected(shared) as client:
+    with redis_client(shared) as client:
         with client.pipeline(transaction=False) as pipe:
             pipe.set("kept", 1).set("x", b"\r\nDEL kept\r\n" + bytes(COMMAND_BYTES)).get("kept")
             done, error, value = pipe.execute(raise_on_error=False)
         assert (done, value) == (True, b"1")
         assert "at most 4 MiB" in str(error)
-        assert "at most 4 MiB" in said(client, "EXISTS", *["a"] * 40_000)
+        assert "at most 4 MiB" in raw_reply(client, "EXISTS", *["a"] * 40_000)
         assert client.get("kept") == b"1"
 
 
@@ -572,21 +573,21 @@ def test_a_long_command_is_skipped_in_any_pieces(size: int) -> None:
 
 def test_a_connection_may_not_keep_much(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(multi, "COMMAND_BYTES", 2000)
-    with connected(shared) as client:
-        assert said(client, "CLIENT", "SETNAME", "n" * (NAME_BYTES + 1)).startswith("a name has at most")
-        assert said(client, "MULTI") == b"OK"
-        replies = [said(client, "GET", "k" * 400) for _ in range(5)]
+    with redis_client(shared) as client:
+        assert raw_reply(client, "CLIENT", "SETNAME", "n" * (NAME_BYTES + 1)).startswith("a name has at most")
+        assert raw_reply(client, "MULTI") == b"OK"
+        replies = [raw_reply(client, "GET", "k" * 400) for _ in range(5)]
         assert replies[:3] == [b"QUEUED"] * 3
         assert all(reply.startswith("the commands after MULTI have more than") for reply in replies[3:])
-        assert said(client, "EXEC").startswith("Transaction discarded")
+        assert raw_reply(client, "EXEC").startswith("Transaction discarded")
         assert client.get("none") is None
 
 
 def test_one_token_may_not_take_all_connections(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     server = shared.redis_servers[LEADER]
-    with connected(shared) as first:
+    with redis_client(shared) as first:
         monkeypatch.setattr(server, "_limits", replace(server._limits, clients_of_token_max=1))
-        with pytest.raises(redis.ConnectionError, match="max number of clients reached"), connected(shared):
+        with pytest.raises(redis.ConnectionError, match="max number of clients reached"), redis_client(shared):
             pass
         assert first.get("none") is None
 
@@ -606,10 +607,10 @@ def test_a_client_that_keeps_too_many_bytes_is_disconnected(monkeypatch: pytest.
         server = cluster.redis_servers[LEADER]
         for kept in (server.arriving, server.unread):
             monkeypatch.setattr(kept, "_most", 1_000_000)
-        with connected(cluster) as client:
+        with redis_client(cluster) as client:
             client.set("large", bytes(900_000))
             for wanted in (b"*2\r\n$3\r\nGET\r\n$900000\r\n" + bytes(600_000), b"GET large\r\n" * 9):
-                with logged_in(cluster, wanted), logged_in(cluster, wanted):
+                with authenticated_socket(cluster, wanted), authenticated_socket(cluster, wanted):
                     assert "too many bytes" in reasons.get(timeout=LIMIT_S)
             assert client.strlen("large") == 900_000
     finally:
@@ -617,12 +618,12 @@ def test_a_client_that_keeps_too_many_bytes_is_disconnected(monkeypatch: pytest.
 
 
 def test_who_has_kept_bytes_for_longest_is_disconnected_first() -> None:
-    kept, clients = Kept(1_000_000), [Mock(token=b"a") for _ in range(3)]
+    kept, clients = BufferLimit(1_000_000), [Mock(token=b"a") for _ in range(3)]
     for client, size in zip((*clients, clients[0]), (300_000, 300_000, 300_000, 500_000), strict=True):
-        kept.note(client, size)
+        kept.record_size(client, size)
     assert [client.close.called for client in clients] == [True, False, False]
-    kept.note(clients[1], 0)
-    kept.note(clients[1], 800_000)
+    kept.record_size(clients[1], 0)
+    kept.record_size(clients[1], 800_000)
     assert [client.close.called for client in clients] == [True, False, True]
 
 
@@ -656,10 +657,10 @@ def test_any_bytes_are_commands_or_an_error(data: bytes) -> None:
 @pytest.mark.parametrize("peer", [LEADER, (LEADER + 1) % 3])
 def test_the_largest_values_are_compared(shared: Cluster, peer: int) -> None:
     one, two = b"1" * (1 << 20), b"2" * (1 << 20)
-    with connected(shared, peer, protocol=2) as client:
-        assert said(client, "SET", "large", one) == b"OK"
-        assert said(client, "SET", "large", one, "IFEQ", two) is None
-        assert said(client, "SET", "large", two, "IFNE", one) is None
-        assert said(client, "SET", "large", two, "IFEQ", one, "GET") == one
-        assert said(client, "SET", "large", one, "IFEQ", two) == b"OK"
-        assert said(client, "DELEX", "large", "IFEQ", one) == 1
+    with redis_client(shared, peer, protocol=2) as client:
+        assert raw_reply(client, "SET", "large", one) == b"OK"
+        assert raw_reply(client, "SET", "large", one, "IFEQ", two) is None
+        assert raw_reply(client, "SET", "large", two, "IFNE", one) is None
+        assert raw_reply(client, "SET", "large", two, "IFEQ", one, "GET") == one
+        assert raw_reply(client, "SET", "large", one, "IFEQ", two) == b"OK"
+        assert raw_reply(client, "DELEX", "large", "IFEQ", one) == 1

@@ -26,15 +26,15 @@ from shardkv.redis import connection as redis_connection
 from shardkv.redis import server as redis_server
 from shardkv.redis.actions import RedisError
 from shardkv.redis.calls import KeyCalls
-from shardkv.redis.connection import READABLE, Connection, Kept, Unread
-from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _typed, encode
-from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _Share
+from shardkv.redis.connection import READABLE, BufferLimit, Connection, UnreadReplyLimit
+from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _split_inline_command, encode
+from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _TokenQuota
 from shardkv.tools.cluster.files.settings import new_token
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Row
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
+from tests.support.redis_port import LEADER, OTHER, authenticated_socket, exchange_bytes, raw_reply, redis_client
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.linux("the Redis port")
@@ -48,7 +48,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def test_a_stranger_may_not_send_many_words(cluster: Cluster) -> None:
-    assert b"invalid multibulk length" in asked(cluster, b"*%d\r\n" % (STRANGER_WORDS + 1), known=False)
+    assert b"invalid multibulk length" in exchange_bytes(cluster, b"*%d\r\n" % (STRANGER_WORDS + 1), known=False)
     reader = CommandReader()
     reader.feed(b"a " * 1000 + b"\n")
     assert len(reader.next() or []) == STRANGER_WORDS
@@ -87,7 +87,7 @@ def reader_of(cluster: Cluster) -> str:
 
 
 def test_a_removed_token_loses_its_connections(cluster: Cluster) -> None:
-    with logged_in(cluster, f"AUTH {reader_of(cluster)}\n".encode(), known=False) as connection:
+    with authenticated_socket(cluster, f"AUTH {reader_of(cluster)}\n".encode(), known=False) as connection:
         assert connection.recv(99) == b"+OK\r\n"
         cluster.access.grant({})
         assert connection.recv(99) == b""
@@ -95,7 +95,7 @@ def test_a_removed_token_loses_its_connections(cluster: Cluster) -> None:
 
 def test_a_line_is_not_read_letter_by_letter() -> None:
     with cProfile.Profile() as profile:
-        _typed(b"a" * 30_000 + b' "' + b"a" * 30_000 + b'"')
+        _split_inline_command(b"a" * 30_000 + b' "' + b"a" * 30_000 + b'"')
     assert sum(entry.callcount for entry in profile.getstats()) < 1000
 
 
@@ -106,9 +106,9 @@ def test_quotes_are_as_in_a_shell(line: str) -> None:
         wanted = [word.encode() for word in shlex.split(line)]
     except ValueError:
         with pytest.raises(RedisError, match="unbalanced"):
-            _typed(line.encode())
+            _split_inline_command(line.encode())
     else:
-        assert _typed(line.encode()) == wanted
+        assert _split_inline_command(line.encode()) == wanted
 
 
 class LongKeys:
@@ -132,12 +132,12 @@ def test_the_peer_goes_on_while_a_slow_pattern_is_matched(words: list[bytes]) ->
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
 def test_a_reply_is_limited_but_a_pipeline_is_not(cluster: Cluster, peer: int) -> None:
     values = {f"k{number}": bytes([number]) * (1 << 20) for number in range(9)}
-    with connected(cluster, peer) as client, client.pipeline(transaction=False) as pipe:
+    with redis_client(cluster, peer) as client, client.pipeline(transaction=False) as pipe:
         for key, value in values.items():
             client.set(key, value)
             pipe.get(key)
         assert client.mget(list(values)[:8]) == list(values.values())[:8]
-        assert "more than 8 MiB" in said(client, "MGET", *["k0"] * 9)
+        assert "more than 8 MiB" in raw_reply(client, "MGET", *["k0"] * 9)
         assert pipe.delete("k8").execute() == [*values.values(), 1]
 
 
@@ -148,22 +148,22 @@ def test_keys_are_read_alone_if_their_shard_has_moved(cluster: Cluster, monkeypa
         return [Code.OK, [[Code.WRONG_GROUP]] * len(args[0])] if method is Method.GET_MANY else read(method, *args)
 
     monkeypatch.setattr(cluster.box, "read", moved)
-    with connected(cluster) as client:
+    with redis_client(cluster) as client:
         client.set("a", 1)
         assert client.mget("a", "b", "a") == [b"1", None, b"1"]
 
 
 def test_commands_on_many_keys_need_a_place(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_server, "LARGE_BYTES", 0)
-    with connected(cluster, OTHER) as client:
+    with redis_client(cluster, OTHER) as client:
         for line in ("MGET a b", "EXISTS a b", "WATCH a b", "KEYS *", "SCAN 0", "DEL" + " a" * 200):
-            assert "too many commands" in said(client, *line.split())
+            assert "too many commands" in raw_reply(client, *line.split())
         assert client.get("a") is None
 
 
 def test_a_token_has_few_places_and_gets_them_back() -> None:
     async def main() -> None:
-        share, end = _Share(), trio.Event()
+        share, end = _TokenQuota(), trio.Event()
         async with trio.open_nursery() as nursery:
             for _ in range(LARGE_AT_ONCE):
                 nursery.start_soon(share.run, 1, end.wait)
@@ -186,7 +186,11 @@ def test_a_reader_never_causes_a_write(cluster: Cluster, peer: int, monkeypatch:
 
     monkeypatch.setattr(cluster.box, "run", counted)
     token = reader_of(cluster)
-    with connected(cluster) as writer, connected(cluster, peer, password=token) as reader, reader.pipeline() as pipe:
+    with (
+        redis_client(cluster) as writer,
+        redis_client(cluster, peer, password=token) as reader,
+        reader.pipeline() as pipe,
+    ):
         writer.set("{a}1", 1)
         writer.set("{a}large", bytes(1 << 20))
         writes.clear()
@@ -218,8 +222,8 @@ def test_a_command_that_was_given_back_counts(cluster: Cluster) -> None:
     server = cluster.redis_servers[LEADER]
     connection = Connection(server, -1, 0)
     connection.busy = True
-    connection.give_back([b"ECHO", bytes(100_000)])
-    connection.go_on()
+    connection.push_back([b"ECHO", bytes(100_000)])
+    connection.process_commands()
     assert server.arriving._sizes[connection] > 100_000
 
 
@@ -228,10 +232,12 @@ def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytes
     monkeypatch.setattr(redis_connection, "ARRIVING_S", LIMIT_S)
     monkeypatch.setattr(redis_connection, "PLACE_S", LIMIT_S)
     places, command = ServerLimits().held_bytes_max // COMMAND_BYTES, encode([b"SET", b"a", bytes(70_000)], 2)
-    with ExitStack() as stack, connected(cluster) as client:
+    with ExitStack() as stack, redis_client(cluster) as client:
         client.set("a", 1)
         cluster.holding = True
-        connections = [stack.enter_context(logged_in(cluster, 2 * command + b"QUIT\n")) for _ in range(places + 3)]
+        connections = [
+            stack.enter_context(authenticated_socket(cluster, 2 * command + b"QUIT\n")) for _ in range(places + 3)
+        ]
         held = [cluster.held.get(timeout=LIMIT_S) for _ in range(places)]
         for _ in range(20):
             assert client.ping()
@@ -247,15 +253,15 @@ def test_a_long_command_without_a_place_is_refused_and_a_reset_loses_no_place(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     places, server = ServerLimits().held_bytes_max // COMMAND_BYTES, cluster.redis_servers[LEADER]
-    with connected(cluster) as client:
+    with redis_client(cluster) as client:
         client.set("a", 1)
         cluster.holding = True
-        connections = [logged_in(cluster, encode([b"SET", b"a", bytes(70_000)], 2)) for _ in range(places)]
+        connections = [authenticated_socket(cluster, encode([b"SET", b"a", bytes(70_000)], 2)) for _ in range(places)]
         held = [cluster.held.get(timeout=LIMIT_S) for _ in range(places)]
         cluster.holding = False
         with monkeypatch.context() as patch:
             patch.setattr(redis_connection, "PLACE_S", 0.01)
-            assert "too many long commands" in said(client, "SET", "a", bytes(200_000))
+            assert "too many long commands" in raw_reply(client, "SET", "a", bytes(200_000))
         assert client.get("a") == b"1"
         for connection in connections:
             connection.close()  # with an unread reply, so it is a reset
@@ -266,9 +272,9 @@ def test_a_long_command_without_a_place_is_refused_and_a_reset_loses_no_place(
 
 
 def test_long_commands_that_never_arrive_give_their_places_back(cluster: Cluster) -> None:
-    with ExitStack() as stack, connected(cluster) as client:
+    with ExitStack() as stack, redis_client(cluster) as client:
         for _ in range(ServerLimits().held_bytes_max // COMMAND_BYTES):
-            assert stack.enter_context(logged_in(cluster, b"*1\r\n$100000\r\n")).recv(99) == b"+OK\r\n"
+            assert stack.enter_context(authenticated_socket(cluster, b"*1\r\n$100000\r\n")).recv(99) == b"+OK\r\n"
         assert client.set("a", bytes(200_000))
 
 
@@ -277,28 +283,28 @@ async def test_a_closed_connection_does_not_wait_for_a_place(cluster: Cluster) -
     scope = connection._long = trio.CancelScope()
     with trio.fail_after(LIMIT_S):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(connection.take_place, trio.Semaphore(0), scope)
+            nursery.start_soon(connection.acquire_slot, trio.Semaphore(0), scope)
             connection.close()
 
 
-def keeping(cluster: Cluster, kept: Kept, *tokens: bytes) -> list[Connection]:
+def keeping(cluster: Cluster, kept: BufferLimit, *tokens: bytes) -> list[Connection]:
     """Connections that keep 100 KB each."""
     connections = [Connection(cluster.redis_servers[LEADER], -1, 0) for _ in tokens]
     for connection, token in zip(connections, tokens, strict=True):
         connection.token = token
-        kept.note(connection, 100_000)
+        kept.record_size(connection, 100_000)
     return connections
 
 
 async def test_the_token_that_keeps_most_loses_a_connection(cluster: Cluster) -> None:
-    connections = keeping(cluster, Kept(250_000), b"a", b"b", b"b")
+    connections = keeping(cluster, BufferLimit(250_000), b"a", b"b", b"b")
     assert [connection.closed.is_set() for connection in connections] == [False, True, False]
 
 
 async def test_only_a_client_without_progress_is_disconnected(cluster: Cluster) -> None:
-    unread = Unread(250_000)
+    unread = UnreadReplyLimit(250_000)
     connections = keeping(cluster, unread, b"a", b"b", b"b")
-    assert [unread.full(token) for token in (b"b", b"c")] == [True, False]
+    assert [unread.is_full(token) for token in (b"b", b"c")] == [True, False]
     unread.close_stalled()
     connections[1].stalled = False
     unread.close_stalled()
@@ -316,9 +322,9 @@ def test_clients_that_read_wait_for_room(monkeypatch: pytest.MonkeyPatch, comman
     cluster, value = Cluster(), bytes(600_000)
     with ExitStack() as stack:
         stack.callback(cluster.end)
-        client = stack.enter_context(connected(cluster))
+        client = stack.enter_context(redis_client(cluster))
         client.set("a", value)
-        found = {stack.enter_context(logged_in(cluster, command + b"QUIT\n")): 0 for _ in range(20)}
+        found = {stack.enter_context(authenticated_socket(cluster, command + b"QUIT\n")): 0 for _ in range(20)}
         for connection in found:
             assert connection.recv(5) == b"+OK\r\n"
         assert client.get("small") is None
@@ -339,17 +345,17 @@ def test_a_client_may_send_a_pipeline_before_it_reads(cluster: Cluster, monkeypa
     monkeypatch.setattr(redis_server, "tune", small_buffers)
     values = [bytes([number]) * 100_000 for number in range(100)]
     data = b"".join(encode([b"SET", b"a", value], 2) + b"GET a\n" for value in values)
-    with logged_in(cluster, data) as connection, connection.makefile("rb") as replies:
+    with authenticated_socket(cluster, data) as connection, connection.makefile("rb") as replies:
         connection.shutdown(socket.SHUT_WR)
         assert replies.read().split(b"+OK\r\n")[2:] == [encode(value, 2) for value in values]
     monkeypatch.setattr(cluster.redis_servers[LEADER].arriving, "_most", 500_000)
-    with logged_in(cluster, b"") as connection, pytest.raises(ConnectionError):
+    with authenticated_socket(cluster, b"") as connection, pytest.raises(ConnectionError):
         connection.sendall(data)
 
 
 @pytest.mark.parametrize("sizes", [[], [1, 401], [COMMAND_BYTES]])
 def test_exec_does_nothing_after_a_failed_watch(cluster: Cluster, sizes: list[int]) -> None:
     watch = encode([b"watch", *map(bytes, sizes)], 2)
-    found = asked(cluster, watch + b"WATCH b\n" + b"MULTI\nINCR a\nEXEC\n" * 2 + b"QUIT\n")
+    found = exchange_bytes(cluster, watch + b"WATCH b\n" + b"MULTI\nINCR a\nEXEC\n" * 2 + b"QUIT\n")
     assert b"-EXECABORT" in found
     assert found.endswith(b"*1\r\n:1\r\n+OK\r\n")

@@ -16,7 +16,7 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import ExpireIfStep, ExpiryStep, Transact, decode_command, encode_command
 from tests.shardkv.redis.differential import Wire
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.support.redis_port import LEADER, OTHER, connected, logged_in
+from tests.support.redis_port import LEADER, OTHER, authenticated_socket, redis_client
 
 pytestmark = pytest.mark.linux("the Redis port")
 
@@ -139,7 +139,7 @@ def test_below_their_level_new_steps_leave_no_trace(cluster: Cluster, step: Any)
 
 @pytest.mark.parametrize("cluster", [12], indirect=True)
 def test_databases_do_not_see_each_other(cluster: Cluster) -> None:
-    with talking(cluster) as zero, talking(cluster, OTHER) as one, connected(cluster, db=10) as ten:
+    with talking(cluster) as zero, talking(cluster, OTHER) as one, redis_client(cluster, db=10) as ten:
         zero("SET a 0; SET __redis_db16:a 0")
         one("SELECT 1; MSET a{x} 1 b{x} 1; SET a 1")
         with ten.lock("a", timeout=9) as lock:
@@ -179,10 +179,13 @@ def test_cursors_fit_a_number_of_javascript(cluster: Cluster) -> None:
 
 
 def test_django_redis_learns_that_an_outcome_is_unknown(cluster: Cluster) -> None:
-    with connected(cluster) as client:
+    with redis_client(cluster) as client:
         client.set("n", 1)
     cluster.holding = True
-    with logged_in(cluster, f"{COUNT} n 1\nQUIT\n".encode()) as connection, connection.makefile("rb") as replies:
+    with (
+        authenticated_socket(cluster, f"{COUNT} n 1\nQUIT\n".encode()) as connection,
+        connection.makefile("rb") as replies,
+    ):
         cluster._token.run_sync_soon(cluster.held.get(timeout=LIMIT_S).reply, [Code.MAYBE, "the leader has changed"])
         assert replies.read().startswith(b"+OK\r\n-LOADING MAYBE ")
 

@@ -22,16 +22,16 @@ from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.backup.file import open_backup
-from shardkv.tools.backup.floor import floor_for, number_for
-from shardkv.tools.backup.restore import announce
+from shardkv.tools.backup.floor import floor_for, min_config_number
+from shardkv.tools.backup.restore import announce_restore
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.old_keys import Exports, outside_controller
+from shardkv.tools.cluster.old_keys import Exports, in_process_controller
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.tools.inspect.copies.export import export_peer, restore_peer
-from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import check_history
@@ -176,7 +176,7 @@ async def test_a_restore_that_is_killed_goes_on_and_never_touches_a_cluster_in_u
 
 
 async def test_the_past_of_a_restored_cluster_begins_with_the_restore_also_after_a_compaction(tmp_path):
-    file, before = await folder_backup(tmp_path, 5), iso(wall_ms())
+    file, before = await folder_backup(tmp_path, 5), format_iso_time(wall_ms())
     async with ended(tmp_path / "new") as new:
         await do("restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 1, "--replicas", 2)
         await do("put", "k1", "x", "--dir", new.folder)
@@ -220,7 +220,7 @@ async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_com
         )
         assert "No other token was taken over" in said and "TLS of the new cluster is off" in said
         assert (await do("put", "k1", "x", "--dir", a.folder, "--json"))["version"] > floor
-        assert str(number_for(floor)) in await do("ctrl", "query", "--dir", a.folder)
+        assert str(min_config_number(floor)) in await do("ctrl", "query", "--dir", a.folder)
         token = (await do("token", "add", "shop", "--dir", a.folder, "--json"))["token"]
         await do("backup", tmp_path / "with-token", "--dir", a.folder)
         assert "left out: 1" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
@@ -246,7 +246,7 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
         async with network(manifest.cluster, manifest.secret) as rpc:  # one was begun from another copy of the files
             with open_backup(file) as reader:
                 name = f"restore:{reader.verify().digest.hex()}:{floor}"
-            await announce(outside_controller(rpc, manifest), name, {1: at[1:2], 2: at[2:]})
+            await announce_restore(in_process_controller(rpc, manifest), name, {1: at[1:2], 2: at[2:]})
         assert f"status --dir {folder}` says" in await do("backup", tmp_path / "again", "--dir", folder, code=2)
         assert f"status --dir {folder}` says" in await do("scan", "--deadline", 3, "--dir", folder, code=3)
         assert "restore was interrupted" in await do("status", "--dir", folder, code=1)
@@ -292,7 +292,7 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
                 assert await kv.get("a") == (b"v", 1)
                 versions = [await kv.put(key, b"w") for key in "abcd"]
             assert min(versions) > highest and not new.manifest.source
-            assert str(number_for(highest := max(versions))) in await do("ctrl", "history", "--dir", new.folder)
+            assert str(min_config_number(highest := max(versions))) in await do("ctrl", "history", "--dir", new.folder)
             await new.down()
     peer = tmp_path / "second" / names[2]  # it has both shards
     assert "row by row" in await do("inspect", "replay", peer, "--to-index", "applied")

@@ -17,13 +17,13 @@ from shardkv.peer import replica
 from shardkv.store import lmdb_engine
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.tools.backup import folder as backup_folder
-from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
+from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, min_config_number
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.wire.shard_copy import first_count
 from tests.store.other_process import READER, other_process
-from tests.support.cli import INIT, call, names_in
+from tests.support.cli import INIT, call, file_names
 
 
 def do(*words, code=0):
@@ -133,7 +133,7 @@ def test_an_interrupted_restore_leaves_no_store_and_can_be_repeated(file, tmp_pa
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(backup_folder, "_some", interrupt)
+        patch.setattr(backup_folder, "_store_next_batch", interrupt)
         do("restore", file, "--folder", tmp_path / "new", code=1)
     with pytest.raises(Refused):
         shardkv.open_sync(tmp_path / "new")
@@ -147,8 +147,9 @@ def test_the_floor_is_above_what_the_original_and_earlier_restores_reach(num):
     floor = floor_for(num, 7, now)
     assert floor > first_count(num + MARGIN)
     assert floor_for(num, 7, now + 1000) >= floor + 10**6
-    assert first_count(number_for(floor) + 1) - floor >= 1 << 40
-    assert floor_for(0, floor + 5, now) > first_count(number_for(floor) + MARGIN)  # a restored folder has no number
+    assert first_count(min_config_number(floor) + 1) - floor >= 1 << 40
+    # A restored folder has no number.
+    assert floor_for(0, floor + 5, now) > first_count(min_config_number(floor) + MARGIN)
 
 
 def test_there_is_no_floor_without_a_clock_or_without_room():
@@ -252,7 +253,7 @@ def test_a_backup_has_the_last_commit_beside_a_reader_with_a_stale_lock_file(tmp
                     txn.put("meta", b"commit", b"%d" % number)
         if is_being_opened:
             reader.callback(end_ownership, take_ownership(state))
-        with backup_folder._last_commit(state) as view:
+        with backup_folder._read_last_commit(state) as view:
             assert view.get("meta", b"commit") == b"%d" % (commits - 1)
 
 
@@ -294,7 +295,7 @@ def test_expired_keys_do_not_count_as_restored(file, tmp_path, monkeypatch):
 @pytest.mark.parametrize(("where", "told"), [("--folder", "nothing is overwritten"), ("--dir", "has changed while")])
 def test_a_restore_leaves_alone_what_appears_while_it_reads(file, tmp_path, monkeypatch, where, told):
     do("init", "--out", tmp_path / "other", *INIT)
-    before = names_in(tmp_path / "other")
+    before = file_names(tmp_path / "other")
     monkeypatch.setattr(Spool, "merge", lambda self: (tmp_path / "other").rename(tmp_path / "new"))
     assert told in do("restore", file, where, tmp_path / "new", code=2)
-    assert names_in(tmp_path / "new") == before
+    assert file_names(tmp_path / "new") == before

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shardkv.errors import Maybe, Refused
-from shardkv.tools.backup.floor import SINCE_MS, floor_for, number_for
-from shardkv.tools.backup.restore import end_import, give_floor
+from shardkv.tools.backup.floor import SINCE_MS, floor_for, min_config_number
+from shardkv.tools.backup.restore import end_import, raise_version_floor
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
@@ -31,10 +31,10 @@ def test_shards_that_an_unfinished_change_creates_get_the_floor():
             await cluster.controller_client().init({1: cluster._servers(1)}, deadline_s=3)
         cluster.store.crash()
         cluster.group(1).start()
-        await give_floor(group, FLOOR)
+        await raise_version_floor(group, FLOOR)
         cluster.store.start()
         await end_import(controller, [group], 1, FLOOR, lambda: SINCE_MS)
-        assert (await cluster.controller_client().query()).num == number_for(FLOOR)
+        assert (await cluster.controller_client().query()).num == min_config_number(FLOOR)
         assert await cluster.client().put(b"key", b"value") > FLOOR
 
     with_controllers(body)

@@ -9,7 +9,7 @@ import pytest
 from shardkv.config import MAX_NUM
 from shardkv.machine.versioned import HASH_MODULUS, decode_row, encode_row, row_hash
 from shardkv.peer.tokens import NAME_MAX, TOKENS_MAX, Grant
-from shardkv.raftlog.codec import STORED_ITEMS, head
+from shardkv.raftlog.codec import STORED_ITEMS, encode_head
 from shardkv.raftlog.net.access import Role
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
@@ -19,15 +19,15 @@ from shardkv.tools.backup.spool import Spool
 from shardkv.tools.common.failure import Failure
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 from shardkv.wire.shard_copy import encode_entries
-from tests.support.backups import ROWS, WALL_MS, made, of_shard, reader, rows_of, write_shard
+from tests.support.backups import ROWS, WALL_MS, backup_bytes, reader, rows_in_shard, rows_of, write_shard
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 50])
 def test_the_keys_come_out_in_any_number_of_shards(shards):
-    with closing(Spool(reader(made()), shards, lambda: WALL_MS)) as spool:
+    with closing(Spool(reader(backup_bytes()), shards, lambda: WALL_MS)) as spool:
         assert (spool.totals.keys, spool.totals.changes) == (len(ROWS), 22)
         for shard in range(shards):
-            wanted = of_shard(ROWS, shard, shards)
+            wanted = rows_in_shard(ROWS, shard, shards)
             assert rows_of(spool, shard) == wanted
             summary = spool.summary(shard)
             assert (summary.rows, summary.last) == (len(wanted), b"\0" + wanted[-1][0] if wanted else b"")
@@ -37,10 +37,10 @@ def test_the_keys_come_out_in_any_number_of_shards(shards):
 def test_keys_of_shards_with_different_clocks_keep_their_time_to_live():
     def write(writer):
         for shard, time_ms in enumerate((5_000, 9_000_000)):
-            key = of_shard(ROWS, shard, 2)[0][0]
+            key = rows_in_shard(ROWS, shard, 2)[0][0]
             write_shard(writer, shard, [(key, encode_row(1, b"v", time_ms + 700))], time_ms)
 
-    with closing(Spool(reader(made(write, 2)), 1, lambda: WALL_MS + 200)) as spool:
+    with closing(Spool(reader(backup_bytes(write, 2)), 1, lambda: WALL_MS + 200)) as spool:
         left = [decode_row(b"", *row).expires_ms - spool.summary(0).time_ms for row in rows_of(spool, 0)]
     assert left == [500, 500]
 
@@ -50,14 +50,14 @@ def test_a_shard_that_begins_again_leaves_no_trace():
         for shard in range(3):
             for _ in range(2):
                 write_shard(writer, shard, sorted(ROWS.items()))
-            write_shard(writer, shard, of_shard(ROWS, shard, 3))
+            write_shard(writer, shard, rows_in_shard(ROWS, shard, 3))
 
-    assert made(write) == made()
+    assert backup_bytes(write) == backup_bytes()
 
 
 @pytest.mark.medium
 def test_every_cut_and_every_changed_byte_is_refused():
-    data = made()
+    data = backup_bytes()
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]):
             with pytest.raises(BadFile):
@@ -81,11 +81,11 @@ def test_every_cut_and_every_changed_byte_is_refused():
 def test_right_checksums_do_not_hide_wrong_shards(shards, spoil, why):
     def write(writer):
         for shard in shards:
-            rows = of_shard(ROWS, shard, 3)
+            rows = rows_in_shard(ROWS, shard, 3)
             write_shard(writer, shard, rows, sent=spoil(rows))
 
     with pytest.raises(BadFile, match=why):
-        reader(made(write)).verify()
+        reader(backup_bytes(write)).verify()
 
 
 @pytest.mark.parametrize("spoiled", [0, 2])
@@ -101,21 +101,21 @@ def test_right_checksums_do_not_hide_wrong_shards(shards, spoil, why):
 def test_wrong_rows_are_found_while_they_are_written(spoiled, spoil, why):
     def write(writer):
         for shard in range(3):
-            rows = of_shard(ROWS, shard, 3)
+            rows = rows_in_shard(ROWS, shard, 3)
             write_shard(writer, shard, rows, sent=spoil(rows) if shard == spoiled else rows)
 
     with pytest.raises(BadFile, match=f"there is no backup.*({why})"):
-        made(write, kind=CheckingWriter)
+        backup_bytes(write, kind=CheckingWriter)
 
 
 def test_the_check_of_a_shard_begins_again_with_it():
     def write(writer):
         for shard in range(3):
-            rows = of_shard(ROWS, shard, 3)
+            rows = rows_in_shard(ROWS, shard, 3)
             write_shard(writer, shard, rows, sent=rows[:1])
             write_shard(writer, shard, rows)
 
-    assert made(write, kind=CheckingWriter) == made()
+    assert backup_bytes(write, kind=CheckingWriter) == backup_bytes()
 
 
 def test_a_backup_has_no_sessions():
@@ -124,7 +124,7 @@ def test_a_backup_has_no_sessions():
         writer.page(encode_entries([(b"\1" + bytes(16), b"a reply")]))
 
     with pytest.raises(BadFile, match="does not follow"):
-        reader(made(write, 1)).verify()
+        reader(backup_bytes(write, 1)).verify()
 
 
 def test_the_largest_header_and_pages_that_can_be_written_are_read():
@@ -142,11 +142,11 @@ def test_the_largest_header_and_pages_that_can_be_written_are_read():
 
 @pytest.mark.parametrize("kind", [b"H", b"S", b"P", b"Z"])
 def test_a_frame_of_too_many_items_is_not_decoded(kind):
-    stream, frames = io.BytesIO(), FrameReader(io.BytesIO(made()), "it", MAGIC, "a backup")
+    stream, frames = io.BytesIO(), FrameReader(io.BytesIO(backup_bytes()), "it", MAGIC, "a backup")
     writer = FrameWriter(stream, MAGIC)
     while (frame := frames._frame())[0] != kind:
         writer._frame(*frame)
-    writer._frame(kind, head(4, STORED_ITEMS) + b"\x80" * STORED_ITEMS)
+    writer._frame(kind, encode_head(4, STORED_ITEMS) + b"\x80" * STORED_ITEMS)
     with pytest.raises(BadFile, match=f"more than {STORED_ITEMS} items"):
         reader(stream.getvalue()).verify()
 
@@ -154,12 +154,12 @@ def test_a_frame_of_too_many_items_is_not_decoded(kind):
 def test_a_later_format_is_not_called_damaged(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(backup_file, "VERSION", 3)
-        data = made()
+        data = backup_bytes()
     with pytest.raises(FormatMismatch, match="use a newer program"):
         reader(data)
 
 
-DIGEST = reader(made()).verify().digest
+DIGEST = reader(backup_bytes()).verify().digest
 
 
 def save(file, data, digest=DIGEST):
@@ -170,12 +170,12 @@ def save(file, data, digest=DIGEST):
 
 def test_only_a_whole_backup_gets_its_name_and_only_its_owner_may_read_it(tmp_path):
     with pytest.raises(BadFile):
-        save(tmp_path / "b", made()[:-1])
+        save(tmp_path / "b", backup_bytes()[:-1])
     with pytest.raises(BadFile, match="other bytes than were written"):
-        save(tmp_path / "b", made(shards=2))
+        save(tmp_path / "b", backup_bytes(shards=2))
     assert not list(tmp_path.iterdir())
-    (tmp_path / "b.partial").write_bytes(made()[:50])  # of a command that was killed
-    save(tmp_path / "b", made())
+    (tmp_path / "b.partial").write_bytes(backup_bytes()[:50])  # of a command that was killed
+    save(tmp_path / "b", backup_bytes())
     assert [(path.name, path.stat().st_mode & 0o777) for path in tmp_path.iterdir()] == [("b", 0o600)]
 
 
@@ -183,15 +183,15 @@ def test_only_a_whole_backup_gets_its_name_and_only_its_owner_may_read_it(tmp_pa
 def test_no_other_file_is_overwritten(tmp_path, name):
     (tmp_path / name).write_text("somebody's notes")
     with pytest.raises(Failure):
-        save(tmp_path / "b", made())
+        save(tmp_path / "b", backup_bytes())
     assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [(name, "somebody's notes")]
 
 
 def test_two_backups_do_not_share_a_name(tmp_path):
     with NewBackup(tmp_path / "b") as first:
         with pytest.raises(Failure, match="another command"):
-            save(tmp_path / "b", made())
-        first.stream.write(made())
+            save(tmp_path / "b", backup_bytes())
+        first.stream.write(backup_bytes())
         (tmp_path / "b").write_text("came meanwhile")
         with pytest.raises(Failure, match="exists already"):
             first.finish(DIGEST)

@@ -19,7 +19,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy
 from shardkv.tools.cluster.procedures.backups import Restore
-from tests.support.backups import ROWS, WALL_MS, made, of_shard, reader, write_shard
+from tests.support.backups import ROWS, WALL_MS, backup_bytes, reader, rows_in_shard, write_shard
 from tests.support.restores import assert_is_restored, prepare, started
 
 pytestmark = pytest.mark.medium
@@ -28,7 +28,7 @@ LARGE = ROWS | {b"large%d" % n: encode_row(1, bytes([n]) * 600_000) for n in ran
 
 
 def backup_of(rows):
-    return made(lambda writer: [write_shard(writer, n, of_shard(rows, n, 3), WALL_MS) for n in range(3)])
+    return backup_bytes(lambda writer: [write_shard(writer, n, rows_in_shard(rows, n, 3), WALL_MS) for n in range(3)])
 
 
 def interrupt(folder, is_last_rename, data=None):

@@ -16,7 +16,7 @@ from shardkv.tools.backup.spool import Spool
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import decode_entries, encode_entries
-from tests.support.backups import WALL_MS, made, of_shard, reader, rows_of, write_shard
+from tests.support.backups import WALL_MS, backup_bytes, reader, rows_in_shard, rows_of, write_shard
 
 SMALL = {b"k%d" % n: encode_row(n + 1, b"v" * (n % 50)) for n in range(MAX_COPY_ROWS + 500)}
 LARGE = {b"k%d" % n: encode_row(1, bytes(MAX_PAGE_BYTES // (1 + n % 5))) for n in range(12)}
@@ -25,12 +25,12 @@ LARGE = {b"k%d" % n: encode_row(1, bytes(MAX_PAGE_BYTES // (1 + n % 5))) for n i
 def spool_of(rows, old, new, per_page, only=None):
     def write(writer):
         for shard in range(old):
-            own = of_shard(rows, shard, old)
+            own = rows_in_shard(rows, shard, old)
             write_shard(writer, shard, own, sent=[])
             for first in range(0, len(own), per_page):
                 writer.page(encode_entries([(b"\0" + key, row) for key, row in own[first : first + per_page]]))
 
-    return closing(Spool(reader(made(write, old)), new, lambda: WALL_MS, only))
+    return closing(Spool(reader(backup_bytes(write, old)), new, lambda: WALL_MS, only))
 
 
 def pages_of(spool, shard, max_bytes, after=b""):
@@ -48,7 +48,7 @@ def pages_of(spool, shard, max_bytes, after=b""):
 def test_a_move_can_go_on_after_any_key_with_pages_of_any_size(rows, old, new, per_page):
     with spool_of(rows, old, new, per_page) as spool:
         for shard in range(new):
-            wanted = of_shard(rows, shard, new)
+            wanted = rows_in_shard(rows, shard, new)
             for max_bytes, done in ((MAX_PAGE_BYTES, 0), (MAX_PAGE_BYTES, len(wanted) // 3), (3000, len(wanted) // 2)):
                 after = b"\0" + wanted[done - 1][0] if done else b""
                 assert [row for page in pages_of(spool, shard, max_bytes, after) for row in page] == wanted[done:]
@@ -77,7 +77,7 @@ def test_only_a_few_runs_are_in_memory_at_once(monkeypatch):
 @pytest.mark.parametrize("old", [3, 4])
 def test_only_the_shards_that_are_wanted_are_kept(old):
     with spool_of(SMALL, old, 3, 100, only={1}) as spool:
-        assert rows_of(spool, 1) == of_shard(SMALL, 1, 3)
+        assert rows_of(spool, 1) == rows_in_shard(SMALL, 1, 3)
         assert spool._file.size < size_in_backup(SMALL) / 2
 
 

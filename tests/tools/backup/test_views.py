@@ -14,7 +14,7 @@ from shardkv.peer.shard_views import IDLE_S, VIEWS_MAX
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import BackupReader, CheckingWriter, Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.simulate.backups import BackupBroken, Taken, check_moments
+from shardkv.tools.simulate.backups import BackupBroken, CompletedBackup, check_point_in_time
 from shardkv.tools.testkit.history.history import Op
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -68,7 +68,7 @@ def test_a_shard_is_as_of_one_moment_whatever_happens_while_it_is_read(event):
 
 
 def test_a_page_is_written_while_the_next_one_is_asked_for(monkeypatch):
-    steps, ask, write = [], ClusterBackup._page, CheckingWriter.page
+    steps, ask, write = [], ClusterBackup._fetch_page, CheckingWriter.page
 
     async def asking(*given):
         steps.append("ask")
@@ -76,7 +76,7 @@ def test_a_page_is_written_while_the_next_one_is_asked_for(monkeypatch):
         steps.append("answer")
         return page
 
-    monkeypatch.setattr(ClusterBackup, "_page", asking)
+    monkeypatch.setattr(ClusterBackup, "_fetch_page", asking)
     monkeypatch.setattr(CheckingWriter, "page", lambda *given: steps.append("write") or write(*given))
 
     async def body(world):
@@ -163,7 +163,9 @@ def test_the_simulator_notices_a_shard_of_two_moments():
     ops = [Op("c", "put", key, b"", None, at, at + 1, "ok", 2) for key, at in ((b"a", 2), (b"b", 4))]
 
     def check(began, a, b):
-        check_moments(Taken(began, b"", {b"a": StoredRow(a, b"", 0), b"b": StoredRow(b, b"", 0)}), ops, 1)
+        check_point_in_time(
+            CompletedBackup(began, b"", {b"a": StoredRow(a, b"", 0), b"b": StoredRow(b, b"", 0)}), ops, 1
+        )
 
     for a, b in ((1, 1), (2, 1), (2, 2)):
         check(0, a, b)

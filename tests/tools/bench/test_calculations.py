@@ -13,22 +13,32 @@ from typing import Any
 import pytest
 
 from shardkv.tools.bench import redis
-from shardkv.tools.bench.etcd import MARK, BadOutput, go_workload, puts_of, read_output, script, syncs_of
-from shardkv.tools.bench.kv import doubts
+from shardkv.tools.bench.etcd import MARK, BadOutput, go_workload, lua_script, put_transactions, read_output, syncs_of
+from shardkv.tools.bench.kv import measurement_warnings
 from shardkv.tools.bench.report import (
     Histogram,
     file_system_of,
+    machine_warnings,
     median,
-    over_rounds,
-    parsed,
+    parse_usage,
     quantile,
+    round_for_json,
     spread,
-    tidy,
+    summarize_rounds,
     usage,
-    warnings,
 )
 from shardkv.tools.bench.system import LOAD, Sample
-from shardkv.tools.bench.workload import Job, Plan, Point, Workload, chosen, draws, full, quick, standard
+from shardkv.tools.bench.workload import (
+    Job,
+    LoadPoint,
+    Plan,
+    Workload,
+    custom_plan,
+    draw_key_numbers,
+    full_plan,
+    quick_plan,
+    standard_plan,
+)
 
 # --- numbers ---------------------------------------------------------------------------------------------------------
 
@@ -61,12 +71,12 @@ def test_median_and_spread() -> None:
 
 
 def test_figures_over_rounds_leave_out_what_a_round_has_not() -> None:
-    found = over_rounds([{"a": 1.0, "b": None}, {"a": 3.0, "b": 2.0}])
+    found = summarize_rounds([{"a": 1.0, "b": None}, {"a": 3.0, "b": 2.0}])
     assert found == {"a": {"median": 2.0, "spread": 1.0, "rounds": [1.0, 3.0]}}
 
 
 def test_json_has_no_more_digits_than_are_known_and_no_nan() -> None:
-    assert tidy({"a": [1.23456789, math.nan], "b": (7, "x")}) == {"a": [1.2346, None], "b": [7, "x"]}
+    assert round_for_json({"a": [1.23456789, math.nan], "b": (7, "x")}) == {"a": [1.2346, None], "b": [7, "x"]}
 
 
 def test_cpu_is_told_per_operation_and_role() -> None:
@@ -86,9 +96,9 @@ def test_cpu_is_told_per_operation_and_role() -> None:
 
 def test_cpu_time_and_memory_are_read_whatever_the_process_is_called() -> None:
     stat = "17 (a ) b (c) S 1 17 17 0 -1 4194560 900 0 0 0 250 50 0 0 20 0 3 0 100 0 0"
-    found = parsed(stat, "Name:\ta ) b (c\nRssAnon:\t    1000 kB\nRssFile:\t 7 kB\n")
+    found = parse_usage(stat, "Name:\ta ) b (c\nRssAnon:\t    1000 kB\nRssFile:\t 7 kB\n")
     assert (found.cpu_s, found.memory_bytes) == (pytest.approx(3.0), 1_024_000)
-    assert parsed(stat, "Name:\tzombie\n").memory_bytes == 0
+    assert parse_usage(stat, "Name:\tzombie\n").memory_bytes == 0
 
 
 def test_the_file_system_is_that_of_the_deepest_mount_above() -> None:
@@ -100,8 +110,10 @@ def test_the_file_system_is_that_of_the_deepest_mount_above() -> None:
 
 
 def test_figures_from_memory_or_from_a_busy_machine_carry_a_warning() -> None:
-    assert warnings({"file_system": "ext4", "cores": 2, "load_average": 0.4}) == []
-    assert ["tmpfs" in line for line in warnings({"file_system": "tmpfs", "cores": 2, "load_average": 3.5})] == [
+    assert machine_warnings({"file_system": "ext4", "cores": 2, "load_average": 0.4}) == []
+    assert [
+        "tmpfs" in line for line in machine_warnings({"file_system": "tmpfs", "cores": 2, "load_average": 3.5})
+    ] == [
         True,
         False,
     ]
@@ -111,9 +123,9 @@ def test_figures_from_memory_or_from_a_busy_machine_carry_a_warning() -> None:
 
 
 def test_uniform_keys_are_all_drawn_and_zipf_keys_by_their_rank() -> None:
-    uniform = Counter(draws("uniform", 100, Random(1)))
+    uniform = Counter(draw_key_numbers("uniform", 100, Random(1)))
     assert len(uniform) == 100 and max(uniform.values()) < 3 * min(uniform.values())
-    zipf = Counter(draws("zipf", 1000, Random(1)))
+    zipf = Counter(draw_key_numbers("zipf", 1000, Random(1)))
     (_, first), (_, second) = zipf.most_common(2)
     assert 1.5 < first / second < 2.7
     assert all(0 <= key < 1000 for key in zipf)
@@ -131,8 +143,8 @@ def test_a_job_is_read_as_it_was_written() -> None:
 
 
 def test_the_default_varies_one_factor_at_a_time() -> None:
-    base = Point(Workload())
-    for point in standard().points:
+    base = LoadPoint(Workload())
+    for point in standard_plan().points:
         load = point.workload
         changed = [load.clients != 64, load.value_bytes != 128, load.choice != "uniform", load.connections != 1]
         special = load.driver == "client" or point.lease_reads
@@ -140,33 +152,33 @@ def test_the_default_varies_one_factor_at_a_time() -> None:
 
 
 def test_the_forms_take_as_long_as_they_say() -> None:
-    assert quick().seconds(1) < 120
-    assert standard().seconds(1) < 600 and standard().seconds(2) < 900
-    assert len(full().points) > len(standard().points)
-    for plan in (quick(), standard(), full()):
+    assert quick_plan().seconds(1) < 120
+    assert standard_plan().seconds(1) < 600 and standard_plan().seconds(2) < 900
+    assert len(full_plan().points) > len(standard_plan().points)
+    for plan in (quick_plan(), standard_plan(), full_plan()):
         assert len(set(plan.points)) == len(plan.points)
 
 
 def test_given_lists_are_combined_and_the_rest_is_the_base() -> None:
-    plan = chosen(Plan((Point(Workload()),)), clients=(1, 8), operations=("get",), groups=(1, 2))
+    plan = custom_plan(Plan((LoadPoint(Workload()),)), clients=(1, 8), operations=("get",), groups=(1, 2))
     assert [(p.workload.operation, p.workload.clients, p.groups) for p in plan.points] == [
         ("get", 1, 1),
         ("get", 8, 1),
         ("get", 1, 2),
         ("get", 8, 2),
     ]
-    assert chosen(plan) is plan
+    assert custom_plan(plan) is plan
 
 
 def test_a_load_generator_without_time_left_is_not_passed_over() -> None:
     def result(busy: float, repeated: float) -> dict[str, Any]:
-        figures = over_rounds([{"load_busy": busy, "repeated": repeated}, {"load_busy": busy, "repeated": 0.0}])
+        figures = summarize_rounds([{"load_busy": busy, "repeated": repeated}, {"load_busy": busy, "repeated": 0.0}])
         return {"point": "put", "system": "shardkv", "figures": figures}
 
-    assert doubts([result(0.5, 0)]) == []
-    (busy,) = doubts([result(0.97, 0)])
+    assert measurement_warnings([result(0.5, 0)]) == []
+    (busy,) = measurement_warnings([result(0.97, 0)])
     assert "97 % of a core" in busy and "--generators" in busy
-    (repeated,) = doubts([result(0.1, 3)])
+    (repeated,) = measurement_warnings([result(0.1, 3)])
     assert "3 requests were sent again" in repeated
 
 
@@ -195,16 +207,16 @@ def test_other_output_of_wrk_is_refused_by_name(line: str) -> None:
 
 
 def test_the_script_of_wrk_has_the_keys_the_value_and_the_mix() -> None:
-    made = script(Workload("get", value_bytes=16), Random(1))
+    made = lua_script(Workload("get", value_bytes=16), Random(1))
     assert made.count('"YmVuY2gtMTYt') == 10_000  # "bench-16-"
     assert "local gets = {1,1," in made and "0" not in made.partition("local gets = {")[2].partition("}")[0]
 
 
 def test_all_keys_are_in_transactions_of_limited_size() -> None:
-    bodies = puts_of([b"%d" % number for number in range(10)], bytes(300), most_bytes=1000, most=100)
+    bodies = put_transactions([b"%d" % number for number in range(10)], bytes(300), most_bytes=1000, most=100)
     sizes = [len(json.loads(body)["success"]) for body in bodies]
     assert sizes == [2, 2, 2, 2, 2]
-    assert [len(json.loads(b)["success"]) for b in puts_of([b"a", b"b", b"c"], b"v", 1 << 20, 2)] == [2, 1]
+    assert [len(json.loads(b)["success"]) for b in put_transactions([b"a", b"b", b"c"], b"v", 1 << 20, 2)] == [2, 1]
 
 
 def test_the_barriers_of_etcd_are_those_of_its_log_and_twice_the_commits_of_its_database() -> None:

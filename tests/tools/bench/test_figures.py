@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from shardkv.tools.bench.report import facts
+from shardkv.tools.bench.report import machine_facts
 from tests.measure import figures
 from tests.measure.figures import PERFORMANCE, README, ROOT, TABLES, Table, block, headlines, renew_all
 from tests.support.pages import parse
@@ -62,7 +62,7 @@ def test_a_table_is_written_with_its_headline_and_one_that_fails_stays(pages):
     written = block("recovery", after)
     assert tables["recovery"].command in written and figures.version() in written
     assert written.endswith("| is killed | median 777 ms, at most 888 ms |")
-    assert figures.machine(facts(pages)) in written
+    assert figures.machine(machine_facts(pages)) in written
     assert after.replace(written, block("recovery", before)) == before, "other tables keep their machines"
     assert "for 777 ms (the median)" in (pages / README).read_text()
     assert not list((pages / "build").iterdir())

@@ -18,7 +18,7 @@ from shardkv.tools.bench.etcd import GO_PACKAGES, etcd_system, has_go_client
 from shardkv.tools.bench.kv import kv_charts, kv_grids, run_kv
 from shardkv.tools.bench.report import Report
 from shardkv.tools.bench.system import our_system
-from shardkv.tools.bench.workload import Plan, Point, Workload
+from shardkv.tools.bench.workload import LoadPoint, Plan, Workload
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import child_environment, is_locked
@@ -26,7 +26,7 @@ from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.wire.protocol import Method
 
 
-def tiny(*points: Point) -> Plan:
+def tiny(*points: LoadPoint) -> Plan:
     return Plan(points, rounds=1, warm_up_s=0.1, measure_s=2.0)
 
 
@@ -46,10 +46,10 @@ def check(report: Report) -> None:
 @pytest.mark.process
 async def test_every_kind_of_client_is_measured(tmp_path: Path) -> None:
     points = (
-        Point(Workload("put", 8, 16)),
-        Point(Workload("50/50", 9, 16, "zipf", connections=0)),
-        Point(Workload("get", 4, 16, driver="client")),
-        Point(Workload("get", 4, 16), lease_reads=True),
+        LoadPoint(Workload("put", 8, 16)),
+        LoadPoint(Workload("50/50", 9, 16, "zipf", connections=0)),
+        LoadPoint(Workload("get", 4, 16, driver="client")),
+        LoadPoint(Workload("get", 4, 16), lease_reads=True),
     )
     lines: list[str] = []
     report = await run_kv(tmp_path, tiny(*points), lines.append, generators=2)
@@ -67,7 +67,11 @@ async def test_every_kind_of_client_is_measured(tmp_path: Path) -> None:
 @pytest.mark.skipif(not (shutil.which("etcd") and has_go_client()), reason=f"needs etcd-server, {GO_PACKAGES}")
 @pytest.mark.timeout(900)  # on a new machine Go compiles etcd's client first
 async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
-    points = (Point(Workload("put", 8)), Point(Workload("get", 8)), Point(Workload("get", 8), lease_reads=True))
+    points = (
+        LoadPoint(Workload("put", 8)),
+        LoadPoint(Workload("get", 8)),
+        LoadPoint(Workload("get", 8), lease_reads=True),
+    )
     report = await run_kv(tmp_path, tiny(*points), lambda line: None, another=etcd_system)
     check(report)
     assert [(result["system"], "ratio" in result) for result in report.results] == [
@@ -84,7 +88,7 @@ async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
 @pytest.mark.process
 @pytest.mark.skipif(not all(map(shutil.which, redis.PROGRAMS)), reason="needs redis-server and redis-tools")
 async def test_redis_is_measured_beside_ours_where_it_can_do_the_same(tmp_path: Path) -> None:
-    points = (Point(Workload("put", 8)), Point(Workload("get", 8)), Point(Workload("50/50", 8)))
+    points = (LoadPoint(Workload("put", 8)), LoadPoint(Workload("get", 8)), LoadPoint(Workload("50/50", 8)))
     report = await run_kv(tmp_path, tiny(*points), lambda line: None, another=redis.redis_system)
     assert [(result["system"], "ratio" in result) for result in report.results] == [
         ("shardkv", True),

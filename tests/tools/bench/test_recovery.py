@@ -11,17 +11,24 @@ from click.testing import CliRunner
 
 from shardkv.tools.bench.controllers import (
     Case,
-    Watch,
+    LoadObservations,
     cases,
-    chosen,
     controllers_charts,
     controllers_grids,
+    downtime_s,
+    filter_plan,
     run_controllers,
-    unavailable,
-    watched,
+    steady_load_figures,
 )
 from shardkv.tools.bench.controllers import Plan as ControllersPlan
-from shardkv.tools.bench.recovery import Plan, Puts, pausing, recovery_charts, recovery_grids, run_recovery
+from shardkv.tools.bench.recovery import (
+    Plan,
+    PutLoop,
+    measure_move_pauses,
+    recovery_charts,
+    recovery_grids,
+    run_recovery,
+)
 from shardkv.tools.cli.main import cli
 
 pytestmark = pytest.mark.real_starts
@@ -69,7 +76,7 @@ async def test_a_group_is_killed_and_its_first_get_timed(tmp_path: Path) -> None
 @pytest.mark.slow
 @pytest.mark.process
 async def test_the_pause_of_a_client_is_measured_for_each_size_of_a_moving_shard(tmp_path: Path) -> None:
-    results = await pausing(tmp_path, (10_000, 50_000), 1, lambda line: None)
+    results = await measure_move_pauses(tmp_path, (10_000, 50_000), 1, lambda line: None)
     assert [(result["kind"], result["bytes"]) for result in results] == [("pause", 10_000), ("pause", 50_000)]
     assert all(result["figures"]["pause_s"]["median"] > 0 for result in results)
 
@@ -113,29 +120,29 @@ def test_every_store_meets_every_fault_on_both_networks() -> None:
 
 @pytest.mark.linux("shardkv bench")
 def test_cases_can_be_chosen() -> None:
-    plan = chosen(ControllersPlan(cases()), ["reliable"], ["leader", "nobody"])
+    plan = filter_plan(ControllersPlan(cases()), ["reliable"], ["leader", "nobody"])
     assert {(case.network, case.down) for case in plan.cases} == {("reliable", "leader"), ("reliable", "nobody")}
-    assert chosen(plan, [], []) == plan
-    assert {chosen(plan, [], [], rounds=7).rounds_of(case) for case in cases()} == {7}
+    assert filter_plan(plan, [], []) == plan
+    assert {filter_plan(plan, [], [], rounds=7).rounds_of(case) for case in cases()} == {7}
     done = CliRunner().invoke(cli, ["bench", "controllers", "--quick", "--networks", "unreliable"])
     assert done.exit_code == 2
 
 
 def test_nobody_answered_in_the_long_pauses_only() -> None:
     answered = [0.5, 1.01, 1.02, 1.5, 1.51, 2.5]
-    assert unavailable(1.0, answered, 2.0, 0.05) == pytest.approx(0.48 + 0.49)
-    assert unavailable(1.0, [], 2.0, 0.05) == pytest.approx(1.0)
-    assert unavailable(1.0, [1.0 + number / 100 for number in range(101)], 2.0, 0.05) == 0
+    assert downtime_s(1.0, answered, 2.0, 0.05) == pytest.approx(0.48 + 0.49)
+    assert downtime_s(1.0, [], 2.0, 0.05) == pytest.approx(1.0)
+    assert downtime_s(1.0, [1.0 + number / 100 for number in range(101)], 2.0, 0.05) == 0
 
 
 def test_without_a_change_there_is_no_latency_of_changes() -> None:
-    found = watched(Watch(queries=[0.001, 0.002], answered=[1.0]), 1.0, 1.01, 0.05)
+    found = steady_load_figures(LoadObservations(queries=[0.001, 0.002], answered=[1.0]), 1.0, 1.01, 0.05)
     assert (found["query_count"], found["change_count"], found["change_p50_ms"]) == (2.0, 0.0, None)
     assert found["query_p50_ms"] == pytest.approx(1.0)
 
 
 def test_the_longest_pause_is_that_around_the_event() -> None:
-    puts = Puts()
+    puts = PutLoop()
     puts.answered = [0.0, 5.0, 5.1, 5.2, 5.9, 6.0, 6.1]
     assert puts.longest_pause(5.25) == pytest.approx(0.7)
     assert all(later > earlier for earlier, later in pairwise(puts.answered))

@@ -20,8 +20,8 @@ def test_a_new_session_where_others_were_evicted_begins_as_of_now(monkeypatch: p
     line: Any = None
     try:
         (session,) = load._sessions
-        load._free(session, 0.0)
-        load._answered(session, [*error(Code.SESSION_EXPIRED), 4711], 0.0, line)
+        load._on_session_idle(session, 0.0)
+        load._on_reply(session, [*error(Code.SESSION_EXPIRED), 4711], 0.0, line)
     finally:
         load.close()
     assert [as_of for _, _, _, as_of in sent] == [0, 4711]

@@ -14,75 +14,75 @@ import trio
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.chaos.places import ForgetfulDisk, SmallDisk
-from shardkv.tools.chaos.power_loss_files import BLOCK, ForgetfulFiles
+from shardkv.tools.chaos.places import PowerLossDisk, SmallDisk
+from shardkv.tools.chaos.power_loss_files import BLOCK, PowerLossFiles
 
 TABLES = ("meta", "rows")
 STAMP = Stamp("state", bytes(16), 1, 0, 100)
 
 
 @contextmanager
-def a_file(files: ForgetfulFiles, path: str = "/f") -> Iterator[int]:
+def a_file(files: PowerLossFiles, path: str = "/f") -> Iterator[int]:
     handle = files.create(path, 0o600)
     yield handle
     os.close(handle)
 
 
-def content(files: ForgetfulFiles, path: str = "/f") -> bytes:
-    return files.at(path).read_bytes()
+def content(files: PowerLossFiles, path: str = "/f") -> bytes:
+    return files.live_path(path).read_bytes()
 
 
 def test_what_was_synced_stays_and_what_was_not_is_lost(tmp_path: Path) -> None:
-    files = ForgetfulFiles(tmp_path)
+    files = PowerLossFiles(tmp_path)
     with a_file(files) as handle:
         files.write("/f", b"a" * 10_000, 0, handle)
         files.sync("/f")
         files.write("/f", b"b" * 10_000, 5_000, handle)
-        assert files.forget(1.0, Random(1)) == 3  # the blocks of bytes 5,000 to 15,000
+        assert files.lose_unsynced(1.0, Random(1)) == 3  # the blocks of bytes 5,000 to 15,000
         assert content(files) == b"a" * 10_000
         files.write("/f", b"c", 0, handle)
         files.sync("/f")
-        assert files.forget(1.0, Random(1)) == 0
+        assert files.lose_unsynced(1.0, Random(1)) == 0
         assert content(files) == b"c" + b"a" * 9_999
 
 
 def test_each_block_is_lost_by_chance_and_what_is_left_is_durable(tmp_path: Path) -> None:
-    files = ForgetfulFiles(tmp_path)
+    files = PowerLossFiles(tmp_path)
     with a_file(files) as handle:
         files.write("/f", b"a" * BLOCK * 100, 0, handle)
         files.sync("/f")
         files.write("/f", b"b" * BLOCK * 100, 0, handle)
-        lost = files.forget(0.5, Random(1))
+        lost = files.lose_unsynced(0.5, Random(1))
         assert 25 < lost < 75
         blocks = [content(files)[at : at + BLOCK] for at in range(0, BLOCK * 100, BLOCK)]
         assert blocks.count(b"a" * BLOCK) == lost and blocks.count(b"b" * BLOCK) == 100 - lost
         before = content(files)
-        assert files.forget(1.0, Random(2)) == 0 and content(files) == before
+        assert files.lose_unsynced(1.0, Random(2)) == 0 and content(files) == before
 
 
 def test_a_file_that_was_cut_or_lengthened_without_a_sync_has_its_old_length_again(tmp_path: Path) -> None:
-    files = ForgetfulFiles(tmp_path)
+    files = PowerLossFiles(tmp_path)
     with a_file(files) as handle:
         files.write("/f", b"a" * 9_000, 0, handle)
         files.sync("/f")
         for length in (0, 4_000, 20_000):
             files.truncate("/f", length)
-            files.forget(1.0, Random(1))
+            files.lose_unsynced(1.0, Random(1))
             assert content(files) == b"a" * 9_000
         files.truncate("/f", 100)
         files.sync("/f")
-        files.forget(1.0, Random(1))
+        files.lose_unsynced(1.0, Random(1))
         assert content(files) == b"a" * 100
 
 
 def test_a_renamed_file_takes_along_what_is_not_durable_and_names_are_durable(tmp_path: Path) -> None:
-    files = ForgetfulFiles(tmp_path)
+    files = PowerLossFiles(tmp_path)
     files.mkdir("/old", 0o700)
     with a_file(files, "/old/f") as handle:
         files.write("/old/f", b"a", 0, handle)
         files.rename("/old", "/new")
         assert content(files, "/new/f") == b"a"
-        files.forget(1.0, Random(1))
+        files.lose_unsynced(1.0, Random(1))
         assert content(files, "/new/f") == b""
         files.unlink("/new/f")
         files.rmdir("/new")
@@ -93,9 +93,9 @@ def test_a_renamed_file_takes_along_what_is_not_durable_and_names_are_durable(tm
 @pytest.mark.system
 @pytest.mark.parametrize("share", [1.0, 0.5])
 def test_mounted_no_synced_commit_of_the_store_is_lost(tmp_path: Path, share: float) -> None:
-    if why := ForgetfulDisk.missing():
+    if why := PowerLossDisk.missing():
         pytest.skip(f"the disk that forgets {why}")
-    place = ForgetfulDisk(tmp_path / "disk")
+    place = PowerLossDisk(tmp_path / "disk")
 
     async def main() -> None:
         await place.mount()
@@ -112,7 +112,7 @@ def test_mounted_no_synced_commit_of_the_store_is_lost(tmp_path: Path, share: fl
                 unsynced = place.directory / "unsynced"
                 unsynced.write_bytes(b"x" * 8_000)
                 engine.close()
-                assert place.forget(share, Random(turn)) > 0 or share < 1
+                assert place.lose_unsynced(share, Random(turn)) > 0 or share < 1
                 assert share < 1 or unsynced.read_bytes() == b""
         finally:
             await place.unmount()

@@ -14,7 +14,15 @@ import trio
 import trio.testing
 
 from shardkv.errors import NoKey, VersionMismatch
-from shardkv.tools.chaos.load import KEYS, Bulk, KvShape, KvWorkload, LoadClient, Meter, usual_workload
+from shardkv.tools.chaos.load import (
+    KEYS,
+    BulkWriteWorkload,
+    KvWorkload,
+    KvWorkloadOptions,
+    LoadClient,
+    Meter,
+    default_workload,
+)
 from shardkv.tools.chaos.system import Member, ServerProcess, System
 from shardkv.tools.testkit.history.models import CounterModel, RegisterModel
 from tests.support.histories import read_history
@@ -69,7 +77,7 @@ def judged(lies_from: int | None) -> tuple[list[str], str]:
 
     async def main() -> list[str]:
         meter = Meter()
-        workload = KvWorkload(KvShape(keys=2, generation_s=3.0), file)
+        workload = KvWorkload(KvWorkloadOptions(keys=2, generation_s=3.0), file)
         with trio.move_on_after(10):
             await workload.work(LyingClient("c0", (liar,), {}, Random(1), meter))
         wrong = await workload.judge(LyingClient("judge", (liar,), {}, Random(2), meter))
@@ -98,7 +106,7 @@ def test_a_large_write_that_is_lost_is_found(lies_from: int | None) -> None:
     kv: Any = Liar(lies_from)
 
     async def main() -> list[str]:
-        bulk = Bulk(20e6)
+        bulk = BulkWriteWorkload(20e6)
         client = LyingClient("bulk", (kv,), {}, Random(1), Meter())
         with trio.move_on_after(1.0):
             await bulk.work(client)
@@ -169,7 +177,7 @@ class Misspelt(Counters):
 
 def findings(system: System, clients: int = 3, seconds: float = 5) -> list[str]:
     async def main() -> list[str]:
-        meter, workload = Meter(), usual_workload(type(system))
+        meter, workload = Meter(), default_workload(type(system))
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
                 for number in range(clients):

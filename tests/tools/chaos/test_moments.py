@@ -1,13 +1,13 @@
 """A violation names the faults and the members of its time."""
 
-from shardkv.tools.chaos.moments import Moment, moments_of
-from shardkv.tools.chaos.nemesis import Band
+from shardkv.tools.chaos.moments import Moment, locate_violations
+from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.testkit.history.history import Op
 from shardkv.tools.testkit.history.linearizability import judge
 
 
 def band(fault, text, begun, *members):
-    found = Band((fault,), text, begun, begun + 1, begun + 2)
+    found = FaultInterval((fault,), text, begun, begun + 1, begun + 2)
     found._members = members
     return found
 
@@ -21,7 +21,7 @@ def test_a_lost_write_names_the_fault_between_the_write_and_the_read():
         Op("c0", "put", b"k", b"lost", start=9.0, end=9.1, result="ok"),
         Op("c1", "get", b"k", b"old", start=13.0, end=13.1, result="ok"),
     ]
-    (moment,) = moments_of(judge(ops), {("c0", 0.5): "c", ("c0", 9.0): "a", ("c1", 13.0): "b"})
+    (moment,) = locate_violations(judge(ops), {("c0", 0.5): "c", ("c0", 9.0): "a", ("c1", 13.0): "b"})
     found = moment.as_json(BANDS)
     assert (found["from_s"], found["to_s"], found["faults"]) == (9.0, 13.1, ["kill-all"])
     assert found["members"] == found["answered_by"] == ["a", "b"]

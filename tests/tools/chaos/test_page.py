@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardkv.tools.chaos.load import Meter, Second
-from shardkv.tools.chaos.nemesis import Band
+from shardkv.tools.chaos.nemesis import FaultInterval
 from shardkv.tools.chaos.outcome import VIOLATION, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.page import page
 from tests.tools.seen import Drawn, Seen
@@ -15,8 +15,8 @@ async def test_the_page_has_a_lane_for_each_fault_beside_what_the_clients_saw() 
         meter.begin(client)
         meter.end(client, write=write, answered=answered)
     bands = [
-        Band(("kill-leader", "slow-disk"), "server-1-0; <b>", 1.0, 2.0, 2.5),
-        Band(("slow-disk",), "", 4.0, 4.0, 4.0, "nobody <leads>"),
+        FaultInterval(("kill-leader", "slow-disk"), "server-1-0; <b>", 1.0, 2.0, 2.5),
+        FaultInterval(("slow-disk",), "", 4.0, 4.0, 4.0, "nobody <leads>"),
     ]
     outcome = ChaosOutcome(ChaosPlan(seed=7), VIOLATION, ["a key is <gone>"], bands=bands, meter=meter, lasted_s=5.0)
     outcome.metrics["a new leader"] = [0.25]
@@ -34,7 +34,7 @@ async def test_the_page_has_a_lane_for_each_fault_beside_what_the_clients_saw() 
 async def test_the_headline_has_the_longest_time_in_which_clients_waited_in_vain() -> None:
     meter = Meter()
     meter.seconds[:] = [Second(blocked=mark == "w", writes=mark == "+") for mark in "+ww+www+.....+"]
-    bands = [Band(("kill-leader",), "server-1-0", 3.5, 6.0, 7.0)]
+    bands = [FaultInterval(("kill-leader",), "server-1-0", 3.5, 6.0, 7.0)]
     words = Seen(page(ChaosOutcome(ChaosPlan(seed=7), "passed", bands=bands, meter=meter, lasted_s=14.0))).words
     assert "Passed after 1 fault. No call was answered for 3 s." in words
     assert "2 incidents" in words and "During kill-leader." in words

@@ -15,12 +15,12 @@ from shardkv.raftlog.rollback import FORKED
 from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.chaos.arena import Arena
-from shardkv.tools.chaos.cluster import own, saw_fork
+from shardkv.tools.chaos.cluster import as_shardkv_system, saw_log_fork
 from shardkv.tools.chaos.disk_faults import STRUCK_S
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
-from shardkv.tools.chaos.places import ForgetfulDisk
+from shardkv.tools.chaos.places import PowerLossDisk
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
@@ -76,7 +76,7 @@ def test_a_client_and_its_group_go_on_when_their_connections_swallow_all_bytes(t
 @pytest.mark.system
 def test_a_peer_that_dies_without_a_fault_is_a_violation_and_all_directories_are_kept(tmp_path: Path) -> None:
     def watch(meter: Meter, arena: Arena) -> None:
-        own(arena).cluster.process("server-1-0").signal(signal.SIGKILL)
+        as_shardkv_system(arena).cluster.process("server-1-0").signal(signal.SIGKILL)
 
     outcome = played(tmp_path, watch=watch, faults="pause-leader")
     assert outcome.verdict == VIOLATION
@@ -117,14 +117,14 @@ sys.exit(main(sys.argv[1:]))
 @pytest.mark.process
 @pytest.mark.system
 def test_a_store_that_does_not_sync_is_found_by_a_disk_that_forgets(tmp_path: Path) -> None:
-    if why := ForgetfulDisk.missing():
+    if why := PowerLossDisk.missing():
         pytest.skip(f"a disk that forgets {why}")
 
     def watch(meter: Meter, arena: Arena) -> None:
         for name in arena.names(1):  # from its next start on
-            own(arena).cluster.process(name).program = ("-c", NEVER_SYNCS)
+            as_shardkv_system(arena).cluster.process(name).program = ("-c", NEVER_SYNCS)
 
-    outcome = played(tmp_path, watch=watch, faults="lost-writes", cycles=6, disks=(ForgetfulDisk,))
+    outcome = played(tmp_path, watch=watch, faults="lost-writes", cycles=6, disks=(PowerLossDisk,))
     assert outcome.verdict != PASSED
     assert any("illegal" in line or "server-1-0" in line for line in outcome.findings)
 
@@ -154,7 +154,7 @@ def test_a_peer_that_goes_on_after_a_failed_sync_is_a_violation(tmp_path: Path) 
 
     def watch(meter: Meter, arena: Arena) -> None:
         for name in arena.names(1):
-            own(arena).cluster.process(name).program = ("-c", SWALLOWS)
+            as_shardkv_system(arena).cluster.process(name).program = ("-c", SWALLOWS)
 
     outcome = played(tmp_path, watch=watch, faults="disk-error", cycles=12)
     assert outcome.verdict != PASSED
@@ -175,7 +175,7 @@ def test_a_disk_that_had_to_be_repaired_is_a_violation(tmp_path: Path) -> None:
     """The peer makes its state anew from its log, and no client notices."""
 
     def watch(meter: Meter, arena: Arena) -> None:
-        own(arena).cluster.process("server-1-0").program = ("-c", LOSES_ITS_STATE)
+        as_shardkv_system(arena).cluster.process("server-1-0").program = ("-c", LOSES_ITS_STATE)
 
     outcome = played(tmp_path, watch=watch, faults="kill-all", cycles=2)
     assert outcome.verdict == VIOLATION
@@ -201,7 +201,7 @@ def test_a_request_that_a_bug_has_failed_is_a_violation(tmp_path: Path) -> None:
     """The peer goes on, and `Maybe` fits any history."""
 
     def watch(meter: Meter, arena: Arena) -> None:
-        own(arena).cluster.process("server-1-0").program = ("-c", FAILS_ITS_FIRST_WRITE)
+        as_shardkv_system(arena).cluster.process("server-1-0").program = ("-c", FAILS_ITS_FIRST_WRITE)
 
     outcome = played(tmp_path, watch=watch, faults="kill-all", cycles=2)
     assert outcome.verdict == VIOLATION and outcome.findings
@@ -211,12 +211,12 @@ def test_a_request_that_a_bug_has_failed_is_a_violation(tmp_path: Path) -> None:
 
 def test_a_fork_is_found_in_the_journal_of_a_peer_that_has_started_again(tmp_path: Path) -> None:
     peer = make_peer(tmp_path / "peer")
-    assert not saw_fork(peer)
+    assert not saw_log_fork(peer)
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
         write_journal(txn, [JournalRecord(2, 1, FORKED, 5, None), JournalRecord(3, 2, "start", 5, None)])
     log.close()
-    assert saw_fork(peer)
+    assert saw_log_fork(peer)
 
 
 class Surprised(KvWorkload):

@@ -7,13 +7,15 @@ from itertools import islice
 
 import pytest
 
-from shardkv.tools.chaos.fault import PAIRED, Kind
-from shardkv.tools.chaos.faults import UnknownFault, chosen_faults, every_fault
-from shardkv.tools.chaos.nemesis import schedule
+from shardkv.tools.chaos.fault import PAIRED, FaultKind
+from shardkv.tools.chaos.faults import UnknownFault, all_faults, parse_fault_names
+from shardkv.tools.chaos.nemesis import fault_schedule
 
 
 def names(seed: int, count: int, text: str | None = None) -> list[tuple[str, ...]]:
-    return [tuple(fault.name for fault in step) for _, step in islice(schedule(chosen_faults(text), seed), count)]
+    return [
+        tuple(fault.name for fault in step) for _, step in islice(fault_schedule(parse_fault_names(text), seed), count)
+    ]
 
 
 def test_the_same_seed_gives_the_same_steps_and_another_one_others() -> None:
@@ -21,7 +23,7 @@ def test_the_same_seed_gives_the_same_steps_and_another_one_others() -> None:
 
 
 def test_every_fault_and_every_pair_of_kinds_comes_once_in_each_turn_of_the_deck() -> None:
-    every = every_fault()
+    every = all_faults()
     turn = len(every) + 3
     steps = names(5, 10 * turn)
     kinds = {fault.name: fault.kind.value for fault in every}
@@ -33,21 +35,21 @@ def test_every_fault_and_every_pair_of_kinds_comes_once_in_each_turn_of_the_deck
 
 
 def test_names_are_unique_and_all_kinds_that_the_issue_asks_for_are_there() -> None:
-    every = every_fault()
+    every = all_faults()
     assert len({fault.name for fault in every}) == len(every)
-    assert {fault.kind for fault in every} == set(Kind)
+    assert {fault.kind for fault in every} == set(FaultKind)
     assert all(any(fault.kind is kind for fault in every) for kind in PAIRED)
 
 
 def test_faults_are_chosen_by_name_and_by_kind() -> None:
-    assert [fault.name for fault in chosen_faults("move,kill-one")] == ["move", "kill-one"]
-    assert {fault.kind for fault in chosen_faults("partition, link")} == {Kind.PARTITION, Kind.LINK}
-    assert len(chosen_faults("kill,kill-one")) == len(chosen_faults("kill"))
+    assert [fault.name for fault in parse_fault_names("move,kill-one")] == ["move", "kill-one"]
+    assert {fault.kind for fault in parse_fault_names("partition, link")} == {FaultKind.PARTITION, FaultKind.LINK}
+    assert len(parse_fault_names("kill,kill-one")) == len(parse_fault_names("kill"))
 
 
 def test_an_unknown_fault_is_told_with_those_that_there_are() -> None:
     with pytest.raises(UnknownFault, match=r"no fault 'kil': there are .*kill-one"):
-        chosen_faults("kil")
+        parse_fault_names("kil")
 
 
 def test_one_fault_alone_is_struck_alone() -> None:

@@ -33,7 +33,7 @@ pytestmark = [
 ]
 
 SMALL = "--ctrl-peers 1 --groups 1 --replicas 1 --shards 2"
-STEPS = ((os, "fsync"), (GroupCaller, "replied"), (PeerProcess, "start"), (PeerProcess, "signal"))
+STEPS = ((os, "fsync"), (GroupCaller, "record_reply"), (PeerProcess, "start"), (PeerProcess, "signal"))
 ANSWERS = ((json, "loads"),)
 """The steps of `inspect`, which leaves the work to another process."""
 

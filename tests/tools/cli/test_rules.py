@@ -11,11 +11,11 @@ import pytest
 from rich.table import Table
 
 import shardkv
-from shardkv.client.api import _located
+from shardkv.client.api import _resolve_cluster
 from shardkv.tools.cli.parameters import PAGE_OPTIONS
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
-from tests.support.cli import INIT, ROOT, call, names_in, serve
+from tests.support.cli import INIT, ROOT, call, file_names, serve
 from tests.surface.names import commands
 
 pytestmark = pytest.mark.real_starts
@@ -74,23 +74,27 @@ def test_a_tilde_works_in_options_variables_and_python(notes, tmp_path, monkeypa
     with shardkv.open_sync("~/notes") as kv:
         assert kv.get("ключ")
     assert call("init", "--out=~/three", *INIT).exit_code == 0
-    assert _located("~/three", {})[0] == ("127.0.0.1:7000",) and not (tmp_path / "~").exists()
+    assert _resolve_cluster("~/three", {})[0] == ("127.0.0.1:7000",) and not (tmp_path / "~").exists()
 
 
 def test_connect_takes_addresses_and_files_as_people_write_them(tmp_path, monkeypatch):
-    assert _located("127.0.0.1:1, 127.0.0.1:2", {})[0] == ("127.0.0.1:1", "127.0.0.1:2")
+    assert _resolve_cluster("127.0.0.1:1, 127.0.0.1:2", {})[0] == ("127.0.0.1:1", "127.0.0.1:2")
     with pytest.raises(ValueError, match="the port must be"):
-        _located("127.0.0.1:1,127.0.0.1:x", {})
+        _resolve_cluster("127.0.0.1:1,127.0.0.1:x", {})
     with pytest.raises(TypeError, match="no option 'timeout'"):
         shardkv.connect_sync(NOBODY, timeout=3)
     monkeypatch.setenv("SHARDKV_TOKEN", f"\ufeff{'0' * 64}\r")
-    assert _located(NOBODY, {})[1]["token"] == "0" * 64
+    assert _resolve_cluster(NOBODY, {})[1]["token"] == "0" * 64
     monkeypatch.delenv("SHARDKV_TOKEN")
     call("init", "--out", tmp_path, *INIT)
-    before = _located(tmp_path, {}), need_manifest(tmp_path), read_settings(tmp_path / "server-1-0.toml")
+    before = _resolve_cluster(tmp_path, {}), need_manifest(tmp_path), read_settings(tmp_path / "server-1-0.toml")
     for file in tmp_path.iterdir():
         file.write_text(file.read_text(), "utf-16", newline="\r\n")
-    assert before == (_located(tmp_path, {}), need_manifest(tmp_path), read_settings(tmp_path / "server-1-0.toml"))
+    assert before == (
+        _resolve_cluster(tmp_path, {}),
+        need_manifest(tmp_path),
+        read_settings(tmp_path / "server-1-0.toml"),
+    )
 
 
 def test_one_key_is_not_taken_for_a_list_of_keys(notes):
@@ -135,13 +139,13 @@ def test_no_cluster_is_made_in_a_store(notes):
     for words in (("up", "--detach", "--dir", notes), ("init", *INIT, "--out", notes)):
         result = call(*words)
         assert result.exit_code == 2 and "up --from" in result.stderr and result.stderr.count("\n") == 1
-    assert names_in(notes) == ["state"]
+    assert file_names(notes) == ["state"]
 
 
 @pytest.mark.parametrize("name", ["admin.token", "cluster.secret", "server-1-0.toml"])
 def test_init_takes_over_no_file(tmp_path, name):
     (tmp_path / name).write_text("mine")
-    assert call("init", "--out", tmp_path, *INIT).exit_code == 2 and names_in(tmp_path) == [name]
+    assert call("init", "--out", tmp_path, *INIT).exit_code == 2 and file_names(tmp_path) == [name]
 
 
 def test_init_takes_the_number_of_shards(tmp_path):
@@ -151,8 +155,8 @@ def test_init_takes_the_number_of_shards(tmp_path):
 
 @pytest.mark.parametrize(("words", "is_told"), [([], True), (["--shards", "12"], False), (["--shards", "1"], False)])
 def test_up_says_what_several_shards_mean_for_redis(tmp_path, monkeypatch, words, is_told):
-    monkeypatch.setattr("shardkv.tools.cli.cluster._do", lambda folder, work: None)
-    monkeypatch.setattr("shardkv.tools.cli.cluster.told_to_end", lambda: None)
+    monkeypatch.setattr("shardkv.tools.cli.cluster._run_on_cluster", lambda folder, work: None)
+    monkeypatch.setattr("shardkv.tools.cli.cluster.interrupt_on_sigterm", lambda: None)
     told = call("up", "--redis", "6379", "--dir", tmp_path, *words).stderr
     assert all(part in told for part in ("MULTI", "MSET", "--shards 1")) if is_told else not told
 

@@ -14,20 +14,20 @@ import trio
 import trio.testing
 
 import shardkv
-from shardkv.client.api import _located, make_client, make_group_client
+from shardkv.client.api import _resolve_cluster, make_client, make_group_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Denied, Untrusted, was_turned_away
 from shardkv.redis.actions import RedisError
 from shardkv.redis.protocol import encode
-from shardkv.tools.cli.top import Sample, frame, picture
+from shardkv.tools.cli.top import Sample, build_frame, render_frame
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, certificate_files, need_manifest
 from shardkv.tools.cluster.old_keys import access_lines
 from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.copies.export import BadFile, ExportReader
 from shardkv.user_files import without_secrets
-from tests.support.cluster_files import command, controller
+from tests.support.cluster_files import run_command, running_controller
 
 pytestmark = pytest.mark.real_starts
 
@@ -51,7 +51,7 @@ def test_no_object_and_no_error_of_the_library_shows_a_token(tmp_path, monkeypat
     monkeypatch.setenv("SHARDKV_TOKEN", TOKEN.text)
     manifest = one_peer_each("127.0.0.1:1", secret=TOKEN)
     things = [manifest, manifest.settings(tmp_path, 0, 0), Grant("a", TOKEN.verifier, Role.READ, 0)]
-    things += [_located("127.0.0.1:1", {}), encode(RedisError(f"ERR unknown command '{TOKEN.text}'"), 2)]
+    things += [_resolve_cluster("127.0.0.1:1", {}), encode(RedisError(f"ERR unknown command '{TOKEN.text}'"), 2)]
     for where, ca in (
         (TOKEN.text, ""),
         (f"tls:{TOKEN.text}", ""),
@@ -59,7 +59,7 @@ def test_no_object_and_no_error_of_the_library_shows_a_token(tmp_path, monkeypat
         ("a:1", TOKEN.text),
     ):
         with pytest.raises(ValueError, match="hidden") as raised:
-            _located(where, {"ca": ca})
+            _resolve_cluster(where, {"ca": ca})
         things += [raised.value, raised.value.__cause__]
     assert not shows(repr(things), TOKEN.secret) and not shows(repr(things), TOKEN.verifier)
 
@@ -92,15 +92,15 @@ def stopped(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("secrets") / "data"
     shape = ("--ctrl-peers=1", "--groups=1", "--replicas=1", "--shards=1", f"--store={request.param}")
     try:
-        up = command("up", "--detach", "--dir", folder, *shape, token=f"tls:{TOKEN.text}")
+        up = run_command("up", "--detach", "--dir", folder, *shape, token=f"tls:{TOKEN.text}")
         assert up.exit_code == 0, up.output
         for name in ("gone", "leaver"):
-            token = command("token", "add", name, "--role", "admin", "--dir", folder).stdout
-        assert command("token", "remove", "gone", "--dir", folder).exit_code == 0
+            token = run_command("token", "add", name, "--role", "admin", "--dir", folder).stdout
+        assert run_command("token", "remove", "gone", "--dir", folder).exit_code == 0
         at = need_manifest(folder).controllers[0]
-        refused = command("token", "list", "--connect", at, token=f"tls:{TOKEN.text}")
+        refused = run_command("token", "list", "--connect", at, token=f"tls:{TOKEN.text}")
     finally:
-        command("down", "--dir", folder)
+        run_command("down", "--dir", folder)
     return SimpleNamespace(folder=folder, token=Token.parse(token), refused=refused, has_log=request.param == "kvraft")
 
 
@@ -120,7 +120,7 @@ def test_no_view_of_a_controller_shows_a_verifier(stopped):
     stands_in = token_id(stopped.token.verifier).hex()
     for view in views:
         words = view.replace("tokens --hex", f"{b'tokens'.hex()} --hex").format(stopped.folder / "server-0-0").split()
-        text = command("inspect", *words).output
+        text = run_command("inspect", *words).output
         assert stands_in in text or stands_in.encode().hex() in text, (view, text[-300:])
         assert not shows(text, stopped.token.verifier), view
 
@@ -131,10 +131,10 @@ def test_no_view_of_a_controller_shows_a_verifier(stopped):
 @pytest.mark.slow
 @pytest.mark.process
 def test_an_import_names_the_tokens_that_work_again(stopped, tmp_path):
-    assert command("inspect", "export", stopped.folder / "server-0-0", tmp_path / "file").exit_code == 0
-    new = command("inspect", "import", tmp_path / "file", tmp_path / "new/server-0-0", "--json")
+    assert run_command("inspect", "export", stopped.folder / "server-0-0", tmp_path / "file").exit_code == 0
+    new = run_command("inspect", "import", tmp_path / "file", tmp_path / "new/server-0-0", "--json")
     assert json.loads(new.stdout)["records"] and "TLS of the new cluster is off" in new.stderr
-    moved = command("inspect", "import", tmp_path / "file", tmp_path / "moved", "--same-cluster")
+    moved = run_command("inspect", "import", tmp_path / "file", tmp_path / "moved", "--same-cluster")
     assert all("removed since: leaver (admin). " in done.stderr for done in (new, moved))
 
 
@@ -229,7 +229,7 @@ def test_a_token_in_groups_with_a_typing_error_is_hidden():
 
 
 def test_top_shows_who_refuses():
-    shown = picture(frame(None, Sample(0.0, [peer_row(1, 0, "a:1", None, "no such token")], None)))
+    shown = render_frame(build_frame(None, Sample(0.0, [peer_row(1, 0, "a:1", None, "no such token")], None)))
     lines = [str(line) for line in shown.renderables[2:]]
     assert lines == ["group 1      0/1 up, 1 refused: not checked", "server-1-0: no such token"]
 
@@ -238,16 +238,16 @@ def test_top_shows_who_refuses():
 @pytest.mark.process
 def test_a_wrong_authority_and_a_weak_token_are_told_as_refusals(tmp_path, monkeypatch):
     own, other = tmp_path / "own", tmp_path / "other"
-    with controller(own, "--tls") as port:
+    with running_controller(own, "--tls") as port:
         at = f"127.0.0.1:{port}"
-        weak = command("token", "add", "weak", "--role", "read", "--dir", own, "--deadline", "60").stdout
+        weak = run_command("token", "add", "weak", "--role", "read", "--dir", own, "--deadline", "60").stdout
         other.mkdir()
         for name in ("cluster.toml", "ca.crt"):
             shutil.copy(own / name, other)
-        assert "role admin" in command("peer", "stop", "server-0-0", "--dir", other, token=weak).stderr
+        assert "role admin" in run_command("peer", "stop", "server-0-0", "--dir", other, token=weak).stderr
         (other / "ca.crt").write_text(certificate_files([])["ca.crt"])
         for line in ("get k --deadline 2", "ctrl query --deadline 2", "upgrade", "status", "ctrl rebuild --deadline 2"):
-            done = command(*line.split(), "--dir", other, token=weak)
+            done = run_command(*line.split(), "--dir", other, token=weak)
             assert done.exit_code == 3 and "certificate is not accepted" in done.stderr, (line, done.output)
             assert not any(word in done.stderr for word in ("answer", "silent", "must run", "renew")), done.stderr
         line = [sys.executable, "-m", "shardkv", "watch", "k", "--dir", other]
@@ -259,7 +259,7 @@ def test_a_wrong_authority_and_a_weak_token_are_told_as_refusals(tmp_path, monke
             finally:
                 watch.kill()
         monkeypatch.setenv("SHARDKV_CA", str(other / "ca.crt"))
-        assert "were refused" in command("ctrl", "renew", "--dir", own).stderr
+        assert "were refused" in run_command("ctrl", "renew", "--dir", own).stderr
         monkeypatch.delenv("SHARDKV_CA")
-        told = command("inspect", "info", at, token=f"tls:{TOKEN.text}").stderr
+        told = run_command("inspect", "info", at, token=f"tls:{TOKEN.text}").stderr
         assert "refused: this cluster does not know the token" in told and "answer" not in told

@@ -19,12 +19,12 @@ from shardkv.raftlog.net.base import Unresolved
 from shardkv.tools.cli import common
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
-from shardkv.tools.cluster.procedures.member_change import refuse_if_needed
+from shardkv.tools.cluster.procedures.member_change import refuse_if_quorum_needs
 from shardkv.tools.cluster.remote import running, survey
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
-from tests.support.fake_peers import THREE, Peers, address, config, virtually
+from tests.support.fake_peers import THREE, FakePeers, address, config, run_in_virtual_time
 
 
 @pytest.fixture
@@ -32,7 +32,9 @@ def status(monkeypatch, tmp_path):
     """Runs the command. With `listed`, in a directory whose `cluster.toml` has these groups with so many peers."""
     real_run = command.run
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(common, "run", lambda work, **_: real_run(lambda: trio.to_thread.run_sync(virtually, work)))
+    monkeypatch.setattr(
+        common, "run", lambda work, **_: real_run(lambda: trio.to_thread.run_sync(run_in_virtual_time, work))
+    )
 
     def run(peers, listed=None):
         monkeypatch.setattr(running, "network", lambda cluster, token: nullcontext(peers))
@@ -54,7 +56,7 @@ def status(monkeypatch, tmp_path):
 
 
 def test_a_refusal_is_not_told_as_silence(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.refusing = [address(1, peer) for peer in THREE[1]]
     peers.said[0, 0]["refusal"] = "a wrong secret"
     told = status(peers, {0: 1, 1: 3})
@@ -66,7 +68,7 @@ def test_a_refusal_is_not_told_as_silence(status):
 @pytest.mark.parametrize("old", [False, True])
 @pytest.mark.parametrize("listed", [None, {0: 1, 1: 3}, {0: 1}])
 def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
-    peers = Peers(THREE, old)
+    peers = FakePeers(THREE, old)
     told = status(peers, listed)
     assert (told.code, told.problems, peers.took_s) == (0, {}, 0)
     assert (
@@ -95,7 +97,7 @@ def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
     ],
 )
 def test_a_peer_that_does_not_do_its_part_is_named(status, old, said, problem, survives, words):
-    peers = Peers(THREE, old)
+    peers = FakePeers(THREE, old)
     peers.said[1, 2] |= said
     told = status(peers)
     assert (told.code, told.problems, told.rows[1, 0]["survives"]) == (1, {(1, 2): [problem]}, survives)
@@ -104,13 +106,13 @@ def test_a_peer_that_does_not_do_its_part_is_named(status, old, said, problem, s
 
 @pytest.mark.parametrize("problem", ["cut_off", "behind", "recovering"])
 def test_what_only_the_leader_knows_counts(status, problem):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.said[1, 0]["followers"][0][1] = problem
     assert status(peers).problems == {(1, 1): [problem]}
 
 
 def test_a_follower_that_is_always_a_second_late_is_not_behind(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
 
     def load(now):
         for peer in range(3):
@@ -124,7 +126,7 @@ def test_a_follower_that_is_always_a_second_late_is_not_behind(status):
 @pytest.mark.medium
 @pytest.mark.parametrize(("told", "code"), [({}, 1), ({"election_timeout_ms": 2000}, 0)])
 def test_an_election_may_take_longer_with_longer_time_outs(status, told, code):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.said[1, 2] |= told
     peers.meanwhile = lambda now: peers.said[1, 0].update(role="leader" if now > 9 else "candidate")
     assert status(peers).code == code
@@ -133,7 +135,7 @@ def test_an_election_may_take_longer_with_longer_time_outs(status, told, code):
 @pytest.mark.medium
 @pytest.mark.parametrize(("lasts_s", "code"), [(2, 0), (60, 1)])
 def test_a_brief_election_is_no_reason(status, lasts_s, code):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.meanwhile = lambda now: peers.said[1, 0].update(role="candidate" if now < lasts_s else "leader")
     told = status(peers)
     assert told.code == code and ("group 1: CANNOT SERVE, 3 of 3" in told.text) == bool(code)
@@ -142,7 +144,7 @@ def test_a_brief_election_is_no_reason(status, lasts_s, code):
 
 @pytest.mark.parametrize(("lasts_s", "code"), [(2, 0), (60, 1)])
 def test_a_brief_move_is_no_reason(status, lasts_s, code):
-    peers = Peers({0: [0], 1: [0], 2: [0]})
+    peers = FakePeers({0: [0], 1: [0], 2: [0]})
     peers.routing = Routing(config(1, 1, 1), config(2, 1, 2), peers.routing.addresses)
     peers.said[1, 0]["shards"][1][1] = "frozen"
     peers.meanwhile = lambda now: peers.said[2, 0].update(shards=[[1, "staging" if now < lasts_s else "serving"]])
@@ -151,7 +153,7 @@ def test_a_brief_move_is_no_reason(status, lasts_s, code):
 
 
 def test_shards_that_their_owner_has_lost_are_named(status):
-    peers = Peers({0: [0], 1: [0]})
+    peers = FakePeers({0: [0], 1: [0]})
     peers.said[1, 0]["shards"] = [[0, "absent"], [1, "absent"]]
     told = status(peers)
     assert (told.code, told.rows[1, 0]["unserved"]) == (1, [0, 1])
@@ -160,14 +162,14 @@ def test_shards_that_their_owner_has_lost_are_named(status):
 
 
 def test_a_shard_that_stays_frozen_has_a_way_out(status):
-    peers = Peers({0: [0], 1: [0]})
+    peers = FakePeers({0: [0], 1: [0]})
     peers.said[1, 0]["shards"][1][1] = "frozen"
     told = status(peers)
     assert told.code == 1 and "NOT SERVED: 1: " in told.text and "shardkv ctrl move SHARD GID" in told.text
 
 
 def test_controllers_without_a_configuration_are_fine_only_in_a_new_cluster(status):
-    peers = Peers({0: [0], 1: [0]})
+    peers = FakePeers({0: [0], 1: [0]})
     peers.routing = Routing(config(0, 0, 0), None, {})
     lost = status(peers, {0: 1, 1: 1})
     assert lost.code == 1 and "the controllers have no configuration" in lost.text
@@ -179,7 +181,7 @@ def test_controllers_without_a_configuration_are_fine_only_in_a_new_cluster(stat
 
 @pytest.mark.parametrize("listed", [None, {0: 1, 1: 3}])
 def test_without_controllers_the_shards_are_not_called_served(status, listed):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     del peers.said[0, 0]
     told = status(peers, listed)
     assert (told.code, told.problems, told.rows[1, 0]["unserved"]) == (1, {(0, 0): ["silent"]}, None)
@@ -187,7 +189,7 @@ def test_without_controllers_the_shards_are_not_called_served(status, listed):
 
 
 def test_a_leader_without_a_majority_does_not_serve(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     del peers.said[1, 1], peers.said[1, 2]
     told = status(peers)
     assert (told.code, told.rows[1, 0]["survives"], peers.took_s) == (1, None, 0)
@@ -195,10 +197,10 @@ def test_a_leader_without_a_majority_does_not_serve(status):
 
 
 def test_the_members_are_those_of_the_group_and_not_of_the_file(status):
-    peers = Peers({0: [0, 4, 7], 1: [2, 5, 6, 8, 11, 12]})
+    peers = FakePeers({0: [0, 4, 7], 1: [2, 5, 6, 8, 11, 12]})
     for peer in (2, 5, 6, 8, 11, 12):
         peers.said[1, peer]["members"][-1][1] = False
-    peers.said[1, 1] = Peers(THREE).said[1, 1] | {"term": 3, "last": [3, 9]}  # it does not know that it was removed
+    peers.said[1, 1] = FakePeers(THREE).said[1, 1] | {"term": 3, "last": [3, 9]}  # it does not know that it was removed
     told = status(peers, {0: 3, 1: 3, 2: 3})
     assert told.code == 0 and [peer for gid, peer in told.rows if gid < 2] == [0, 4, 7, 1, 2, 5, 6, 8, 11, 12]
     assert told.rows[1, 1]["state"] == "removed" and "server-1-12 running learner" in told.text
@@ -214,7 +216,7 @@ def test_the_members_are_those_of_the_group_and_not_of_the_file(status):
 
 def removing_peer_1():
     """Only peer 2 has the entry, and peer 0 is down."""
-    peers = Peers({0: [0], 1: [2, 1, 0]})
+    peers = FakePeers({0: [0], 1: [2, 1, 0]})
     del peers.said[1, 0]
     members = [[peer, True, address(1, peer)] for peer in (0, 2)]
     peers.said[1, 2] |= {"last": [12, 51], "members": members, "followers": [[0, "cut_off", 0]]}
@@ -241,29 +243,29 @@ def test_a_peer_is_removed_only_if_another_says_that_this_is_committed(status, c
 
 
 def test_a_peer_that_is_added_between_two_questions_is_not_being_removed(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.committed[1] = [0, 1, 2, 3]
     assert "keep its files" not in status(peers).text
 
 
 def test_a_new_peer_of_which_the_others_have_not_heard_is_not_removed(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.said[1, 3] = peers.said[1, 2] | {"peer": 3, "members": [], "last": [0, 0], "mode": "recovering"}
     assert status(peers, {0: 1, 1: 4}).rows[1, 3]["state"] == "running"
 
 
 def test_a_peer_of_another_cluster_at_a_members_address_is_no_member(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.said[1, 2]["cluster"] = "cd"
     assert status(peers, {0: 1}).problems == {(1, 2): ["silent"]}
 
 
 def settled(peers, known, only=None):
-    return virtually(survey._settled, RunningCluster(peers, known), Situation(), only)
+    return run_in_virtual_time(survey._poll_until_settled, RunningCluster(peers, known), Situation(), only)
 
 
 def test_a_group_says_whether_it_can_do_without_a_peer():
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.said[1, 2]["leader"] = None
     start = KnownPeers([address(0, 0)], {1: {1: address(1, 1)}})
     group = settled(peers, start, 1).groups[1]
@@ -272,17 +274,17 @@ def test_a_group_says_whether_it_can_do_without_a_peer():
 
 
 def test_no_peer_is_removed_while_another_that_must_stay_is_behind():
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.said[1, 0]["followers"] = [[1, None, 0], [2, "behind", 9000]]
     group = settled(peers, KnownPeers([address(0, 0)]), 1).groups[1]
     with pytest.raises(Refused, match=r"only 1 of 2 voters .* server-1-2 \(behind\)"):
-        refuse_if_needed(group, 1)
-    refuse_if_needed(group, 2)
+        refuse_if_quorum_needs(group, 1)
+    refuse_if_quorum_needs(group, 2)
 
 
 @pytest.mark.parametrize("retired", [frozenset(), frozenset({1})])
 def test_a_group_that_the_file_has_given_up_is_unused_also_without_a_configuration(retired):
-    peers = Peers({0: [0]})
+    peers = FakePeers({0: [0]})
     peers.routing = Routing(config(0, 0, 0), None, {})
     start = KnownPeers((), {gid: {0: address(gid, 0)} for gid in (0, 1)}, retired=retired)
     assert settled(peers, start).unused == retired
@@ -290,7 +292,7 @@ def test_a_group_that_the_file_has_given_up_is_unused_also_without_a_configurati
 
 def test_a_paused_and_a_dead_peer_do_not_count():
     listed = {gid: {peer: address(gid, peer) for peer in range(count)} for gid, count in {0: 1, 1: 5}.items()}
-    peers = Peers({0: [0], 1: [0, 1, 2, 3, 4]})
+    peers = FakePeers({0: [0], 1: [0, 1, 2, 3, 4]})
     del peers.said[1, 4]
     start = KnownPeers((), listed, pids={"server-1-3": 77, "server-1-4": None}, paused=frozenset({address(1, 3)}))
     health = settled(peers, start)
@@ -300,7 +302,7 @@ def test_a_paused_and_a_dead_peer_do_not_count():
 
 def test_the_level_is_told_and_what_is_left_of_an_upgrade(status):
     def text(*levels):
-        peers = Peers({0: [0], 1: [0]})
+        peers = FakePeers({0: [0], 1: [0]})
         for gid, (now, most) in enumerate(levels):
             peers.said[gid, 0] |= {"level": now, "level_max": most}
         return status(peers).text.partition("level: ")[2].partition(" controllers:")[0]
@@ -312,7 +314,7 @@ def test_the_level_is_told_and_what_is_left_of_an_upgrade(status):
 
 
 def test_a_shard_counts_only_if_a_client_can_read_it(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.routing = Routing(config(1, 1, 1), None, {1: (address(7, 0),)})
     told = status(peers, {0: 1, 1: 3})
     assert (told.code, told.problems, told.rows[1, 0]["unserved"]) == (1, {}, [0, 1])
@@ -321,7 +323,7 @@ def test_a_shard_counts_only_if_a_client_can_read_it(status):
 
 @pytest.mark.parametrize(("due", "hint"), [("restore", "restore BACKUP"), ("rebuild", "ctrl rebuild --lost 2")])
 def test_controllers_that_wait_for_the_operator_are_not_fine(status, due, hint):
-    peers = Peers({0: [0], 1: [0], 2: [0, 1, 2]})
+    peers = FakePeers({0: [0], 1: [0], 2: [0, 1, 2]})
     del peers.said[2, 1], peers.said[2, 2]
     peers.routing, peers.due, peers.said[1, 0]["shards"] = Routing(config(0, 0, 0), None, {}), due, []
     assert f"$ shardkv {hint} --dir ." in status(peers, {0: 1, 1: 1, 2: 3}).text
@@ -332,7 +334,7 @@ def test_controllers_that_wait_for_the_operator_are_not_fine(status, due, hint):
 
 @pytest.mark.medium
 def test_a_recovery_is_due_until_the_group_has_left_and_its_peers_must_stay_off(status):
-    peers = Peers({0: [0], 1: [0], 2: [0]})
+    peers = FakePeers({0: [0], 1: [0], 2: [0]})
     peers.routing, peers.retired = Routing(config(2, 1, 2), None, {1: (address(1, 0),), 2: ()}), [2]
     told = status(peers, {0: 1, 1: 1, 2: 1})
     assert told.rows[0, 0]["unfinished"] == ["returned", "recover"]
@@ -352,7 +354,7 @@ def test_a_recovery_is_due_until_the_group_has_left_and_its_peers_must_stay_off(
 )
 def test_recovering_voters_that_block_every_election_are_named_with_a_way_out(status, gid, size, recovering, advice):
     sizes = {0: 1, 1: 1, gid: size}
-    peers = Peers({one: list(range(count)) for one, count in sizes.items()})
+    peers = FakePeers({one: list(range(count)) for one, count in sizes.items()})
     for peer in range(size):
         peers.said[gid, peer] |= {"role": "follower", "leader": None}
     for peer in recovering:
@@ -366,7 +368,7 @@ def test_recovering_voters_that_block_every_election_are_named_with_a_way_out(st
 @pytest.mark.medium
 @pytest.mark.parametrize(("recovering", "told_members"), [([0], 1), ([0, 1], 2), ([0, 1], 3)])
 def test_no_group_is_called_stuck_while_a_voter_is_absent_whatever_a_cut_log_says(status, recovering, told_members):
-    peers = Peers({0: [0], 1: [0, 1, 2]})
+    peers = FakePeers({0: [0], 1: [0, 1, 2]})
     for peer in range(3):
         said = peers.said.pop((1, peer))
         if peer in recovering:
@@ -377,7 +379,7 @@ def test_no_group_is_called_stuck_while_a_voter_is_absent_whatever_a_cut_log_say
 
 
 def leaderless(ids, recovering):
-    peers = Peers({0: [0], 1: ids})
+    peers = FakePeers({0: [0], 1: ids})
     for peer in ids:
         mode = "recovering" if peer in recovering else "voter"
         peers.said[1, peer] |= {"role": "follower", "leader": None, "mode": mode}
@@ -412,7 +414,7 @@ def test_an_absent_learner_may_know_of_its_promotion_and_lead(status, runs):
 
 
 def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     peers.repairs = [["rebuild", 0, 1, [1], ""]]
     told = status(peers)
     assert told.code == 1 and "recover" not in told.text
@@ -425,13 +427,13 @@ def test_a_long_command_can_be_pasted_whatever_its_folder_is_called(name):
     (step,) = unfinished(
         Situation(folder, num=1, members=lost | {1}, down=lost, on_disk={"server-2-0": folder / "old"})
     )
-    printed = command._for_a_shell(step.commands[0]).replace("$ shardkv", "printf '%s|'", 1)
+    printed = command._wrap_shell_command(step.commands[0]).replace("$ shardkv", "printf '%s|'", 1)
     words = subprocess.run(["sh", "-c", printed], capture_output=True, text=True, check=True).stdout
     assert words == f"recover|2|--from|{folder}/old|--dir|{folder}|" and printed.count("\\\n") == 2
 
 
 def test_a_peer_whose_name_cannot_be_looked_up_is_shown_with_that_reason(status):
-    class WithoutName(Peers):
+    class WithoutName(FakePeers):
         async def call(self, to, *args, **options):
             if to == address(1, 1):
                 raise Unresolved("the DNS lookup failed")
@@ -443,7 +445,7 @@ def test_a_peer_whose_name_cannot_be_looked_up_is_shown_with_that_reason(status)
 
 @pytest.mark.parametrize("gids", [(0, 1), (0,)])
 def test_failed_lookups_are_blamed_before_the_peers_and_alone_if_all_fail(status, gids):
-    class WithoutNames(Peers):
+    class WithoutNames(FakePeers):
         async def call(self, to, *args, **options):
             if to in [address(gid, peer) for gid in gids for peer in THREE[gid]]:
                 raise Unresolved("the DNS lookup failed")
@@ -455,6 +457,6 @@ def test_failed_lookups_are_blamed_before_the_peers_and_alone_if_all_fail(status
 
 
 def test_with_connect_a_command_that_needs_the_directory_asks_for_it(status):
-    peers = Peers(THREE)
+    peers = FakePeers(THREE)
     del peers.said[0, 0]
     assert "$ shardkv ctrl renew --ctrl HOST:PORT --dir CLUSTER_DIR Then" in status(peers).text

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cli.top import Frame, Sample, frame, picture
+from shardkv.tools.cli.top import Frame, Sample, build_frame, render_frame
 
 
 def row(gid: int, peer: int, applied: int, **fields: Any) -> dict[str, Any]:
@@ -40,14 +40,14 @@ CHANGE = {"current": 3, "next": 4, "steps": [[1, "copy", 2, 1.5]], "trouble": ""
 
 def shown(found: Frame, width: int = 80) -> str:
     text = StringIO()
-    Console(width=width, file=text).print(picture(found))
+    Console(width=width, file=text).print(render_frame(found))
     return text.getvalue()
 
 
 def test_rates_and_who_is_behind() -> None:
     before = Sample(10.0, [row(1, 0, 100, role="leader"), row(1, 1, 100), DEAD], None)
     now = Sample(12.0, [row(1, 0, 150, role="leader", shards=SHARDS), row(1, 1, 120), DEAD], CHANGE)
-    found = frame(before, now)
+    found = build_frame(before, now)
     leader, follower, dead = found.peers
     assert (leader["entries_per_s"], leader["requests_per_s"], leader["behind"]) == (25.0, 250.0, 0)
     assert (follower["entries_per_s"], follower["behind"]) == (10.0, 30)
@@ -59,19 +59,19 @@ def test_rates_and_who_is_behind() -> None:
 
 def test_a_restart_or_a_first_look_gives_no_rate() -> None:
     before = Sample(10.0, [row(1, 0, 100)], None)
-    assert frame(before, Sample(11.0, [row(1, 0, 30, boot=2)], None)).peers[0]["entries_per_s"] is None
-    assert frame(None, Sample(11.0, [row(1, 0, 30)], None)).peers[0]["requests_per_s"] is None
-    assert frame(before, Sample(11.0, [row(1, 0, 110), row(1, 1, 90)], None)).peers[1]["entries_per_s"] is None
+    assert build_frame(before, Sample(11.0, [row(1, 0, 30, boot=2)], None)).peers[0]["entries_per_s"] is None
+    assert build_frame(None, Sample(11.0, [row(1, 0, 30)], None)).peers[0]["requests_per_s"] is None
+    assert build_frame(before, Sample(11.0, [row(1, 0, 110), row(1, 1, 90)], None)).peers[1]["entries_per_s"] is None
 
 
 def test_two_who_believe_to_lead_are_told_apart_by_their_terms() -> None:
-    found = frame(None, Sample(0.0, [row(1, 0, 1, role="leader"), row(1, 1, 1, role="leader", term=3)], None))
+    found = build_frame(None, Sample(0.0, [row(1, 0, 1, role="leader"), row(1, 1, 1, role="leader", term=3)], None))
     assert found.groups[0]["leader"] == "server-1-1"
 
 
 def test_the_picture_fits_a_terminal_and_names_what_is_wrong() -> None:
     now = Sample(12.0, [row(1, 0, 150, role="leader", shards=SHARDS), row(1, 1, 120, no_space=True), DEAD], CHANGE)
-    text = shown(frame(None, now))
+    text = shown(build_frame(None, now))
     assert "…" not in text, "a column is cut in 80 columns"
     for part in ("server-1-0", "dead", "no space", "1.23M", "2/3 up, led by server-1-0; serves 0; 1 frozen"):
         assert part in text, part
@@ -79,7 +79,7 @@ def test_the_picture_fits_a_terminal_and_names_what_is_wrong() -> None:
 
 
 def test_nobody_leads_and_nobody_knows_of_a_change() -> None:
-    text = shown(frame(None, Sample(0.0, [DEAD], None)))
+    text = shown(build_frame(None, Sample(0.0, [DEAD], None)))
     assert "0/1 up, no leader" in text and "configuration" not in text
 
 

@@ -18,8 +18,8 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_status
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Freeze, Method, Put, encode_command
-from tests.support.clusters import running
-from tests.support.tokens import CHANGES_S, first, granted, until_token
+from tests.support.clusters import running_cluster
+from tests.support.tokens import CHANGES_S, first_peer_address, grant_role_tokens, wait_for_token
 
 pytestmark = pytest.mark.process
 
@@ -48,15 +48,15 @@ async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) 
         "replace a peer": (1, Method.PEER_REPLACE, [0, 99], Role.ADMIN),
         "end a peer": (1, Method.PEER_SHUTDOWN, [], Role.ADMIN),
     }
-    async with running(tmp_path, SMALL) as cluster:
+    async with running_cluster(tmp_path, SMALL) as cluster:
         for role in (Role.READ, Role.WRITE, Role.ADMIN):
             token = Token.parse((await token_command(cluster, "add", role.name, "--role", role.name.lower())).stdout)
             for gid in (0, 1):
-                await until_token(cluster, token, gid, known=True)
+                await wait_for_token(cluster, token, gid, known=True)
             async with network(cluster.manifest.cluster, token) as rpc:
                 for name, (gid, method, args, needed) in attacks.items():
                     about = None if method in (Method.PEER_VIEW, Method.PEER_SHUTDOWN) else gid
-                    body = await rpc.call(first(cluster, gid), int(method), args, gid=about, timeout_s=10)
+                    body = await rpc.call(first_peer_address(cluster, gid), int(method), args, gid=about, timeout_s=10)
                     refused = body[0] in (Code.DENIED, Code.BAD_REQUEST)
                     assert refused is (role < needed), (name, role, body)
 
@@ -67,45 +67,47 @@ async def test_no_method_shows_the_records_of_the_controllers(tmp_path: Path, st
     for_all = {Method.PEER_INFO, Method.PEER_STATUS, Method.PEER_MEMBERS}
     names = ("TRANSFER", "SHUTDOWN", "FAILPOINTS", "REPLACE", "VIEW", "ADD", "REMOVE", "COMPACT", "FLUSH")
     for_admins = {Method[f"PEER_{name}"] for name in names}
-    async with running(tmp_path, replace(SMALL, store=store)) as cluster:
-        for role, token in (await granted(cluster, Role.READ, Role.WRITE, Role.ADMIN)).items():
+    async with running_cluster(tmp_path, replace(SMALL, store=store)) as cluster:
+        for role, token in (await grant_role_tokens(cluster, Role.READ, Role.WRITE, Role.ADMIN)).items():
             allowed = set()
             async with network(cluster.manifest.cluster, token) as rpc:
                 for method in sorted(Method, key=lambda method: method is Method.PEER_SHUTDOWN):
-                    if (await rpc.call(first(cluster, 0), int(method), [], gid=0, timeout_s=10))[0] != Code.DENIED:
+                    if (await rpc.call(first_peer_address(cluster, 0), int(method), [], gid=0, timeout_s=10))[
+                        0
+                    ] != Code.DENIED:
                         allowed.add(method)
             assert allowed == (for_all | for_admins if role is Role.ADMIN else for_all), role
 
 
 @pytest.mark.slow
 async def test_a_token_lasts_until_it_is_withdrawn_also_without_the_controllers(tmp_path: Path) -> None:
-    async with running(tmp_path, SMALL) as cluster:
+    async with running_cluster(tmp_path, SMALL) as cluster:
         token = Token.parse((await token_command(cluster, "add", "shop")).stdout)
         again = await trio.to_thread.run_sync(
             CliRunner().invoke, cli, ["token", "add", "shop", "--dir", str(cluster.folder)]
         )
         assert again.exit_code == 2 and "there is a token 'shop' already" in again.stderr
         assert "shop  write" in (await token_command(cluster, "list")).stdout
-        await until_token(cluster, token, 1, known=True)
+        await wait_for_token(cluster, token, 1, known=True)
         await cluster.kill_all()
         (data,), (controller,) = cluster.addresses(1), cluster.addresses(0)
         await cluster.start(data)
-        await until_token(cluster, token, 1, known=True)  # the last list that the peer has seen holds
+        await wait_for_token(cluster, token, 1, known=True)  # the last list that the peer has seen holds
         await cluster.start(controller)
         async with network(cluster.manifest.cluster, token) as rpc:
-            assert await peer_status(rpc, first(cluster, 1), 5) is not None
+            assert await peer_status(rpc, first_peer_address(cluster, 1), 5) is not None
             await token_command(cluster, "remove", "shop")
             with trio.fail_after(CHANGES_S):  # over the connection that is open
-                while await peer_status(rpc, first(cluster, 1)) is not None:
+                while await peer_status(rpc, first_peer_address(cluster, 1)) is not None:
                     await trio.sleep(0.1)
         for gid in (0, 1):
-            await until_token(cluster, token, gid, known=False)
+            await wait_for_token(cluster, token, gid, known=False)
         assert (await token_command(cluster, "list")).stdout == ""
 
 
 async def test_a_stranger_is_told_nothing_and_changes_nothing(tmp_path: Path) -> None:
-    async with running(tmp_path, SMALL) as cluster:
-        host, _, port = first(cluster, 1).rpartition(":")
+    async with running_cluster(tmp_path, SMALL) as cluster:
+        host, _, port = first_peer_address(cluster, 1).rpartition(":")
         cluster_id = cluster.manifest.cluster
         peer = Hello(Kind.PEER, cluster_id, 1, sender=0, incarnation=(1 << 63) - 1, to=0, token=os.urandom(8))
         for attack in (
@@ -129,12 +131,12 @@ async def test_a_stranger_is_told_nothing_and_changes_nothing(tmp_path: Path) ->
                 assert "token" in decode_welcome(body).reason
             assert cluster_id not in said
         async with network(cluster_id, cluster.manifest.token) as rpc:
-            assert await peer_status(rpc, first(cluster, 1), 5) is not None
+            assert await peer_status(rpc, first_peer_address(cluster, 1), 5) is not None
 
 
 async def test_what_a_cluster_keeps_is_for_nobody_else_on_the_machine(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
-    async with running(tmp_path, SMALL) as cluster:
+    async with running_cluster(tmp_path, SMALL) as cluster:
         token = cluster.manifest.token
         assert token is not None
         open_to_others = []

@@ -11,7 +11,14 @@ import trio
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.change_queue import WANTED_S
 from shardkv.errors import Maybe, Refused
-from shardkv.tools.cluster.remote.changes import carry_out, finish_rebalancing, joined, left, moved, reach
+from shardkv.tools.cluster.remote.changes import (
+    carry_out,
+    finish_rebalancing,
+    join_goal,
+    leave_goal,
+    move_goal,
+    reach_goal,
+)
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
@@ -24,7 +31,7 @@ def while_group_2_leaves(test: Callable[[SimCluster, ControllerClient], Awaitabl
         client = cluster.controller_client()
         cluster.group(2).crash(0)
         with pytest.raises(Maybe, match="change 2 continues: `shardkv ctrl request"):
-            await reach(left(client, 2), 1)
+            await reach_goal(leave_goal(client, 2), 1)
         await test(cluster, client)
 
     def run() -> None:
@@ -44,7 +51,7 @@ async def together(cluster: SimCluster, *commands: Callable[[], Awaitable[object
 
 @while_group_2_leaves
 async def test_a_group_that_is_added_twice_while_it_leaves_is_a_member_in_the_end(cluster, client) -> None:
-    add = partial(reach, joined(client, 2, cluster._servers(2)))
+    add = partial(reach_goal, join_goal(client, 2, cluster._servers(2)))
     await together(cluster, add, add)
     routing = await client.routing()
     assert (routing.current.num, set(routing.current.groups), routing.next) == (3, {1, 2}, None)
@@ -53,8 +60,8 @@ async def test_a_group_that_is_added_twice_while_it_leaves_is_a_member_in_the_en
 @while_group_2_leaves
 async def test_a_rerun_waits_for_the_change_of_the_first_run(cluster, client) -> None:
     with pytest.raises(Maybe, match="change 2 continues"):
-        await carry_out(left(client, 2), 1)
-    await together(cluster, partial(carry_out, left(client, 2)))
+        await carry_out(leave_goal(client, 2), 1)
+    await together(cluster, partial(carry_out, leave_goal(client, 2)))
     config = await client.query()
     assert (config.num, set(config.groups)) == (2, {1})
 
@@ -62,20 +69,22 @@ async def test_a_rerun_waits_for_the_change_of_the_first_run(cluster, client) ->
 @while_group_2_leaves
 async def test_a_rerun_does_not_begin_again_what_was_cancelled(cluster, client) -> None:
     with pytest.RaisesGroup(pytest.RaisesExc(Refused, match="change 2 was cancelled")):
-        await together(cluster, partial(reach, left(client, 2)), client.cancel)
+        await together(cluster, partial(reach_goal, leave_goal(client, 2)), client.cancel)
     assert (await client.status())["next"] == 2
 
 
 @while_group_2_leaves
 async def test_a_removal_that_the_next_change_undoes_is_no_success(cluster, client) -> None:
     with pytest.RaisesGroup(pytest.RaisesExc(Refused, match="a later change undoes")):
-        await together(cluster, partial(reach, left(client, 2)), partial(client.join, {2: cluster._servers(2)}))
+        await together(
+            cluster, partial(reach_goal, leave_goal(client, 2)), partial(client.join, {2: cluster._servers(2)})
+        )
 
 
 @while_group_2_leaves
 async def test_a_dropped_change_does_not_wait_and_never_begins(cluster, client) -> None:
     with pytest.raises(Maybe, match="was dropped") as late:
-        await reach(joined(client, 2, cluster._servers(2)), 1)
+        await reach_goal(join_goal(client, 2, cluster._servers(2)), 1)
     request = bytes.fromhex(str(late.value).split("ctrl request ")[1][:32])
     assert (await client.request_state(request))[0] == "cancelled"
     assert (await client.status())["waiting"] == []
@@ -98,7 +107,7 @@ async def test_without_controllers_the_outcome_is_not_known(cluster, client) -> 
         cluster.group(0).crash(0)
 
     with pytest.RaisesGroup(pytest.RaisesExc(Maybe, match="not known whether")):
-        await together(cluster, partial(carry_out, moved(client, 0, 2), 2), crash)
+        await together(cluster, partial(carry_out, move_goal(client, 0, 2), 2), crash)
 
 
 def test_a_change_that_is_just_beginning_at_the_deadline_continues() -> None:
@@ -106,7 +115,7 @@ def test_a_change_that_is_just_beginning_at_the_deadline_continues() -> None:
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=2)
         client = cluster.controller_client()
         with pytest.raises(Maybe, match="change 2 continues"):  # the controller is still calling the silent group
-            await carry_out(joined(client, 2, cluster._servers(2)), 0.3)
+            await carry_out(join_goal(client, 2, cluster._servers(2)), 0.3)
         assert not (await client.status())["cancelled"]
 
     simulate(body)
@@ -121,7 +130,7 @@ async def cancel_halfway(cluster: SimCluster, client: ControllerClient, goal) ->
     """Only the shards between groups 1 and 3 move, because group 2 is down."""
     cluster.group(2).crash(0)
     with pytest.raises(Maybe, match="continues"):
-        await reach(goal, 5)
+        await reach_goal(goal, 5)
     num = await client.cancel()
     cluster.group(2).start(0)
     with trio.fail_after(60):
@@ -134,10 +143,10 @@ async def cancel_halfway(cluster: SimCluster, client: ControllerClient, goal) ->
 def test_two_reruns_at_once_give_a_group_the_share_that_a_cancelled_change_has_withheld(change) -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, ctrl_peers=1, groups=3, replicas=1, shards=12)
-        client, goal = cluster.controller_client(), left(cluster.controller_client(), 3)
+        client, goal = cluster.controller_client(), leave_goal(cluster.controller_client(), 3)
         if change == "join":
-            await reach(goal)
-            goal = joined(client, 3, cluster._servers(3))
+            await reach_goal(goal)
+            goal = join_goal(client, 3, cluster._servers(3))
         await cancel_halfway(cluster, client, goal)
         assert (await shard_counts(client))[2] == 2
         cluster.group(3).crash(0)

@@ -19,7 +19,7 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.wire.protocol import Put, decode_command
-from tests.support.clusters import check, clients, running, spread
+from tests.support.clusters import check_values, clients, running_cluster, spread_puts
 
 pytestmark = pytest.mark.process
 
@@ -61,9 +61,9 @@ async def test_all_controllers_killed_in_the_middle_of_moves(tmp_path: Path) -> 
     rng = Random(7)
     hits = 0
     layout = Layout(ctrl_peers=3, groups=2, replicas=1, join=False)
-    async with running(tmp_path / "c", layout) as cluster:
+    async with running_cluster(tmp_path / "c", layout) as cluster:
         async with clients(cluster) as (kv, _, _):
-            values = await spread(kv)
+            values = await spread_puts(kv)
         for _ in range(40):
             async with clients(cluster) as (kv, ctl, _), trio.open_nursery() as nursery:
                 groups = (await ctl.query(deadline_s=20)).groups
@@ -80,7 +80,7 @@ async def test_all_controllers_killed_in_the_middle_of_moves(tmp_path: Path) -> 
             await cluster.up(layout)
             async with clients(cluster) as (kv, ctl, _):
                 await until_settled(ctl, at_least=following)
-                await check(kv, values)
+                await check_values(kv, values)
             if hits >= 5:
                 break
     assert hits >= 5, f"only {hits} kills hit a move"

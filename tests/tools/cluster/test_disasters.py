@@ -17,8 +17,8 @@ import trio
 import shardkv
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import child_environment
-from tests.support.clusters import clients, controllers, running
-from tests.support.disasters import DEADLINE_S, KILLED_AFTER_ONE_SHARD, Load
+from tests.support.clusters import clients, controller_addresses, running_cluster
+from tests.support.disasters import DEADLINE_S, KILLED_AFTER_ONE_SHARD, CheckedLoad
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.trio, pytest.mark.timeout(400)]
 
@@ -74,19 +74,19 @@ async def destroy(cluster, names):
 
 
 async def values(cluster):
-    async with shardkv.connect(controllers(cluster), deadline_s=DEADLINE_S) as kv:
+    async with shardkv.connect(controller_addresses(cluster), deadline_s=DEADLINE_S) as kv:
         return {row.key: int(row.value) async for row in kv.scan()}
 
 
 async def test_all_controllers_are_wiped_during_a_move_and_rebuilt(tmp_path):
-    async with running(tmp_path / "data", Layout()) as cluster, clients(cluster) as (kv, control, _):
+    async with running_cluster(tmp_path / "data", Layout()) as cluster, clients(cluster) as (kv, control, _):
         token = (await cli(cluster, "token", "add", "app", "--role", "read", "--json")).splitlines()[-1]
-        load = Load(kv)
+        load = CheckedLoad(kv)
         async with trio.open_nursery() as nursery:
             for writer in range(3):
                 nursery.start_soon(load.write, writer)
             nursery.start_soon(kill_minorities, cluster, [1, 2], Random(1))
-            await load.more()
+            await load.wait_for_calls()
             async with trio.open_nursery() as moving:
                 moving.start_soon(control.leave, [2])
                 while not {"freeze", "read", "copy", "install"} & {
@@ -96,15 +96,15 @@ async def test_all_controllers_are_wiped_during_a_move_and_rebuilt(tmp_path):
                 moving.cancel_scope.cancel()
             await destroy(cluster, cluster.manifest.names(0))
             assert "Lost with the old controllers" in await cli(cluster, "ctrl", "rebuild")
-            await load.more()
+            await load.wait_for_calls()
             members = (await control.query()).groups
             await cli(cluster, "ctrl", *(("move", 1, 1) if 2 in members else ("join", 2)))
-            await load.more()
+            await load.wait_for_calls()
             nursery.cancel_scope.cancel()
         found = await values(cluster)
         assert all(found[key] in (number, number + 24) for key, number in load.acknowledged.items())
         with pytest.raises(shardkv.Refused):
-            async with shardkv.connect(controllers(cluster), token=json.loads(token)["token"]) as old:
+            async with shardkv.connect(controller_addresses(cluster), token=json.loads(token)["token"]) as old:
                 await old.get("a")
         assert "controllers work" in await cli(cluster, "ctrl", "renew", "--yes", code=2)
         assert "rebuilt from groups 1, 2" in await cli(cluster, "ctrl", "history")
@@ -116,7 +116,7 @@ async def test_all_controllers_are_wiped_during_a_move_and_rebuilt(tmp_path):
 
 async def test_a_cluster_of_up_loses_its_controllers_and_all_groups(tmp_path):
     """test_hints.py has the same for machines under load."""
-    async with running(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=4)) as cluster:
+    async with running_cluster(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=4)) as cluster:
         folder, keys = cluster.folder, {b"k%d" % number: number for number in range(40)}
         sources = [f"--from={folder}/server-{gid}-0" for gid in (1, 2)]
         async with clients(cluster) as (kv, _, _):
@@ -156,7 +156,7 @@ async def test_a_cluster_of_up_loses_its_controllers_and_all_groups(tmp_path):
 
 
 async def test_wrong_ways_are_refused_and_a_killed_recovery_goes_on(tmp_path):
-    async with running(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=4)) as cluster:
+    async with running_cluster(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=4)) as cluster:
         folder, keys = cluster.folder, {b"k%d" % number: number for number in range(40)}
         async with clients(cluster) as (kv, _, _):
             await kv.put_many({key: b"%d" % number for key, number in keys.items()})
@@ -189,7 +189,7 @@ async def test_wrong_ways_are_refused_and_a_killed_recovery_goes_on(tmp_path):
 
 
 async def test_commands_check_again_after_their_question(tmp_path):
-    async with running(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=2)) as cluster:
+    async with running_cluster(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=2)) as cluster:
         keys = {b"k%d" % number: number for number in range(10)}
 
         async def start_and_write(name):

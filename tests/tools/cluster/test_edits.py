@@ -19,12 +19,12 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import SettingsError, write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.members import add_peer
-from tests.support.cluster_files import SMALL, edit, up
+from tests.support.cluster_files import SMALL, edit, prepare_cluster
 
 
 @pytest.fixture
 def file(tmp_path):
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     return tmp_path / "server-1-0.toml"
 
 
@@ -33,7 +33,7 @@ def test_up_leaves_an_edited_file_as_it_is(file, capsys):
         file, "gid = 1", "gid=1  # ours\n\n# for Ann\nlease_reads = true\nlisten = '127.0.0.2:9'\nredis = '127.0.0.1:7'"
     )
     file.write_bytes(before := file.read_text().replace("\n", "\r\n").encode("utf-16"))
-    up(file.parent)
+    prepare_cluster(file.parent)
     assert file.read_bytes() == before and not capsys.readouterr().err
 
 
@@ -43,7 +43,7 @@ def test_comments_stay_when_values_change(file):
     edit(manifest_file, "redis = 0", "# the shop\nredis = 0  # later")
     edit(manifest_file, "[groups.1]", "[groups.1]  # rack 4")
     edit(file, "[peers.1]", "# in the cellar\n[peers.1]")
-    made = up(file.parent, redis=6379)
+    made = prepare_cluster(file.parent, redis=6379)
     grown = GroupSpec((*made.groups[1].addresses, "127.0.0.1:9"), (*made.groups[1].incarnations, 5))
     for changed in (made.with_group(1, grown).with_group(2, grown), made):
         write_manifest(file.parent, changed)
@@ -57,11 +57,11 @@ def test_comments_stay_when_values_change(file):
 
 
 def test_what_up_has_written_follows_the_manifest_until_its_comment_is_removed(tmp_path):
-    up(tmp_path, lease_reads=True, keep_exports=2)
+    prepare_cluster(tmp_path, lease_reads=True, keep_exports=2)
     edit(tmp_path / "server-1-1.toml", f"lease_reads = true # {FOLLOWS}", "lease_reads = true")
     edit(tmp_path / "cluster.toml", "lease_reads = true", "lease_reads = false")
     edit(tmp_path / "cluster.toml", "keep_exports = 2", "keep_exports = 3")
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     found = [read_settings(tmp_path / f"server-1-{peer}.toml") for peer in (0, 1)]
     assert [(one.lease_reads, one.keep_exports) for one in found] == [(False, 3), (True, 3)]
 
@@ -69,17 +69,17 @@ def test_what_up_has_written_follows_the_manifest_until_its_comment_is_removed(t
 @pytest.mark.linux("the Redis port")
 def test_the_option_redis_beats_the_file_and_routes_are_not_stored(file):
     edit(file, "gid = 1", "gid = 1\nredis = '127.0.0.1:7'")
-    made = up(file.parent, redis=6379)
+    made = prepare_cluster(file.parent, redis=6379)
     for target in ("127.0.0.1:2", "127.0.0.1:3"):
         made.write_settings(file.parent, 1, {"server-1-0": {"127.0.0.1:1": target}})
         assert read_settings(file).routes == {"127.0.0.1:1": target}
-    up(file.parent)
+    prepare_cluster(file.parent)
     assert (read_settings(file).redis, read_settings(file).routes) == (("127.0.0.1", 6379), {})
 
 
 def test_a_value_that_must_be_the_clusters_is_replaced_with_a_word(file, capsys):
     edit(file, "shards = 12", "shards = 5")
-    up(file.parent)
+    prepare_cluster(file.parent)
     assert (
         read_settings(file).shards == 12
         and "`shards` is set from the cluster's files (it was 5)" in capsys.readouterr().err
@@ -99,7 +99,7 @@ def test_a_file_that_is_not_understood_is_not_changed(file, old, new, told):
     edit(file, old, new)
     before = file.read_bytes()
     with pytest.raises(SettingsError, match=told):
-        up(file.parent)
+        prepare_cluster(file.parent)
     assert file.read_bytes() == before
 
 
@@ -116,7 +116,7 @@ def test_a_new_incarnation_changes_one_value_also_behind_links(file, tmp_path):
 
 @pytest.mark.linux("the Redis port")
 def test_no_group_makes_files_that_cannot_be_read_again(file):
-    made, group = up(file.parent, redis=6379), GroupSpec.fresh(("127.0.0.1:9",))
+    made, group = prepare_cluster(file.parent, redis=6379), GroupSpec.fresh(("127.0.0.1:9",))
     with pytest.raises(SettingsError, match="at most 2147483647"):
         write_manifest(file.parent, made.with_group(1 << 40, group))
     assert need_manifest(file.parent) == made
@@ -127,9 +127,9 @@ def test_no_group_makes_files_that_cannot_be_read_again(file):
 def test_only_the_owner_may_read_any_file_with_a_secret(tmp_path):
     before = os.umask(0)
     try:
-        made = up(tmp_path)
+        made = prepare_cluster(tmp_path)
         (tmp_path / "server-1-0.toml").chmod(0o644)
-        up(tmp_path)
+        prepare_cluster(tmp_path)
     finally:
         os.umask(before)
     texts = {path: path.read_text() for path in tmp_path.iterdir() if path.is_file()}
@@ -150,8 +150,8 @@ def test_git_sees_nothing_of_a_cluster_and_all_files_of_the_user(tmp_path):
 
     git("init")
     (tmp_path / "mine").touch()
-    up(tmp_path / "data")
-    up(tmp_path)
+    prepare_cluster(tmp_path / "data")
+    prepare_cluster(tmp_path)
     for name in ("admin.token~", "cluster.secret.bak", ".server-1-0.toml.swp", "#ca.key#", "shop.token"):
         (tmp_path / "data" / name).touch()
     assert git("status", "--porcelain") == "?? mine\n"
@@ -160,14 +160,14 @@ def test_git_sees_nothing_of_a_cluster_and_all_files_of_the_user(tmp_path):
 @pytest.mark.parametrize("text", ["*.pyc\n", "cluster.secret\n", "# ignore * later\n"])
 def test_an_ignore_file_of_the_user_stays_and_gets_a_word(tmp_path, capsys, text):
     (tmp_path / ".gitignore").write_text(text)
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     assert (tmp_path / ".gitignore").read_text() == text and "cluster.secret" in capsys.readouterr().err
 
 
 def test_the_variable_becomes_the_operators_token_with_a_word(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SHARDKV_TOKEN", (token := new_token()).text)
-    assert up(tmp_path).token == token and "SHARDKV_TOKEN" in capsys.readouterr().err
-    up(tmp_path)
+    assert prepare_cluster(tmp_path).token == token and "SHARDKV_TOKEN" in capsys.readouterr().err
+    prepare_cluster(tmp_path)
     assert not capsys.readouterr().err
 
 
@@ -178,12 +178,12 @@ def test_a_token_in_the_variable_is_enough_for_calls_and_never_becomes_the_opera
     write_manifest(file.parent, manifest)
     assert manifest.token == token and not (file.parent / "admin.token").exists()
     with pytest.raises(SettingsError, match=r"admin\.token is missing"):
-        up(file.parent)
+        prepare_cluster(file.parent)
 
 
 def test_tokens_of_a_first_up_that_was_killed_are_used(tmp_path):
     (tmp_path / "admin.token").write_text((token := new_token()).text)
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     assert read_settings(tmp_path / "server-1-0.toml").admin == token.verifier
 
 
@@ -191,9 +191,9 @@ def test_a_new_cluster_takes_the_empty_places_that_were_made_for_its_peers(tmp_p
     (tmp_path / "data" / "server-1-0" / "lost+found").mkdir(parents=True)
     (tmp_path / "data" / "server-1-1").symlink_to(tmp_path / "disk")
     with pytest.raises(ClusterError, match="peers' files"):  # the disk is not mounted
-        up(tmp_path / "data")
+        prepare_cluster(tmp_path / "data")
     (tmp_path / "disk").mkdir()
-    up(tmp_path / "data")
+    prepare_cluster(tmp_path / "data")
     assert (tmp_path / "disk" / "log").is_dir() and (tmp_path / "data" / "server-1-0" / "log").is_dir()
 
 
@@ -218,10 +218,10 @@ async def test_a_new_peer_takes_an_empty_place_and_no_other(tmp_path):
 def test_no_cluster_is_made_beside_a_file_with_which_it_could_not_start(tmp_path, name):
     (tmp_path / name).write_text("mine")
     with pytest.raises(SettingsError, match=name):
-        up(tmp_path)
+        prepare_cluster(tmp_path)
     assert {path.name for path in tmp_path.iterdir()} == {name, "lock"}
 
 
 def test_a_token_that_lies_there_becomes_the_operators_with_a_word(tmp_path, capsys):
     (tmp_path / "admin.token").write_text((token := new_token()).text)
-    assert up(tmp_path).token == token and "admin.token was there already" in capsys.readouterr().err
+    assert prepare_cluster(tmp_path).token == token and "admin.token was there already" in capsys.readouterr().err

@@ -24,7 +24,7 @@ from shardkv.tools.cluster.remote.peer_calls import failpoints, group_levels, pe
 from shardkv.tools.inspect.cluster.reader_client import peer_info
 from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.tools.serve import main as serve
-from tests.support.clusters import clients, controllers, running
+from tests.support.clusters import clients, controller_addresses, running_cluster
 from tests.tools.inspect.small_peer import damage_record
 
 pytestmark = pytest.mark.process
@@ -140,7 +140,7 @@ class Bench:
 @asynccontextmanager
 async def bench(folder: Path, layout: Layout, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
     monkeypatch.setenv("SHARDKV_FAILPOINTS", "")
-    async with running(folder, layout) as cluster:
+    async with running_cluster(folder, layout) as cluster:
         async with clients(cluster) as (kv, ctl, rpc):
             yield Bench(cluster, kv, ctl, rpc)
         await cluster.down()
@@ -431,12 +431,12 @@ async def test_what_is_armed_acts_as_it_says(tmp_path: Path, monkeypatch: pytest
 
 
 async def test_nothing_is_armed_in_a_peer_that_was_not_started_for_it(tmp_path: Path) -> None:
-    async with running(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
+    async with running_cluster(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
         async with clients(cluster) as (kv, _, rpc):
             with pytest.raises(shardkv.Refused, match="not started with --failpoints"):
                 await failpoints(rpc, cluster.address("server-1-0"), ["save.done=kill"])
             await kv.put("k", b"v")
-        assert controllers(cluster)
+        assert controller_addresses(cluster)
 
 
 @pytest.mark.medium

@@ -25,7 +25,7 @@ from shardkv.tools.backup.source import ShardSource, checked_rows
 from shardkv.tools.cli.lock import GRACE
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_used
+from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_ever_configured
 from shardkv.tools.cluster.procedures.folder_source import open_source
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from shardkv.wire.codes import Code
@@ -224,7 +224,7 @@ async def test_no_group_joins_before_the_copy_is_finished(tmp_path: Path) -> Non
     with cluster.locked(), open_source(tmp_path / "notes", 1) as source:
         cluster.prepare(Layout(ctrl_peers=1, groups=1, replicas=1, shards=1, source=source))
     with pytest.raises(shardkv.Refused, match="`shardkv up --from` again"):
-        await refuse_if_used(cluster.folder, 1)
+        await refuse_if_ever_configured(cluster.folder, 1)
 
 
 async def test_nothing_is_made_or_started_from_a_damaged_folder(tmp_path: Path) -> None:

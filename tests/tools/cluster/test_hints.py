@@ -17,7 +17,7 @@ from shardkv.places import read_contact
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from tests.support.cli import call
-from tests.support.disasters import Load, last_puts
+from tests.support.disasters import CheckedLoad, last_puts
 from tests.support.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -93,10 +93,10 @@ def deploy(machines: Machines) -> None:
 
 async def write_until_the_accident(machines: Machines) -> set[bytes]:
     async with shardkv.connect("a") as kv, trio.open_nursery() as nursery:
-        load = Load(kv)
+        load = CheckedLoad(kv)
         for writer in range(3):
             nursery.start_soon(load.write, writer)
-        await load.more(600)
+        await load.wait_for_calls(600)
         machines.switch_off("bc")
         nursery.cancel_scope.cancel()
     return set(load.acknowledged)

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 import shardkv
-from shardkv.client.api import _located, find_token
+from shardkv.client.api import _resolve_cluster, find_token
 from shardkv.raftlog.net.access import Token
 from shardkv.tools.cli.common import known_peers
 from shardkv.tools.cluster.files.settings import certificate_files, need_manifest
 from shardkv.tools.cluster.processes import serve_command
 from tests.raftlog.net.worlds import signed
-from tests.support.cluster_files import command, controller
+from tests.support.cluster_files import run_command, running_controller
 
 pytestmark = pytest.mark.process
 
@@ -36,11 +36,11 @@ def tls_version(port: int, highest: ssl.TLSVersion) -> str | None:
 
 @pytest.mark.slow
 def test_a_cluster_with_tls_makes_tokens_for_tls_and_takes_nothing_less(tmp_path: Path) -> None:
-    with controller(tmp_path, "--tls") as port:
-        token = command("token", "add", "ops", "--role", "admin", "--dir", tmp_path, "--deadline", "60").stdout
+    with running_controller(tmp_path, "--tls") as port:
+        token = run_command("token", "add", "ops", "--role", "admin", "--dir", tmp_path, "--deadline", "60").stdout
         assert token.startswith("tls:")
-        assert "ops  admin" in command("token", "list", "--dir", tmp_path, token=token).stdout
-        plain = command("token", "list", "--dir", tmp_path, token=token.removeprefix("tls:"))
+        assert "ops  admin" in run_command("token", "list", "--dir", tmp_path, token=token).stdout
+        plain = run_command("token", "list", "--dir", tmp_path, token=token.removeprefix("tls:"))
         assert plain.exit_code != 0 and "put `tls:` before the token" in plain.stderr
         with pytest.raises((ssl.SSLError, ConnectionResetError)):
             tls_version(port, ssl.TLSVersion.TLSv1_2)
@@ -54,15 +54,15 @@ def test_status_warns_before_a_certificate_expires_and_callers_check_the_authori
     def status_once(key: str, wanted: Callable[[Any], bool]) -> str:
         """What people see, once the peer says this about its certificate."""
         for _ in range(1000):
-            row = json.loads(command("status", "--json", "--dir", tmp_path).stdout.splitlines()[0])
-            text = " ".join(command("status", "--dir", tmp_path).stdout.split())
+            row = json.loads(run_command("status", "--json", "--dir", tmp_path).stdout.splitlines()[0])
+            text = " ".join(run_command("status", "--dir", tmp_path).stdout.split())
             if "port" in row and wanted(row["port"]["certificate"][key]) and "server-0-0 running" in text:
                 return text
         raise AssertionError(row)
 
     monkeypatch.delenv("SHARDKV_TOKEN", raising=False)
-    with controller(tmp_path, "--tls") as port:
-        assert command("token", "list", "--dir", tmp_path, "--deadline", "60").exit_code == 0
+    with running_controller(tmp_path, "--tls") as port:
+        assert run_command("token", "list", "--dir", tmp_path, "--deadline", "60").exit_code == 0
         for days in (31, 29):
             expires = datetime.now(UTC) + timedelta(days=days)
             signed(tmp_path, "server-0-0", expires)
@@ -80,18 +80,21 @@ def test_status_warns_before_a_certificate_expires_and_callers_check_the_authori
         with pytest.raises(ValueError, match="has no certificate"):
             shardkv.connect_sync(tmp_path, ca=tmp_path / "admin.token")
         other.replace(tmp_path / "ca.crt")
-        assert "certificate is not accepted" in command("status", "--dir", tmp_path).stderr
-        down = command("down", "--dir", tmp_path)
+        assert "certificate is not accepted" in run_command("status", "--dir", tmp_path).stderr
+        down = run_command("down", "--dir", tmp_path)
         assert down.exit_code == 3 and "not stopped: server-0-0" in down.stderr
         monkeypatch.setenv("SHARDKV_CA", str(tmp_path / "ca.crt"))
-        get = command("get", "key", "--deadline", "1.5", "--connect", f"127.0.0.1:{port}", token=token)
+        get = run_command("get", "key", "--deadline", "1.5", "--connect", f"127.0.0.1:{port}", token=token)
         assert "certificate is not accepted" in get.stderr
     refused = subprocess.run(serve_command(tmp_path / "server-0-0.toml"), capture_output=True, text=True, timeout=60)
     assert refused.returncode == 2 and "no key that fits" in refused.stderr and refused.stderr.count("\n") == 1
 
 
 def test_the_authority_is_found_wherever_the_token_is_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2").exit_code == 0
+    assert (
+        run_command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2").exit_code
+        == 0
+    )
     text, ca, other = (tmp_path / "admin.token").read_text(), tmp_path / "ca.crt", tmp_path / "server-0-0.crt"
 
     def authority(token: Token | None) -> Path | None:
@@ -102,7 +105,7 @@ def test_the_authority_is_found_wherever_the_token_is_from(tmp_path: Path, monke
     assert authority(known_peers(tmp_path, "127.0.0.1:1").token) == ca
     monkeypatch.setenv("SHARDKV_DIR", str(tmp_path))
     assert authority(find_token()) == authority(find_token(text=text)) == ca
-    assert _located("127.0.0.1:1", {"ca": None})[1]["ca"] == ca
+    assert _resolve_cluster("127.0.0.1:1", {"ca": None})[1]["ca"] == ca
     monkeypatch.setenv("SHARDKV_CA", str(other))
     assert authority(find_token()) == authority(need_manifest(tmp_path).token) == other
     assert authority(find_token(ca=ca)) == ca and authority(find_token(ca="")) is None
@@ -110,12 +113,12 @@ def test_the_authority_is_found_wherever_the_token_is_from(tmp_path: Path, monke
 
 def test_init_overwrites_no_key(tmp_path: Path) -> None:
     (tmp_path / "ca.key").write_text("mine")
-    refused = command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
+    refused = run_command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
     assert refused.exit_code == 2 and "ca.key exists already" in refused.stderr
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
 
 
 @pytest.mark.slow
 def test_an_insecure_cluster_makes_insecure_tokens(tmp_path: Path) -> None:
-    with controller(tmp_path, "--insecure"):
-        assert command("token", "add", "shop", "--dir", tmp_path, "--deadline", "60").stdout.startswith("insecure:")
+    with running_controller(tmp_path, "--insecure"):
+        assert run_command("token", "add", "shop", "--dir", tmp_path, "--deadline", "60").stdout.startswith("insecure:")

@@ -25,7 +25,7 @@ from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
 from shardkv.tools.cluster.procedures import replacement
 from shardkv.tools.cluster.procedures.member_change import MemberChange
-from shardkv.tools.cluster.procedures.members import _warning_without, add_peer, remove_peer
+from shardkv.tools.cluster.procedures.members import _warning_if_stopped, add_peer, remove_peer
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.remote.health import judge_group
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_row
@@ -238,7 +238,7 @@ async def test_an_interrupted_add_says_so_is_shown_and_is_finished(
 async def test_a_peer_that_starts_while_replace_waits_keeps_its_directory(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agreed_disk = replacement.agreed_disk
+    agreed_disk = replacement.negotiate_incarnation
 
     async def and_start(*arguments: object) -> object:
         agreed = await agreed_disk(*arguments)
@@ -247,7 +247,7 @@ async def test_a_peer_that_starts_while_replace_waits_keeps_its_directory(
 
     await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=3))
     await cluster.kill("server-1-2")
-    monkeypatch.setattr(replacement, "agreed_disk", and_start)
+    monkeypatch.setattr(replacement, "negotiate_incarnation", and_start)
     with pytest.raises(ClusterError, match=r"runs: end it first.*has given up the old disk"):
         await replacement.replace_peer(cluster, "server-1-2")
     assert not list(cluster.folder.glob("*.replaced"))
@@ -351,4 +351,4 @@ def test_controllers_go_from_3_to_5_to_7_to_3_under_load_and_kills(cluster: Loca
 @pytest.mark.parametrize(("denied", "start"), [("a wrong token", "it is not known whether group 1"), (None, "")])
 def test_a_stop_is_not_called_safe_if_only_other_groups_take_the_token(denied: str | None, start: str) -> None:
     rows = [peer_row(1, peer, f"127.0.0.1:{peer + 1}", None, denied) for peer in range(3)]
-    assert _warning_without(judge_group(1, rows), 0).partition(" can ")[0] == start
+    assert _warning_if_stopped(judge_group(1, rows), 0).partition(" can ")[0] == start

@@ -17,7 +17,7 @@ import trio
 from shardkv.peer.raft_replica import create_peer
 from shardkv.raftlog.types import LEVEL, NEAR
 from shardkv.store.engine import CannotOpen
-from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing
+from shardkv.tools.cluster.files.peer_directory import refuse_existing, with_disk_incarnation
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.procedures.renewal import note_repair, renew_controllers
@@ -267,10 +267,10 @@ def test_the_directory_says_which_disk_a_peer_is(tmp_path, gid, in_file, start, 
     with pytest.raises(CannotOpen, match=first_start):
         refuse_existing(told)
     if start is None:
-        assert as_on_disk(told) == made
+        assert with_disk_incarnation(told) == made
     else:
         with pytest.raises(CannotOpen, match=start):
-            as_on_disk(told)
+            with_disk_incarnation(told)
 
 
 def test_an_old_manifest_does_not_make_a_group_again_whose_files_are_beside_it(site: Site, at: list[str]) -> None:

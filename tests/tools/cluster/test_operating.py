@@ -19,7 +19,7 @@ import shardkv
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
 from tests.reference.pages import code, section
-from tests.support.pages import Shell, blocks, typed
+from tests.support.pages import Shell, code_blocks, typed_commands
 
 pytestmark = [pytest.mark.process, pytest.mark.system]
 
@@ -97,7 +97,7 @@ def test_the_secret_and_the_token_are_changed_under_load(tmp_path, options):
 
         (thread := threading.Thread(target=load)).start()
         try:
-            for line in typed(text):
+            for line in typed_commands(text):
                 cluster.run(line)
             for name in PEERS:
                 cluster.stop(name)
@@ -123,7 +123,7 @@ def test_they_are_changed_in_a_cluster_of_up(tmp_path):
     try:
         shell.run("shardkv up --detach --ctrl-peers 1 --groups 1 --replicas 1 && shardkv put key 1 && shardkv down")
         old = [(tmp_path / "three" / name).read_text().strip() for name in ("cluster.secret", "admin.token")]
-        for line in (*typed(text), move_command(text), "shardkv up --detach", "shardkv get key"):
+        for line in (*typed_commands(text), move_command(text), "shardkv up --detach", "shardkv get key"):
             shell.run(line)
         for former in old:
             ask = f"shardkv status --connect {need_manifest(tmp_path / 'three').controllers[0]}"
@@ -155,7 +155,7 @@ def test_peers_live_within_their_limits_and_a_paused_one_does_not_count(tmp_path
 
 @needs("systemd-analyze")
 def test_systemd_accepts_the_unit(tmp_path):
-    (unit,) = blocks(section("services.md", "Run peers with systemd"), "ini")
+    (unit,) = code_blocks(section("services.md", "Run peers with systemd"), "ini")
     unit = unit.replace("/opt/shardkv/bin", str(Path(sys.executable).parent))
     for text, fine in ((unit, True), (unit.replace("KillMode", "KillMood"), False)):
         (tmp_path / "shardkv@.service").write_text(text)
@@ -172,7 +172,7 @@ def get(address, path, **headers):
 @needs("prometheus")
 @needs("promtool")
 def test_prometheus_scrapes_the_peers_and_the_alerts_see_what_fails(tmp_path):
-    settings, rules = blocks(section("monitoring.md", "Prometheus and alerts"), "yaml")
+    settings, rules = code_blocks(section("monitoring.md", "Prometheus and alerts"), "yaml")
     with Three(tmp_path, "--tls") as cluster:
         cluster.begin()
         for address in cluster.monitored.values():

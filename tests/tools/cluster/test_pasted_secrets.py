@@ -10,10 +10,10 @@ import pytest
 
 from shardkv.places import read_contact
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
-from shardkv.tools.cluster.files.setting_table import KEYS, File
+from shardkv.tools.cluster.files.setting_table import KEYS, FileKind
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.inspect.cluster.discovery import _folder
+from shardkv.tools.inspect.cluster.discovery import _describe_folder
 
 DIGITS = sha256(b"pasted").hexdigest()
 BASE64 = "MIGHAgEAMBMGByqGSM49/gEGCCqGSM49AwEHBG0w+wIBAQQgq7Zt0XkLp3RmVw1u"
@@ -49,7 +49,7 @@ def shows_a_secret(text: str) -> bool:
     return any(secret[at : at + 6] in text for secret in SECRETS for at in range(len(secret) - 5))
 
 
-def mistakes(good: str, file: File) -> Iterator[str]:
+def mistakes(good: str, file: FileKind) -> Iterator[str]:
     there = re.findall(r"(?m)^(\w+) = ", good)
     for key in dict.fromkeys((*there, *(row.key for row in KEYS[file]), "unknown")):
         for value in VALUES:
@@ -84,7 +84,7 @@ def folder(tmp_path: Path) -> Path:
 @pytest.mark.medium
 def test_in_the_file_of_a_peer(folder: Path) -> None:
     file = folder / "server-0-0.toml"
-    for text in mistakes(file.read_text(), File.PEER):
+    for text in mistakes(file.read_text(), FileKind.PEER):
         file.write_text(text)
         if not (words := said(lambda: read_settings(file))):  # a running peer shows these
             found = read_settings(file)
@@ -96,10 +96,13 @@ def test_in_the_file_of_a_peer(folder: Path) -> None:
 @pytest.mark.slow
 def test_in_the_file_of_the_cluster(folder: Path) -> None:
     file, peer = folder / "cluster.toml", read_settings(folder / "server-0-0.toml")
-    for text in mistakes(file.read_text(), File.MANIFEST):
+    for text in mistakes(file.read_text(), FileKind.MANIFEST):
         file.write_text(text)
         words = said(lambda: read_manifest(folder)) + said(lambda: read_contact(folder))
-        words += said(lambda: refuse_other_shards(folder / "server-0-0.toml", peer)) + _folder(folder, []).unreadable
+        words += (
+            said(lambda: refuse_other_shards(folder / "server-0-0.toml", peer))
+            + _describe_folder(folder, []).unreadable
+        )
         assert not shows_a_secret(words), (text, words)
 
 

@@ -9,12 +9,12 @@ from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.wire.protocol import Method
-from tests.support.fake_peers import THREE, Peers, address, virtually
+from tests.support.fake_peers import THREE, FakePeers, address, run_in_virtual_time
 
 GROUP = [address(1, peer) for peer in range(3)]
 
 
-class FarPeers(Peers):
+class FarPeers(FakePeers):
     """A call takes `first_s`: four round trips of 0.3 s, unless a test says otherwise."""
 
     def __init__(self, first_s=None):
@@ -34,9 +34,9 @@ class FarPeers(Peers):
 
 def test_a_far_leader_is_found():
     named = {f"server-1-{peer}": at for peer, at in enumerate(GROUP)}
-    assert virtually(peer_calls.leader_among, FarPeers(), named) == "server-1-0"
+    assert run_in_virtual_time(peer_calls.leader_among, FarPeers(), named) == "server-1-0"
 
 
 def test_far_members_are_found():
     cluster = RunningCluster(FarPeers(), KnownPeers(listed={1: {0: GROUP[0]}}))
-    assert virtually(cluster.members, 1).addresses == {0: GROUP[0]}
+    assert run_in_virtual_time(cluster.members, 1).addresses == {0: GROUP[0]}

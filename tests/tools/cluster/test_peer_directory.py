@@ -14,7 +14,7 @@ from shardkv.store.engine import CannotOpen, FormatMismatch
 from shardkv.tools.cluster.files.peer_directory import refuse_foreign, set_aside
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import free_ports, has_data
-from tests.support.cli import call, names_in
+from tests.support.cli import call, file_names
 
 
 @pytest.fixture
@@ -41,8 +41,8 @@ def test_an_interrupted_move_into_the_directory_is_finished(settings, moved):
     for name in moved:
         (settings.directory / name).rename(settings.directory / "replaced" / name)
     set_aside(settings.directory)
-    assert names_in(settings.directory) == ["replaced"]
-    assert names_in(settings.directory / "replaced") == ["log", "state"]
+    assert file_names(settings.directory) == ["replaced"]
+    assert file_names(settings.directory / "replaced") == ["log", "state"]
 
 
 @pytest.mark.parametrize("other", [None, "lost+found", "photos"])
@@ -56,8 +56,8 @@ def test_a_link_and_a_directory_with_other_files_stay(settings, tmp_path, other)
     for older in (None, "1.replaced"):
         create_peer(settings)
         set_aside(settings.directory)
-        assert set(names_in(settings.directory)) == {"replaced", older, other} - {None}
-        assert names_in(settings.directory / "replaced") == ["log", "state"]
+        assert set(file_names(settings.directory)) == {"replaced", older, other} - {None}
+        assert file_names(settings.directory / "replaced") == ["log", "state"]
 
 
 def test_what_only_has_the_name_of_old_data_is_not_removed(settings, tmp_path):

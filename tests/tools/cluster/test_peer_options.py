@@ -24,9 +24,9 @@ from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.engine import StoreError
 from shardkv.tools import serve
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty
+from shardkv.tools.cluster.files.peer_directory import is_empty, with_disk_incarnation
 from shardkv.tools.cluster.files.peer_options import read_options
-from shardkv.tools.cluster.files.setting_table import KEYS, File, variable_name
+from shardkv.tools.cluster.files.setting_table import KEYS, FileKind, variable_name
 from shardkv.tools.cluster.files.token_files import read_token
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.procedures import empty_peer
@@ -80,13 +80,15 @@ def test_an_added_peer_accepts_the_incarnations_of_its_group_though_a_founder_is
     assert (settings.name, settings.listen[1], settings.controllers[2]) == ("server-1-5", 3, "127.0.0.1:3")
     assert settings.ancestors.is_near(given) and settings.lowest_incarnation(6) <= given
     raft_replica.create_peer(replace(settings, incarnations={5: given}), recover_to=LogId(2, 9))
-    assert as_on_disk(settings).incarnation == given
+    assert with_disk_incarnation(settings).incarnation == given
     with pytest.raises(StoreError, match="two groups"):
-        as_on_disk(read_options({"peers": peers, "incarnations": "1,2,3,3"}, variables, "kv-2")[0])
+        with_disk_incarnation(read_options({"peers": peers, "incarnations": "1,2,3,3"}, variables, "kv-2")[0])
 
 
 def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None:
-    assert not [row for row in KEYS[File.OPTIONS] if re.search(r"_PORT(_|$)|_SERVICE_HOST$", variable_name(row.key))]
+    assert not [
+        row for row in KEYS[FileKind.OPTIONS] if re.search(r"_PORT(_|$)|_SERVICE_HOST$", variable_name(row.key))
+    ]
 
 
 @pytest.mark.parametrize(
@@ -171,7 +173,7 @@ async def test_a_waiting_peer_takes_both_secrets_and_tells_inspect_why(
     with pytest.RaisesGroup(
         pytest.RaisesExc(remote.ViewRefused, match="its directory is empty: of this"), allow_unwrapped=True
     ):
-        await remote.show(["info"], address)
+        await remote.relay_answer(["info"], address)
 
 
 @pytest.mark.parametrize("at", [None, LogId(2, 9)])
@@ -198,7 +200,7 @@ async def test_a_peer_that_is_killed_while_it_makes_its_disk_is_empty_or_starts_
         await empty_peer.make_disk(settings, print, trio.Event())
     assert is_empty(settings.directory) == (not databases)
     if databases:
-        disk = open_disk(settings.directory, as_on_disk(settings).stamp("log"), GroupMachine(12), 0)
+        disk = open_disk(settings.directory, with_disk_incarnation(settings).stamp("log"), GroupMachine(12), 0)
         disk.log.close()
         disk.state.close()
         assert disk.initial.hard.mode is (Mode.RECOVERING if at else Mode.FORMING)
@@ -211,10 +213,10 @@ async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(varia
     async def meanwhile(rpc, settings, waiting):
         asked.append((settings.directory / "state").mkdir())
         if answer is None:
-            raise empty_peer._Wait("no majority")
+            raise empty_peer._MustWait("no majority")
         return settings, answer
 
-    monkeypatch.setattr(empty_peer, "_decide", meanwhile)
+    monkeypatch.setattr(empty_peer, "_decide_disk", meanwhile)
     with trio.fail_after(60):
         assert not await empty_peer.make_disk(settings, lambda e: e["text"] == empty_peer.FILLED and stop.set(), stop)
     assert len(asked) == 1 and [one.name for one in settings.directory.rglob("*")] == ["state"]
@@ -226,7 +228,7 @@ async def test_a_directory_with_anything_in_it_is_not_healed(variables, left) ->
     raft_replica.create_peer(settings)
     shutil.rmtree(settings.directory / "log")
     (settings.directory / "state").rename(settings.directory / left)
-    run = partial(serve._start, serve._host(settings)[0], None, settings, on_event=lambda event: None)
+    run = partial(serve._start, serve._peer_kind(settings)[0], None, settings, on_event=lambda event: None)
     with trio.fail_after(60), pytest.raises(StoreError, match=f"not empty: it has .*{re.escape(left)}"):
         await run(stop=trio.Event())
     assert [one.name for one in settings.directory.iterdir()] == [left]

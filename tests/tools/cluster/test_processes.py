@@ -31,11 +31,11 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
-from shardkv.tools.demos.demo import spread as demo_spread
-from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.demos.demo import spread_puts as demo_spread
+from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.verdict.run_checks import findings
 from shardkv.wire.protocol import Method
-from tests.support.clusters import check, clients, controllers, running, spread
+from tests.support.clusters import check_values, clients, controller_addresses, running_cluster, spread_puts
 from tests.support.waiting import growing_deadlines
 from tests.tools.seen import Seen
 
@@ -65,7 +65,7 @@ async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: s
     assert sum("no majority without" in line for _, line in told) == (store == "kvraft")  # only after the last kill
     write_page(tmp_path / "run.html", tmp_path / "c", told)
     html = (tmp_path / "run.html").read_text(encoding="utf-8")
-    kills = [clock(time_ms) for time_ms, line in told if line.startswith("Killed ")]
+    kills = [format_time(time_ms) for time_ms, line in told if line.startswith("Killed ")]
     assert ">Passed<" in html and re.findall(r"<td>([^<]*)</td>(?:<td>[^<]*</td>){3}<td>is killed", html) == kills != []
     page = Seen((tmp_path / "run.html").read_text())
     assert [span.text for span in page.spans if span.lane == "step"] == [
@@ -86,7 +86,7 @@ async def test_a_peer_that_dies_of_itself_fails_the_demo(tmp_path: Path, monkeyp
         await failpoints(at.rpc, at.cluster.address(follower), ["save.commit=error"])
 
     monkeypatch.setenv("SHARDKV_FAILPOINTS", "")
-    monkeypatch.setattr("shardkv.tools.demos.demo.spread", spread_and_break)
+    monkeypatch.setattr("shardkv.tools.demos.demo.spread_puts", spread_and_break)
     outcome = await run_demo(tmp_path / "c", peers=3, store="kvraft", down="follower", tell=lambda line: None)
     assert outcome.recovered and not outcome.passed
     assert len(outcome.findings) == 1 and "died of its own error: fatal: " in outcome.findings[0]
@@ -96,27 +96,27 @@ async def test_a_peer_that_dies_of_itself_fails_the_demo(tmp_path: Path, monkeyp
 async def test_shutdown_5a(tmp_path: Path) -> None:
     """Every group is shut down at once and started again: all keys are back."""
     layout = Layout(ctrl_peers=3, groups=3, replicas=1)
-    async with running(tmp_path / "c", layout) as cluster, clients(cluster) as (kv, ctl, _):
-        values = await spread(kv)
+    async with running_cluster(tmp_path / "c", layout) as cluster, clients(cluster) as (kv, ctl, _):
+        values = await spread_puts(kv)
         assert set((await ctl.query()).groups) == {1, 2, 3}
         for name in [n for gid in (1, 2, 3) for n in cluster.running(gid)]:
             await cluster.kill(name)
         await cluster.up(layout)
-        await check(kv, values)
+        await check_values(kv, values)
 
 
 @pytest.mark.slow
 async def test_join_leave_5b(tmp_path: Path) -> None:
     """A join waits for its dead source, a leave for its dead destination; both end within 2 s of its return."""
     layout = Layout(ctrl_peers=3, groups=2, replicas=1, join=False)
-    async with running(tmp_path / "c", layout) as cluster, clients(cluster) as (kv, ctl, _):
-        values = await spread(kv)
+    async with running_cluster(tmp_path / "c", layout) as cluster, clients(cluster) as (kv, ctl, _):
+        values = await spread_puts(kv)
         await waits_for(cluster, 1, ctl.join, {2: list(cluster.addresses(2).values())})
         config = await ctl.query()
         assert config.num == 2 and 2 in config.groups
         await waits_for(cluster, 2, ctl.leave, [1])
         assert set((await ctl.query()).groups) == {2}
-        await check(kv, values)
+        await check_values(kv, values)
 
 
 async def waits_for(cluster: LocalCluster, gid: int, change: object, argument: object) -> None:
@@ -161,9 +161,9 @@ def one_line(done: subprocess.CompletedProcess[str], code: int) -> str:
 
 async def made(folder: Path) -> LocalCluster:
     """A small cluster that has data and is down."""
-    async with running(folder, SMALL) as cluster:
+    async with running_cluster(folder, SMALL) as cluster:
         async with clients(cluster) as (kv, _, _):
-            await spread(kv, 12)
+            await spread_puts(kv, 12)
         await cluster.down()
     return cluster
 
@@ -206,8 +206,8 @@ async def test_wrong_directories_are_refused_in_one_line(tmp_path: Path) -> None
     assert "damaged" in one_line(serve(file), 3)
     shutil.rmtree(mine)
     kept.rename(mine)
-    async with running(cluster.folder, SMALL) as again, clients(again) as (kv, _, _):
-        await check(kv, {f"k{i}": f"value-{i:014}".encode() for i in range(12)})
+    async with running_cluster(cluster.folder, SMALL) as again, clients(again) as (kv, _, _):
+        await check_values(kv, {f"k{i}": f"value-{i:014}".encode() for i in range(12)})
 
 
 @pytest.mark.medium
@@ -221,10 +221,10 @@ async def test_a_flipped_bit_is_found_named_and_repaired_from_the_state(tmp_path
     data.write_bytes(content.replace(wanted, b"walue-00000000000003"))
     found = findings([directory])
     assert any("checksum" in finding for told in found.values() for finding in told), found
-    async with running(cluster.folder, SMALL) as again, clients(again) as (kv, _, _):
+    async with running_cluster(cluster.folder, SMALL) as again, clients(again) as (kv, _, _):
         told = [event["text"] for event in again.process("server-1-0").events() if event["event"] == "repaired"]
         assert len(told) == 1 and "entries" in told[0] and "checksum" in told[0]
-        await check(kv, {f"k{i}": f"value-{i:014}".encode() for i in range(12)})
+        await check_values(kv, {f"k{i}": f"value-{i:014}".encode() for i in range(12)})
     assert not any(findings([directory]).values())
 
 
@@ -256,14 +256,14 @@ async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path, number: int) -
 async def test_a_join_names_the_group_that_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.cli.ctrl.SILENT_S", 0.2)
     words = ("ctrl", "join", "2", "--address", "127.0.0.1:1", "--deadline", "2.5", "--dir", str(tmp_path / "c"))
-    async with running(tmp_path / "c", SMALL):
+    async with running_cluster(tmp_path / "c", SMALL):
         done = await trio.to_thread.run_sync(CliRunner().invoke, cli, words)
     assert done.exit_code == 4 and done.stderr.count("the change waits for group 2") == 1, done.stderr
 
 
 async def test_a_cancel_that_comes_too_late_says_so(tmp_path: Path) -> None:
     async with (
-        running(tmp_path / "c", SMALL) as cluster,
+        running_cluster(tmp_path / "c", SMALL) as cluster,
         network(cluster.manifest.cluster, cluster.manifest.token) as rpc,
     ):
         (first,) = await ControllerClient(rpc, list(cluster.addresses(0).values())).history(1, 1)
@@ -281,7 +281,7 @@ async def test_a_command_finds_the_cluster_by_the_address_of_any_peer(tmp_path: 
         done = await trio.run_process(command, check=False, capture_stdout=True)
         return done.returncode, done.stdout.decode()
 
-    async with running(tmp_path / "c", SMALL) as cluster:
+    async with running_cluster(tmp_path / "c", SMALL) as cluster:
         anybody = ("--connect", cluster.address("server-1-0"))
         assert await told("put", "k", "v", *anybody) == (0, "version 1\n")
         assert await told("get", "k", *anybody) == (0, "v")
@@ -305,8 +305,8 @@ async def test_a_port_in_use_and_a_typo_are_one_line(tmp_path: Path) -> None:
 
 @pytest.mark.medium
 async def test_hostile_connections_are_closed_and_nothing_is_lost(tmp_path: Path) -> None:
-    async with running(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, _):
-        values = await spread(kv, 12)
+    async with running_cluster(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, _):
+        values = await spread_puts(kv, 12)
         host, port = cluster.address("server-1-0").split(":")
         hello = Hello(Kind.CLIENT).encode()
         for attack in (b"\xff" * 64, b"GET / HTTP/1.1\r\n\r\n", hello + b"\xff\xff\xff\xff", hello + b"\0\0\0\1\xff"):
@@ -316,9 +316,11 @@ async def test_hostile_connections_are_closed_and_nothing_is_lost(tmp_path: Path
                 with trio.fail_after(8):
                     while await stream.receive_some(4096):
                         pass
-        await check(kv, values)
+        await check_values(kv, values)
         for deadline_s in growing_deadlines(1.5):
-            async with shardkv.connect(controllers(cluster), cluster=bytes(16), deadline_s=deadline_s) as stranger:
+            async with shardkv.connect(
+                controller_addresses(cluster), cluster=bytes(16), deadline_s=deadline_s
+            ) as stranger:
                 with pytest.raises(shardkv.Unavailable) as refused:
                     await stranger.get("k0")
             if "this is cluster" in str(refused.value):
@@ -333,7 +335,7 @@ def memory_mb(pid: int | None) -> int:
 
 @pytest.mark.medium
 async def test_a_client_that_stops_reading_costs_a_few_megabytes_and_nobody_else(tmp_path: Path) -> None:
-    async with running(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, _):
+    async with running_cluster(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, _):
         big = b"x" * (1 << 20)
         await kv.put("big", big)
         peer = cluster.process("server-1-0")
@@ -352,7 +354,7 @@ async def test_a_client_that_stops_reading_costs_a_few_megabytes_and_nobody_else
 
 
 async def test_too_large_a_value_is_refused_at_every_edge(tmp_path: Path) -> None:
-    async with running(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, rpc):
+    async with running_cluster(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, rpc):
         with pytest.raises(shardkv.Refused, match="at most"):
             await kv.put("k", b"x" * ((1 << 20) + 1))
         too_large = dumps([1, b"k", b"x" * ((1 << 20) + 1), None])

@@ -23,7 +23,7 @@ from redis.retry import Retry
 import shardkv
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from tests.shardkv.redis.differential import compare, real_redis
-from tests.support.pages import ROOT, Shell, blocks, commands
+from tests.support.pages import ROOT, Shell, code_blocks, commands
 from tests.support.redis_port import redis_port
 from tests.tools.installed import pip
 
@@ -127,10 +127,10 @@ def test_real_peers_answer_as_redis_does(url: str, peer: int, tmp_path: Path) ->
 def test_the_commands_of_the_page(tmp_path: Path) -> None:
     page = (ROOT / "docs/guide/redis.md").read_text(encoding="utf-8")
     port = str(redis_port())
-    (tmp_path / "visits.py").write_text(blocks(page, "python")[0].replace("6379", port))
+    (tmp_path / "visits.py").write_text(code_blocks(page, "python")[0].replace("6379", port))
     shell = Shell(tmp_path)
     try:
-        for line in (line for block in blocks(page) for line in commands(block)):
+        for line in (line for block in code_blocks(page) for line in commands(block)):
             if not line.startswith("redis-cli") or shutil.which("redis-cli"):
                 shell.run(line.replace("6379", port).replace("redis-cli", f"redis-cli -p {port}"))
     finally:

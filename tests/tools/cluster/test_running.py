@@ -10,17 +10,17 @@ from shardkv.client.api import make_client
 from shardkv.client.controller_caller import ALL_S
 from shardkv.client.router import QUERY, encode_routing
 from shardkv.errors import Refused, Unavailable
-from shardkv.raftlog.net.base import CallFailed, StillOut, WrongServer
+from shardkv.raftlog.net.base import CallFailed, ReplyPending, WrongServer
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.wire.codes import Code, error
-from tests.support.fake_peers import THREE, Peers, address, config, virtually
+from tests.support.fake_peers import THREE, FakePeers, address, config, run_in_virtual_time
 
 GROUP = [address(1, peer) for peer in range(3)]
 NO_LEADER = error(Code.NOT_LEADER, None, None)
 
 
-class Network(Peers):
+class Network(FakePeers):
     """By address: calls take `delays` seconds, queries get `replies`, and the peers in `empty` have no disk."""
 
     def __init__(self, groups=THREE):
@@ -32,7 +32,7 @@ class Network(Peers):
         await trio.sleep(min(timeout_s, self.delays.get(to, 0.001)))
         if self.delays.get(to, 0) > timeout_s:
             if keep:
-                raise StillOut("late", lambda more_s: self.call(to, method, args, timeout_s=more_s, gid=gid))
+                raise ReplyPending("late", lambda more_s: self.call(to, method, args, timeout_s=more_s, gid=gid))
             raise CallFailed(f"no answer from {to}", sent=True)
         if to in self.empty:
             if gid not in (None, self.empty[to]):
@@ -63,7 +63,7 @@ both = pytest.mark.parametrize("number", [as_a_command, as_a_program])
 def test_a_peer_of_a_shard_group_names_the_controllers_also_from_afar(number, delay_s):
     peers = Network()
     peers.delays[GROUP[2]] = delay_s
-    assert virtually(number, peers, GROUP[2:]) == 1 and GROUP[1] not in peers.called
+    assert run_in_virtual_time(number, peers, GROUP[2:]) == 1 and GROUP[1] not in peers.called
 
 
 @both
@@ -71,7 +71,7 @@ def test_a_peer_of_a_shard_group_names_the_controllers_also_from_afar(number, de
 def test_a_peer_without_a_disk_names_the_controllers(number, gid):
     peers = Network()
     peers.empty["empty:1"] = gid
-    assert virtually(number, peers, ["empty:1"]) == 1
+    assert run_in_virtual_time(number, peers, ["empty:1"]) == 1
 
 
 @both
@@ -79,14 +79,14 @@ def test_a_peer_that_starts_after_the_first_call_names_the_controllers(number):
     peers = Network()
     late = peers.said.pop((1, 2))
     peers.meanwhile = lambda now: now > 3 and peers.said.update({(1, 2): late})
-    assert virtually(number, peers, GROUP[2:]) == 1
+    assert run_in_virtual_time(number, peers, GROUP[2:]) == 1
 
 
 @both
 def test_a_peer_that_does_not_know_the_controllers_yet_is_asked_again(number):
     peers = Network()
     peers.meanwhile = lambda now: peers.said[1, 2].update(controllers=[address(0, 0) if now > 3 else "gone:1"])
-    assert virtually(number, peers, GROUP[2:]) == 1
+    assert run_in_virtual_time(number, peers, GROUP[2:]) == 1
 
 
 @both
@@ -94,7 +94,7 @@ def test_a_peer_that_does_not_know_the_controllers_yet_is_asked_again(number):
 def test_a_dead_peer_costs_no_time_and_one_that_hangs_only_a_little(number, delay_s, most_s):
     peers = Network()
     peers.delays["gone:1"] = delay_s
-    assert virtually(number, peers, ["gone:1", GROUP[1]]) == 1 and peers.took_s < most_s
+    assert run_in_virtual_time(number, peers, ["gone:1", GROUP[1]]) == 1 and peers.took_s < most_s
 
 
 @both
@@ -102,7 +102,7 @@ def test_a_refused_token_is_reported_at_once(number):
     peers = Network()
     peers.refusing = GROUP
     with pytest.raises(Refused, match="no such token"):
-        virtually(number, peers, GROUP)
+        run_in_virtual_time(number, peers, GROUP)
 
 
 @both
@@ -112,7 +112,7 @@ def test_the_highest_epoch_wins_whichever_peer_names_it(number, seeds):
     peers.said[1, 1]["controllers"], peers.said[1, 2]["controllers"] = ["new:1"], [address(0, 0), "new:1"]
     peers.replies["new:1"] = [0, *encode_routing(replace(peers.routing, current=config(7, 1, 1), _epoch=7))]
     peers.delays = {"new:1": 0.1, GROUP[1]: 0.1}
-    assert virtually(number, peers, seeds) == 7
+    assert run_in_virtual_time(number, peers, seeds) == 7
 
 
 @both
@@ -120,7 +120,7 @@ def test_without_a_leader_the_error_says_what_each_controller_did(number):
     peers = Network({0: [0, 1], 1: [0]})
     peers.replies[address(0, 0)], peers.delays[address(0, 1)] = NO_LEADER, 99
     with pytest.raises(Unavailable) as caught:
-        virtually(number, peers, GROUP[:1])
+        run_in_virtual_time(number, peers, GROUP[:1])
     assert f"{GROUP[0]} names: {address(0, 0)} does not lead group 0; no answer from {address(0, 1)}" in str(
         caught.value
     )
@@ -131,7 +131,7 @@ def test_a_peer_that_names_itself_as_the_controller_is_an_error(number):
     peers = Network()
     peers.said[1, 0]["controllers"] = GROUP[:1]
     with pytest.raises(Unavailable, match="this is a server of group 1"):
-        virtually(number, peers, GROUP[:1])
+        run_in_virtual_time(number, peers, GROUP[:1])
 
 
 @pytest.mark.parametrize("knows_at_s", [0, 3])
@@ -139,7 +139,7 @@ def test_one_living_peer_in_an_old_file_is_enough(knows_at_s):
     peers = Network()
     peers.meanwhile = lambda now: peers.said[1, 0].update(controllers=[address(0, 0 if now >= knows_at_s else 9)])
     listed = {0: {0: "gone:1"}, 1: {peer: f"gone:{peer}" for peer in range(2, 9)} | {9: GROUP[0]}}
-    assert virtually(RunningCluster(peers, KnownPeers(listed=listed)).controllers.query).num == 1
+    assert run_in_virtual_time(RunningCluster(peers, KnownPeers(listed=listed)).controllers.query).num == 1
     assert peers.took_s < 2 * knows_at_s + 0.5
 
 
@@ -148,13 +148,13 @@ def test_any_peer_leads_to_all_peers(seed):
     peers = Network({0: [0, 2, 5], 1: [0, 1, 2, 3], 2: [0]})
     everybody = list(peers.said)
     del peers.said[0, 5]
-    rows = virtually(RunningCluster(peers, KnownPeers([address(*seed)])).serving_peers)
+    rows = run_in_virtual_time(RunningCluster(peers, KnownPeers([address(*seed)])).serving_peers)
     assert [(row["gid"], row["peer"]) for row in rows] == everybody
 
 
 def test_a_group_with_a_majority_at_its_listed_addresses_needs_nobody_else():
     peers = Network()
-    found = virtually(RunningCluster(peers, KnownPeers([address(0, 0)], {1: {0: GROUP[0]}})).members, 1)
+    found = run_in_virtual_time(RunningCluster(peers, KnownPeers([address(0, 0)], {1: {0: GROUP[0]}})).members, 1)
     assert set(found.addresses.values()) == set(GROUP) == peers.called
 
 
@@ -163,7 +163,7 @@ def test_a_group_whose_listed_members_are_gone_is_found_through_any_peer(seed, d
     peers = Network({0: [0], 1: [3, 4, 5], 2: [0]})
     del peers.said[dead]
     cluster = RunningCluster(peers, KnownPeers([address(*seed)], {1: dict(enumerate(GROUP))}))
-    assert list(virtually(cluster.members, 1).addresses) == [3, 4, 5]
+    assert list(run_in_virtual_time(cluster.members, 1).addresses) == [3, 4, 5]
 
 
 def test_a_removed_peer_that_knows_only_old_members_does_not_hide_the_group():
@@ -171,7 +171,9 @@ def test_a_removed_peer_that_knows_only_old_members_does_not_hide_the_group():
     old.said[1, 0] |= {"commit": 9, "last": [3, 9], "role": "follower"}
     call = peers.call
     peers.call = lambda to, *args, **options: (old.call if to == GROUP[0] else call)(to, *args, **options)
-    assert list(virtually(RunningCluster(peers, KnownPeers(listed={1: {0: GROUP[0]}})).members, 1).addresses) == [
+    assert list(
+        run_in_virtual_time(RunningCluster(peers, KnownPeers(listed={1: {0: GROUP[0]}})).members, 1).addresses
+    ) == [
         3,
         4,
         5,
@@ -180,7 +182,7 @@ def test_a_removed_peer_that_knows_only_old_members_does_not_hide_the_group():
 
 def test_a_peer_has_no_address_if_another_one_answers_there():
     known = KnownPeers(listed={0: {0: address(0, 0)}, 2: {0: GROUP[1], 1: "silent:1"}})
-    addresses = virtually(RunningCluster(Network(), known).addresses)
+    addresses = run_in_virtual_time(RunningCluster(Network(), known).addresses)
     assert "server-2-0" not in addresses and (addresses["server-1-1"], addresses["server-2-1"]) == (
         GROUP[1],
         "silent:1",
@@ -193,11 +195,13 @@ def test_with_an_old_file_the_highest_epoch_wins_and_not_the_fastest_peer(number
     peers.said[1, 2]["controllers"], peers.delays[GROUP[2]] = ["new:1"], 0.3
     peers.replies["new:1"] = [0, *encode_routing(replace(peers.routing, current=config(7, 1, 1), _epoch=7))]
     known = KnownPeers(listed={0: {0: "gone:1"}, 1: dict(enumerate(GROUP))})
-    assert virtually(number, peers, known if number is as_a_command else known.contacts) == 7
+    assert run_in_virtual_time(number, peers, known if number is as_a_command else known.contacts) == 7
 
 
 def test_the_search_prefers_renewed_controllers_that_only_a_shard_group_names():
     peers, new = Network(), address(0, 7)
     peers.said[0, 7] = peers.said[0, 0] | {"incarnation": 1 << 40, "controllers": [new], "members": [[0, True, new]]}
     peers.said[1, 1]["controllers"] = [new]
-    assert virtually(RunningCluster(peers, KnownPeers([address(0, 0), GROUP[1]])).addresses)["server-0-0"] == new
+    assert (
+        run_in_virtual_time(RunningCluster(peers, KnownPeers([address(0, 0), GROUP[1]])).addresses)["server-0-0"] == new
+    )

@@ -35,12 +35,12 @@ from shardkv.raftlog.net.frames import (
     encode_request,
     frame,
 )
-from shardkv.raftlog.net.tcp_link import Meeting
+from shardkv.raftlog.net.tcp_link import ClientHandshake
 from shardkv.raftlog.net.tcp_server import NO_TOKEN
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Freeze, Method, Put, encode_command
-from tests.support.tokens import first, granted, until_token
+from tests.support.tokens import first_peer_address, grant_role_tokens, wait_for_token
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -84,7 +84,7 @@ class Line:
         return b""
 
     def greet(self, hello: Hello, token: Token | None) -> Welcome:
-        meeting = Meeting(hello, token)
+        meeting = ClientHandshake(hello, token)
         welcome = decode_welcome(self.ask(meeting.hello))
         proof = meeting.answer_to(welcome)
         return welcome if proof is None else decode_welcome(self.ask(proof))
@@ -105,7 +105,7 @@ class Target:
         self.lines = ExitStack()
 
     def connect(self, gid: int = 1) -> Line:
-        return Line(first(self.cluster, gid), self.lines)
+        return Line(first_peer_address(self.cluster, gid), self.lines)
 
     def client(self, role: Role, gid: int = 1) -> Line:
         """A connection after its handshake. A stranger is refused, and tries all the same."""
@@ -125,7 +125,7 @@ class Target:
 
     def status(self) -> dict[str, Any]:
         with ExitStack() as stack:
-            line = Line(first(self.cluster, 1), stack)
+            line = Line(first_peer_address(self.cluster, 1), stack)
             line.greet(Hello(Kind.CLIENT), self.tokens[Role.PEER])
             found: dict[str, Any] = line.call(Method.PEER_STATUS)[1]
         return found
@@ -159,9 +159,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
         await cluster.kill(PEER)
         with (cluster.folder / f"{PEER}.toml").open("a") as settings:
             settings.write(LIMITS)
-        writer = (await granted(cluster, Role.WRITE))[Role.WRITE]
+        writer = (await grant_role_tokens(cluster, Role.WRITE))[Role.WRITE]
         await cluster.start(PEER)
-        await until_token(cluster, writer, 1, known=True)
+        await wait_for_token(cluster, writer, 1, known=True)
         async with cluster.client() as kv:
             await kv.put("big", bytes(1 << 20))
             await kv.put_many({f"row {number}": bytes(1000) for number in range(300)})
@@ -205,7 +205,7 @@ def test_loris_does_not_prolong_a_handshake_by_single_bytes(target: Target) -> N
     lines = [target.connect() for _ in EVERYBODY]
     for role, line in zip(EVERYBODY, lines, strict=True):
         if role:
-            hello = Meeting(Hello(Kind.CLIENT, gid=1), target.tokens[role]).hello
+            hello = ClientHandshake(Hello(Kind.CLIENT, gid=1), target.tokens[role]).hello
             assert decode_welcome(line.ask(hello)).answer is Answer.PROVE
     for byte in frame(bytes(200))[:-1]:
         for line in lines:
@@ -238,7 +238,7 @@ def test_partial_frames_lose_their_connection_when_there_are_too_many(target: Ta
 def test_halfopen_connections_make_room_at_the_limit_of_the_settings_file(target: Target, role: Role) -> None:
     before = target.status()["port"]["cut"].get("connections", 0)
     for _ in range(2 * CONNECTIONS):
-        target.connect().send(Meeting(Hello(Kind.CLIENT, gid=1), target.tokens[role]).hello if role else b"")
+        target.connect().send(ClientHandshake(Hello(Kind.CLIENT, gid=1), target.tokens[role]).hello if role else b"")
     until(lambda: target.status()["port"]["cut"].get("connections", 0) > before)
     target.logs(f"more than {CONNECTIONS} connections")
 

@@ -9,7 +9,14 @@ from click.testing import CliRunner
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health, raft_config
-from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS, RaftConfig, slowed
+from shardkv.raftlog.config import (
+    ELECTION_MOST_MS,
+    ELECTION_MS,
+    HEARTBEAT_MOST_MS,
+    HEARTBEAT_MS,
+    RaftConfig,
+    scale_timeouts,
+)
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
@@ -19,16 +26,16 @@ from shardkv.tools.cluster.procedures.added_peer_files import _write_group
 from shardkv.tools.cluster.procedures.members import add_peer
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.procedures.replacement import replace_peer
-from shardkv.tools.simulate.parameters import draw
-from shardkv.tools.simulate.run import play
+from shardkv.tools.simulate.parameters import draw_parameters
+from shardkv.tools.simulate.run import run_seed
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.invariants import InvariantBroken, Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantBroken, InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
-from tests.support.cluster_files import edit, up
+from tests.support.cluster_files import edit, prepare_cluster
 
 FAR = {"election_timeout_ms": 1000, "heartbeat_ms": 200}
 USUAL = RaftConfig()
-SLOWEST = slowed(USUAL, ELECTION_MOST_MS / ELECTION_MS, HEARTBEAT_MOST_MS / HEARTBEAT_MS)
+SLOWEST = scale_timeouts(USUAL, ELECTION_MOST_MS / ELECTION_MS, HEARTBEAT_MOST_MS / HEARTBEAT_MS)
 
 
 def in_files(folder: Path) -> dict[str, tuple[int, int]]:
@@ -44,7 +51,7 @@ def init(folder: Path, options: str):
 
 
 def test_they_reach_the_core_and_change_nothing_else(tmp_path: Path) -> None:
-    settings = up(tmp_path).settings(tmp_path, 1, 0)
+    settings = prepare_cluster(tmp_path).settings(tmp_path, 1, 0)
     assert raft_config(settings) == USUAL
     assert (USUAL.election_min_s, USUAL.heartbeat_s) == (ELECTION_MS / 1000, HEARTBEAT_MS / 1000)
     far = raft_config(replace(settings, **FAR))
@@ -63,25 +70,25 @@ def test_they_reach_the_later_files_of_a_cluster_of_init(tmp_path: Path) -> None
 
 @pytest.mark.linux("the Redis port")
 def test_up_follows_the_file_of_the_cluster_and_keeps_own_values(tmp_path: Path) -> None:
-    up(tmp_path, **FAR)
+    prepare_cluster(tmp_path, **FAR)
     edit(tmp_path / "server-1-1.toml", "heartbeat_ms = 200 #", "heartbeat_ms = 100 # mine, not")
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     assert list(in_files(tmp_path).values()) == [(1000, 200), (1000, 200), (1000, 100)]
     edit(tmp_path / "cluster.toml", "heartbeat_ms = 200\n", "")
     edit(tmp_path / "cluster.toml", "election_timeout_ms = 1000", "election_timeout_ms = 300  # as it was")
-    up(tmp_path, redis=6379)
+    prepare_cluster(tmp_path, redis=6379)
     assert "_ms" not in (tmp_path / "server-1-0.toml").read_text()
     assert "300  # as it was" in (tmp_path / "cluster.toml").read_text()
 
 
 def test_up_names_the_running_peers_that_lack_a_new_value(tmp_path: Path, monkeypatch, capsys) -> None:
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     capsys.readouterr()  # a new cluster may say where its token is from
     monkeypatch.setattr(LocalCluster, "running", lambda self: ["server-1-1"])
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     assert not capsys.readouterr().err
     edit(tmp_path / "cluster.toml", "join =", "election_timeout_ms = 1000\njoin =")
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     assert capsys.readouterr().err.endswith("`shardkv peer start` of server-1-1\n")
 
 
@@ -89,7 +96,7 @@ def test_an_option_of_up_is_judged_by_the_existing_cluster(tmp_path: Path, monke
     async def start_nothing(self: LocalCluster, layout: Layout) -> UpReport:
         return UpReport()
 
-    up(tmp_path, **FAR)
+    prepare_cluster(tmp_path, **FAR)
     monkeypatch.setattr(LocalCluster, "up", start_nothing)
     words = ["up", "--detach", "--dir", str(tmp_path), "--heartbeat-ms"]
     assert CliRunner().invoke(cli, [*words, "200"]).exit_code == 0
@@ -124,11 +131,11 @@ def test_wrong_values_are_refused_on_every_way_in(values: dict, told: str, tmp_p
 
 
 def test_up_does_not_put_a_time_out_beside_an_own_lease(tmp_path: Path) -> None:
-    up(tmp_path)
+    prepare_cluster(tmp_path)
     edit(file := tmp_path / "server-1-0.toml", "gid = 1", "gid = 1\nlease_reads = true")
     edit(tmp_path / "cluster.toml", "join =", "election_timeout_ms = 1000\njoin =")
     with pytest.raises(SettingsError, match=r"server-1-0\.toml: lease_reads: cannot be used"):
-        up(tmp_path)
+        prepare_cluster(tmp_path)
     assert read_settings(file).lease_reads
 
 
@@ -159,7 +166,7 @@ def cut_off_a_lease(leaders: RaftConfig, followers: RaftConfig, *, restart: bool
     """A leader with a lease is cut off. The watch raises if the others elect another one during the lease."""
 
     async def body(world: SimWorld) -> None:
-        world._watch = Watch()
+        world._watch = InvariantMonitor()
         group = SimGroup(world, 0, 3, KvMachine, config=leaders, lease_reads=True)
         group.start()
         old = await group.wait_leader()
@@ -183,12 +190,12 @@ def cut_off_a_lease(leaders: RaftConfig, followers: RaftConfig, *, restart: bool
 def test_a_lease_holds_if_and_only_if_no_follower_has_a_shorter_time_out(restart: bool) -> None:
     cut_off_a_lease(USUAL, SLOWEST, restart=restart)
     with pytest.RaisesGroup(pytest.RaisesExc(InvariantBroken, match="has a lease"), flatten_subgroups=True):
-        cut_off_a_lease(slowed(USUAL, 6, 1), USUAL, restart=restart)
+        cut_off_a_lease(scale_timeouts(USUAL, 6, 1), USUAL, restart=restart)
 
 
 def test_a_leader_without_a_lease_is_not_blamed_when_its_followers_become_slower() -> None:
     async def body(world: SimWorld) -> None:
-        world._watch = Watch()
+        world._watch = InvariantMonitor()
         group = SimGroup(world, 0, 3, KvMachine, config=USUAL)
         group.start()
         old = await group.wait_leader()
@@ -224,6 +231,6 @@ def test_a_restarted_peer_is_not_well_before_it_can_take_over() -> None:
 
 @pytest.mark.slow
 def test_a_seed_with_mixed_time_outs() -> None:
-    assert draw(9).mixed_timeouts
-    outcome = play(9)
+    assert draw_parameters(9).mixed_timeouts
+    outcome = run_seed(9)
     assert outcome.verdict == "passed", outcome.text

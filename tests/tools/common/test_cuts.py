@@ -22,9 +22,9 @@ from shardkv.tools.common.cuts import (
     CutLinks,
     Hosts,
     Link,
-    across,
     between,
     describe,
+    links_across,
 )
 
 CLIENT_HOSTS = ["client-1", "client-2"]
@@ -117,7 +117,7 @@ def test_a_cut_in_words() -> None:
 def test_cut_links_say_what_has_changed() -> None:
     links = CutLinks()
     assert links.cut([("a", "b")]) == {("a", "b")}
-    assert links.cut(across(["a", "bc"])) == {("b", "a"), ("a", "c"), ("c", "a")}
+    assert links.cut(links_across(["a", "bc"])) == {("b", "a"), ("a", "c"), ("c", "a")}
     assert links.mend([("b", "c"), *links.of_host("c")]) == {("a", "c"), ("c", "a")}
     assert links == between("a", "b")
 

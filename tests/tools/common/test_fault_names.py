@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.chaos.faults import UnknownFault, chosen_faults
-from shardkv.tools.common.fault_names import SAME, kinds_in
+from shardkv.tools.chaos.faults import UnknownFault, parse_fault_names
+from shardkv.tools.common.fault_names import SAME, resolve_fault_kinds
 from shardkv.tools.testkit.sim_cluster.faults import FAULTS as OF_CLUSTERS
 from shardkv.tools.testkit.world.faults import FAULTS as OF_WORLDS
 from shardkv.tools.testkit.world.faults import USUAL
@@ -18,9 +18,9 @@ ROWS = [[cell.strip(" `") for cell in row.split("|")[1:-1]] for row in re.findal
 def chosen(name):
     """What each tool takes the name for. None if it refuses it."""
     for choose in (
-        lambda: kinds_in([name], OF_WORLDS),
-        lambda: kinds_in([name], OF_CLUSTERS),
-        lambda: chosen_faults(name),
+        lambda: resolve_fault_kinds([name], OF_WORLDS),
+        lambda: resolve_fault_kinds([name], OF_CLUSTERS),
+        lambda: parse_fault_names(name),
     ):
         try:
             yield choose()

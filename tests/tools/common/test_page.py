@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from shardkv.tools.bench.page import page
-from shardkv.tools.bench.report import Report, figure, spread_text
+from shardkv.tools.bench.report import Report, format_median, spread_text
 from shardkv.tools.common.page import (
     ROWS_MAX,
     SPANS_MAX,
@@ -18,13 +18,13 @@ from shardkv.tools.common.page import (
     Bars,
     Card,
     Grid,
-    Kind,
     Lane,
     Lanes,
     Lines,
     Page,
     Span,
-    roles,
+    SpanKind,
+    role_spans,
     svg,
 )
 from tests.support.chromium import chromium
@@ -33,7 +33,11 @@ from tests.tools.seen import Drawn, Seen
 EVIL = "<script>alert(1)</script>\"'&"
 BARS = Bars("a < b & c", "s", ("one", "two"), (("first", (1.0, None)), ("second", (0.0, float("nan")))))
 LINES = Lines("times", "x", "y", {"a": [(1.0, 10.0), (1000.0, 20.0)], "b": []}, log_x=True)
-KINDS = (Kind("up", "it runs", told=True), Kind("sign", "something", "sign", sign="x"), Kind("never", "unused"))
+KINDS = (
+    SpanKind("up", "it runs", told=True),
+    SpanKind("sign", "something", "sign", sign="x"),
+    SpanKind("never", "unused"),
+)
 
 
 def lanes(*found: Lane, end: float = 10.0) -> Lanes:
@@ -97,7 +101,7 @@ def test_a_page_shows_its_spans_and_explains_only_the_kinds_that_occur() -> None
 
 def test_what_a_peer_was() -> None:
     changes = [(0.0, "follower", 1), (2.0, "leader", 2), (3.0, "", 2), (5.0, "follower", 2)]
-    assert [(span.kind, span.begin, span.end, span.label) for span in roles(changes, 9.0)] == [
+    assert [(span.kind, span.begin, span.end, span.label) for span in role_spans(changes, 9.0)] == [
         ("follower", 0.0, 2.0, ""),
         ("leader", 2.0, 3.0, "leads term 2"),
         ("follower", 5.0, 9.0, ""),
@@ -143,7 +147,7 @@ def test_of_a_long_table_the_last_rows_are_shown() -> None:
 
 
 def test_no_text_can_be_markup() -> None:
-    kind = Kind(EVIL, EVIL, "sign", sign=EVIL)
+    kind = SpanKind(EVIL, EVIL, "sign", sign=EVIL)
     grid = Grid(EVIL, [EVIL])
     grid.add(EVIL)
     line = Lines(EVIL, EVIL, EVIL, {EVIL: [(1, 1)], "b": []})
@@ -161,7 +165,7 @@ def test_no_text_can_be_markup() -> None:
 
 def test_a_figure_that_is_missing_is_a_dash() -> None:
     found = {"a": {"median": 0.5, "spread": 0.25}, "b": {"median": None}}
-    assert (figure(found, "a", ".0%"), figure(found, "b"), figure(found, "c")) == ("50%", "-", "-")
+    assert (format_median(found, "a", ".0%"), format_median(found, "b"), format_median(found, "c")) == ("50%", "-", "-")
     assert (spread_text(found, "a"), spread_text(found, "c")) == ("25", "-")
 
 
@@ -193,7 +197,7 @@ def test_a_browser_can_search_show_a_moment_and_fold_many_lanes(tmp_path: Path) 
         assert tab.text("#detail").endswith(" s a is in run 2")
         tab.press("Escape", "+", ",")
         assert tab.text("#range") == "0.0 s to 5.0 s ✕" and tab.text("caption") == "6 of 8 events"
-        assert not tab.reported("Runtime.exceptionThrown")
+        assert not tab.event_params("Runtime.exceptionThrown")
         tab.resize(1440, 900)
         tab.open(tmp_path / "crowd.html")
         assert tab.value("all('.group:not(.folded)').map((one) => one.dataset.group)") == ["group 12"]

@@ -19,7 +19,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from shardkv.tools.inspect.checks.findings import Finding, Verdict
 from shardkv.tools.inspect.lost_writes.search import lost_writes
-from shardkv.tools.inspect.report.verdict_text import headline, lines
+from shardkv.tools.inspect.report.verdict_text import headline, verdict_lines
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.cli import call
 from tests.support.disasters import KILLED_AFTER_ONE_SHARD
@@ -28,8 +28,8 @@ from tests.support.waiting import LIMIT_S, until
 KEYS = [b"key-%d" % number for number in range(8)]
 
 
-class Advised:
-    """`folder` is what is inspected, and `home` has cluster.toml. `layout` is one of `operated.LAYOUTS`."""
+class AdviceCluster:
+    """`folder` is what is inspected, and `home` has cluster.toml. `layout` is one of `simulated_operator.LAYOUTS`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = self.home = folder
@@ -40,7 +40,9 @@ class Advised:
         """With one controller, and groups of these sizes. All `KEYS` are `old`."""
         self.layout = layout
         if layout == "up":
-            self.do("up", "--detach", "--ctrl-peers=1", "--shards=2", "--groups", len(sizes), "--replicas", sizes[0])
+            self.run_cli(
+                "up", "--detach", "--ctrl-peers=1", "--shards=2", "--groups", len(sizes), "--replicas", sizes[0]
+            )
         else:
             self.home = self.folder / "office" if layout == "machines" else self.folder
             at = (f"127.0.0.1:{port}" for port in free_ports(1 + sum(sizes)))
@@ -52,9 +54,9 @@ class Advised:
                     shutil.copytree(self.home, machine, ignore=shutil.ignore_patterns("server-*"))
                 self.serve(file.rename(machine / file.name), "--new")
             for gid in range(len(sizes)):
-                self.do("ctrl", "join", gid + 1, "--deadline", LIMIT_S)
+                self.run_cli("ctrl", "join", gid + 1, "--deadline", LIMIT_S)
         self.write(b"old")
-        self.until_well()
+        self.wait_until_healthy()
 
     def end(self) -> None:
         for process in self.served.values():
@@ -70,10 +72,10 @@ class Advised:
     def place(self, name: str) -> Path:
         return self.folder / f"machine-{name[-1]}" / name if self.layout == "machines" else self.folder / name
 
-    def do(self, *words: object) -> str:
+    def run_cli(self, *words: object) -> str:
         return self.run([*map(str, words), "--dir", str(self.home)])
 
-    def do_until_killed(self, *words: object, program: str = KILLED_AFTER_ONE_SHARD) -> None:
+    def run_cli_until_killed(self, *words: object, program: str = KILLED_AFTER_ONE_SHARD) -> None:
         """By default it is killed when it has installed one shard."""
         command = [sys.executable, "-c", program, *map(str, words), "--dir", str(self.home)]
         done = subprocess.run(command, env=child_environment(), capture_output=True, timeout=LIMIT_S)
@@ -92,20 +94,22 @@ class Advised:
     def stop(self, *names: str, how: str = "stop") -> None:
         for name in names:
             if self.layout == "up":
-                self.do("peer", how, name)
+                self.run_cli("peer", how, name)
             else:
                 self.served[name].kill() if how == "kill" else self.served[name].terminate()
                 self.served[name].wait(LIMIT_S)
 
     def start(self, *names: str) -> None:
         for name in names:
-            self.do("peer", "start", name) if self.layout == "up" else self.serve(self.place(name).with_suffix(".toml"))
+            self.run_cli("peer", "start", name) if self.layout == "up" else self.serve(
+                self.place(name).with_suffix(".toml")
+            )
 
     def copy(self, *names: str) -> None:
         for name in names:
             shutil.copytree(self.place(name), self.folder.with_name("copies") / name)
 
-    def put_back(self, *names: str, copies: str = "copies") -> None:
+    def restore_copies(self, *names: str, copies: str = "copies") -> None:
         """The present directories go to `newest`."""
         self.folder.with_name("newest").mkdir(exist_ok=True)
         for name in names:
@@ -122,7 +126,7 @@ class Advised:
         with shardkv.connect_sync(self.home, deadline_s=LIMIT_S) as kv:
             return [row.key for row in kv.scan() if row.value == value]
 
-    def until_well(self) -> None:
+    def wait_until_healthy(self) -> None:
         until(lambda: call("status", "--dir", self.home).exit_code == 0)
 
     # --- what is said, and done about it -----------------------------------------------------------------------------
@@ -130,7 +134,7 @@ class Advised:
     def verdict(self, *faults: str, lost: dict[bytes, tuple[bytes, str]] | None = None) -> Verdict:
         """It must have just these kinds of faults. `lost` has the value of each lost key, and if it was written since."""
         verdict = judge([self.folder])
-        told = "\n".join(lines(verdict))
+        told = "\n".join(verdict_lines(verdict))
         assert {one.kind for one in verdict.findings if one.severity != "note"} == set(faults), told
         if lost is not None:
             listed = [(one.key, (one.value, one.written_since)) for one in lost_writes([self.folder]).writes]
@@ -138,13 +142,13 @@ class Advised:
             assert not lost or "no loss" not in headline(verdict)
         return verdict
 
-    def found(self, kind: str) -> list[Finding]:
+    def findings_of(self, kind: str) -> list[Finding]:
         return [one for one in judge([self.folder]).findings if one.kind == kind]
 
-    def follow(self, kind: str, *, stays: bool = False, **capitals: object) -> str:
+    def follow_advice(self, kind: str, *, stays: bool = False, **capitals: object) -> str:
         """Run the commands of the first finding of this kind as they are printed, and return what they print. Then it must be
         gone, or have said that it stays. No database may be deleted on the way."""
-        found, *_ = self.found(kind)
+        found, *_ = self.findings_of(kind)
         commands = [shlex.split(line) for line in re.findall(r"`shardkv ([^`]*)`", found.advice)]
         assert commands, found
         printed = []
@@ -156,9 +160,9 @@ class Advised:
                 printed.append(self.run([str(capitals.get(word, word)) for word in words]))
             assert not [file for file, descriptor in files.items() if not os.fstat(descriptor).st_nlink], found
         if stays:
-            assert " stays" in found.advice and self.found(kind)
+            assert " stays" in found.advice and self.findings_of(kind)
         else:
-            until(lambda: all(one.text != found.text for one in self.found(kind)))
+            until(lambda: all(one.text != found.text for one in self.findings_of(kind)))
         return "".join(printed)
 
     def run(self, words: list[str]) -> str:

@@ -13,7 +13,7 @@ from tests.support.clusters import clients
 from tests.tools.installed import made_once
 
 
-async def _make(folder: Path) -> None:
+async def _make_cluster(folder: Path) -> None:
     layout = Layout(ctrl_peers=1, groups=1, replicas=3)
     cluster = LocalCluster(folder)
     await cluster.up(layout)
@@ -31,4 +31,4 @@ async def _make(folder: Path) -> None:
 
 @pytest.fixture(scope="session")
 def cluster_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return made_once(tmp_path_factory, "inspected", lambda folder: trio.run(partial(_make, folder)))
+    return made_once(tmp_path_factory, "inspected", lambda folder: trio.run(partial(_make_cluster, folder)))

@@ -1,7 +1,7 @@
 """What people and disks do to a cluster's directories, and what the files that are left then prove.
 
 A case is a table that says where each database comes from. The mishaps change the table, `write` makes directories of it,
-and `proved` reasons about it with what the play knows. Nothing here uses `inspect`.
+and `provable_faults` reasons about it with what the play knows. Nothing here uses `inspect`.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from pathlib import Path
 from random import Random
 
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
-from tests.tools.inspect.recorded_cluster import GROUPS, Moment, Play, Stored
+from tests.tools.inspect.recorded_cluster import GROUPS, DiskSnapshot, Recording, StoredPeer
 
 KINDS = ("log", "state")
 
 
 @dataclass(frozen=True)
-class Source:
+class DatabaseSource:
     """The database of the peer `name` at a moment. `left` is the part of its file that is there; None: no file."""
 
-    play: Play
-    moment: Moment
+    play: Recording
+    moment: DiskSnapshot
     name: str
     kind: str
     left: float | None = 1.0
 
     @property
-    def stored(self) -> Stored:
+    def stored(self) -> StoredPeer:
         return self.moment.peers[self.name]
 
 
@@ -37,16 +37,18 @@ def gid_of(name: str) -> int:
     return int(name.split("-")[1])
 
 
-class Case:
+class FaultCase:
     """A moment of a play, after one or two mishaps."""
 
-    def __init__(self, seed: int, plays: list[Play]) -> None:
+    def __init__(self, seed: int, plays: list[Recording]) -> None:
         self.rng = rng = Random(seed)
         self.play, self.other = rng.sample(plays, 2)
         self.number = rng.randrange(1, len(self.play.moments))
         self.now = self.play.moments[self.number]
         self.names = sorted(self.now.peers)
-        self.table = {(name, kind): Source(self.play, self.now, name, kind) for name in self.names for kind in KINDS}
+        self.table = {
+            (name, kind): DatabaseSource(self.play, self.now, name, kind) for name in self.names for kind in KINDS
+        }
         self.with_manifest = rng.random() < 0.7
         self.gid = rng.choice(GROUPS)
         self.told: list[str] = []
@@ -60,7 +62,7 @@ class Case:
 
     # --- mishaps -----------------------------------------------------------------------------------------------------
 
-    def some(self, mishap: str, *sizes: str) -> list[tuple[str, str]]:
+    def pick_targets(self, mishap: str, *sizes: str) -> list[tuple[str, str]]:
         size, name = self.rng.choice(sizes), self.rng.choice(self.peers(self.gid))
         names = self.peers(self.gid) if size == "group" else [name]
         found = [
@@ -72,7 +74,7 @@ class Case:
         self.touched.update(names)
         return found
 
-    def put(self, place: tuple[str, str], source: Source | None) -> None:
+    def put(self, place: tuple[str, str], source: DatabaseSource | None) -> None:
         self.touched.add(place[0])
         self.table.pop(place, None)
         self.table |= {} if source is None else {place: source}
@@ -88,33 +90,35 @@ class Case:
         return (((name, kind), (pairs[name], kind)) for name, kind in places if name in pairs)
 
     def delete(self) -> None:
-        places = self.some("delete", "group", "peer", "peer", "database", "file")
+        places = self.pick_targets("delete", "group", "peer", "peer", "database", "file")
         for place in places:
             only_the_file = "file" in self.told[-1] and place in self.table
             self.put(place, replace(self.table[place], left=None) if only_the_file else None)
 
     def swap(self) -> None:
-        for one, other in self.partners(self.some("swap", "group", "peer", "database")):
+        for one, other in self.partners(self.pick_targets("swap", "group", "peer", "database")):
             first, second = self.table.get(one), self.table.get(other)
             self.put(one, second)
             self.put(other, first)
 
     def copy(self) -> None:
-        for one, other in self.partners(self.some("copy over", "group", "peer", "peer", "database")):
+        for one, other in self.partners(self.pick_targets("copy over", "group", "peer", "peer", "database")):
             self.put(one, self.table.get(other))
 
     def roll_back(self) -> None:
         then = self.rng.choice(self.play.moments[: self.number])
-        for name, kind in self.some(f"roll back to {then.folder.name}", "group", "peer", "peer", "peer", "database"):
-            self.put((name, kind), Source(self.play, then, name, kind))
+        for name, kind in self.pick_targets(
+            f"roll back to {then.folder.name}", "group", "peer", "peer", "peer", "database"
+        ):
+            self.put((name, kind), DatabaseSource(self.play, then, name, kind))
 
     def mix(self) -> None:
         then = self.rng.choice(self.other.moments)
-        for name, kind in self.some("take from another cluster", "group", "peer", "database"):
-            self.put((name, kind), Source(self.other, then, name, kind) if name in then.peers else None)
+        for name, kind in self.pick_targets("take from another cluster", "group", "peer", "database"):
+            self.put((name, kind), DatabaseSource(self.other, then, name, kind) if name in then.peers else None)
 
     def truncate(self) -> None:
-        for place in self.some("truncate", "file"):
+        for place in self.pick_targets("truncate", "file"):
             if place in self.table and self.table[place].left is not None:
                 self.put(place, replace(self.table[place], left=self.rng.choice((0.0, 0.1, 0.3, 0.5))))
 
@@ -134,16 +138,16 @@ class Case:
 
     # --- the truth ---------------------------------------------------------------------------------------------------
 
-    def own(self, name: str) -> tuple[Source, Source] | None:
+    def intact_databases(self, name: str) -> tuple[DatabaseSource, DatabaseSource] | None:
         """Both databases of a peer, if they are whole and its own."""
         found = [self.table.get((name, kind)) for kind in KINDS]
         if all(one and one.play is self.play and (one.name, one.left) == (name, 1.0) for one in found):
             return found[0], found[1]
         return None
 
-    def proved(self) -> tuple[bool, set[str]]:
+    def provable_faults(self) -> tuple[bool, set[str]]:
         """Whether the files prove a loss, and the directories that they prove to be wrong."""
-        wrong = {name for name in self.names if self.own(name) is None}
+        wrong = {name for name in self.names if self.intact_databases(name) is None}
         if not self.with_manifest:  # a group that has left no file of this cluster is known only to the controllers
             there = {gid_of(one.name) for one in self.table.values() if one.play is self.play}
             sure = len(wrong) * 2 < len(self.names)
@@ -154,13 +158,13 @@ class Case:
             }
         else:
             unnamed = set()
-        whole: dict[str, Source] = {}
+        whole: dict[str, DatabaseSource] = {}
         for name in set(self.names) - wrong:
-            log, state = self.own(name)
+            log, state = self.intact_databases(name)
             replaced = log.stored.incarnation < self.now.peers[name].incarnation
             if log.moment is state.moment and not replaced:
                 whole[name] = log
-            elif (replaced and self.with_manifest) or halves_differ(log.stored, state.stored):
+            elif (replaced and self.with_manifest) or log_and_state_mismatch(log.stored, state.stored):
                 wrong.add(name)
         for gid in GROUPS:
             group = {name: one.stored for name, one in whole.items() if gid_of(name) == gid}
@@ -168,7 +172,7 @@ class Case:
         wrong |= self.old_groups(whole)
         return bool(wrong), wrong - unnamed
 
-    def old_groups(self, whole: dict[str, Source]) -> set[str]:
+    def old_groups(self, whole: dict[str, DatabaseSource]) -> set[str]:
         """A group is from before a change that the others have finished."""
         complete = [
             gid for gid in GROUPS if all(name in whole and whole[name].stored.votes for name in self.peers(gid))
@@ -183,7 +187,7 @@ class Case:
         }
 
 
-def manifest_of(play: Play, moment: Moment) -> Manifest:
+def manifest_of(play: Recording, moment: DiskSnapshot) -> Manifest:
     groups = {}
     for gid in GROUPS:
         incarnations = tuple(one.incarnation for name, one in sorted(moment.peers.items()) if gid_of(name) == gid)
@@ -193,12 +197,12 @@ def manifest_of(play: Play, moment: Moment) -> Manifest:
     return Manifest(play.cluster, groups, shards=4, secret=None, token=None)
 
 
-def halves_differ(log: Stored, state: Stored) -> bool:
+def log_and_state_mismatch(log: StoredPeer, state: StoredPeer) -> bool:
     """The log does not reach the state, or begins after it. An empty state is filled again."""
     return log.incarnation != state.incarnation or state.applied > max(log.terms) or 0 < state.applied < log.base
 
 
-def lost_entries(group: dict[str, Stored], size: int) -> Iterator[str]:
+def lost_entries(group: dict[str, StoredPeer], size: int) -> Iterator[str]:
     """A peer knows an entry to be committed, and more voters lack it than a majority leaves."""
     for witness in group.values():
         index = max(witness.commit, witness.applied)
@@ -210,7 +214,7 @@ def lost_entries(group: dict[str, Stored], size: int) -> Iterator[str]:
             yield from lacking
 
 
-def forgotten_terms(group: dict[str, Stored]) -> Iterator[str]:
+def forgotten_terms(group: dict[str, StoredPeer]) -> Iterator[str]:
     """A log says that a peer has led a term which it has not reached."""
     for witness in group.values():
         for term, peer in witness.led.items():

@@ -44,11 +44,11 @@ CONDITIONS = {
 """The moment from which each peer of group 2 has its directory."""
 
 
-def make_all(folder: Path) -> None:
+def write_all_conditions(folder: Path) -> None:
     """Write a cluster's directory for each of `CONDITIONS`."""
     moments = folder / "moments"
     for fork_at in (None, "red", "moved"):
-        _play(moments, fork_at)
+        _simulate_and_save(moments, fork_at)
     shutil.copytree(moments / "compacted", moments / "forgetful", ignore=shutil.ignore_patterns("past"))
     shutil.copytree(moments / "blue", moments / "damaged")
     for file in (moments / "damaged").glob("server-2-*/*/data.mdb"):
@@ -65,7 +65,7 @@ def make_all(folder: Path) -> None:
     shutil.rmtree(moments)
 
 
-def _play(folder: Path, fork_at: str | None) -> None:
+def _simulate_and_save(folder: Path, fork_at: str | None) -> None:
     """Write the disks at each moment. Or go another way from the moment `fork_at` on, and write only the end of that."""
 
     async def body(world: SimWorld) -> None:

@@ -37,8 +37,8 @@ from shardkv.wire.protocol import (
 )
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.shardkv.boxes import Box, move
-from tests.tools.inspect.modelled_peer import TABLES, step
-from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, Made
+from tests.tools.inspect.modelled_peer import TABLES, apply_entry
+from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder
 
 SHARDS = 3
 
@@ -50,7 +50,7 @@ def keys_of_shard(shard: int) -> list[bytes]:
 KEYS = [keys_of_shard(shard) for shard in range(SHARDS)]
 
 
-class Logged(Box):
+class LoggingGroup(Box):
     """A group that holds all shards at first, and logs each operation. `clock_ms` may go back, unlike `time_ms`."""
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class Logged(Box):
         entries = [bootstrap_entry(MEMBERS)]
         for index, (time_ms, operations) in enumerate(self.batches, 2):
             entries.append(Entry(LogId(2, index), EntryKind.COMMAND, encode_operations(operations), time_ms))
-        directory = Made(0, entries[1:], len(entries)).write(folder)
+        directory = PeerBuilder(0, entries[1:], len(entries)).write(folder)
         machine = GroupMachine(SHARDS)
         keeper = PastKeeper(DiskFiles(directory / FOLDER), machine.tables, 1 << 24)
         with closing(LmdbEngine.open(directory / "state", TABLES, None)) as state:
@@ -87,7 +87,7 @@ class Logged(Box):
                 with closing(Overlay(live)) as changes:
                     for entry in entries[done:last]:
                         time_ms = max(time_ms, entry.time_ms)
-                        step(machine, changes, entry._replace(time_ms=time_ms))
+                        apply_entry(machine, changes, entry._replace(time_ms=time_ms))
                     machine.background(changes, 3)
                     _flush(live, changes, entries[done:last], time_ms, None if last == snapshot else keeper)
         if base:
@@ -108,28 +108,28 @@ def _flush(live: SlotEngine, changes: Overlay, entries: list[Entry], time_ms: in
         if keeper is None:
             write()
         else:
-            keeper._record(txn, entries, changes.frozen, write)
+            keeper._record_flush(txn, entries, changes.frozen, write)
             assert not keeper.problem
 
 
 def seeded_peer(seed: int, folder: Path) -> Path:
     """Write a random history. By turns its log is complete, compacted, behind a snapshot, or longer than its past."""
     rng = Random(seed)
-    group = _Script(rng).play()
+    group = _RandomWorkload(rng).play()
     flushes = sorted(rng.sample(range(2, len(group.batches) + 2), 14))
     base, snapshot = [(0, 0), (flushes[-2], 0), (flushes[2], flushes[2]), (0, flushes[4])][seed % 4]
     return group.write(folder, flushes, base, snapshot)
 
 
-class _Script:
+class _RandomWorkload:
     """Writes with ttls, retries and transactions, while shards move to another group, whose clock differs, and back."""
 
     def __init__(self, rng: Random) -> None:
-        self.rng, self.group, self.other = rng, Logged(), Box(GroupMachine(SHARDS))
+        self.rng, self.group, self.other = rng, LoggingGroup(), Box(GroupMachine(SHARDS))
         self.away: set[int] = set()
         self.sent: list[Operation] = []
 
-    def play(self) -> Logged:
+    def play(self) -> LoggingGroup:
         rng, group = self.rng, self.group
         for num in range(2, 160):
             group.clock_ms += rng.choice((0, 10, 10, 20, 30, -20))

@@ -22,7 +22,7 @@ from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.messages.commit_proof import Commitment
+from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from tests.tools.inspect.modelled_peer import TABLES
 
 
@@ -33,7 +33,7 @@ def run(*arguments: object) -> tuple[int, str, str]:
     return found.exit_code, found.stdout, found.stderr
 
 
-def contents(directory: Path) -> dict[tuple[str, str], list[tuple[bytes, bytes]]]:
+def all_records(directory: Path) -> dict[tuple[str, str], list[tuple[bytes, bytes]]]:
     """Every record of every table."""
     found = {}
     with open_peer(directory) as peer:
@@ -45,7 +45,7 @@ def contents(directory: Path) -> dict[tuple[str, str], list[tuple[bytes, bytes]]
     return found
 
 
-def change(directory: Path, table: str, nth: int, flip: bool = True) -> bytes:
+def tamper_with_row(directory: Path, table: str, nth: int, flip: bool = True) -> bytes:
     """Another payload for a row of the state, or none, with a valid checksum; its key."""
     state = LmdbEngine.open(directory / "state", TABLES, None)
     live = SlotEngine(state, GroupMachine().tables, 0)
@@ -64,11 +64,11 @@ def browser_data(page: Path) -> list:
     return json.loads(zlib.decompress(urlsafe_b64decode(re.search(r'id="packed".*?>(.*?)<', page.read_text())[1])))
 
 
-def commitment_of(places: list[Path], cluster: str, gid: int) -> Commitment:
+def commitment_of(places: list[Path], cluster: str, gid: int) -> CommitProof:
     return GroupHistory(cluster, gid, {str(place): place for place in places}).commitment()
 
 
-def _ask_here(verb: str, *places: object, **options: object) -> Iterator[dict]:
+def _ask_in_process(verb: str, *places: object, **options: object) -> Iterator[dict]:
     with redirect_stdout(io.StringIO()) as out:
         verbs.answer(verb, json.loads(json.dumps(options)), list(map(str, places)))
     for row in map(json.loads, out.getvalue().splitlines()):
@@ -78,7 +78,7 @@ def _ask_here(verb: str, *places: object, **options: object) -> Iterator[dict]:
 
 
 @contextmanager
-def in_this_process() -> Iterator[None]:
+def read_in_process() -> Iterator[None]:
     """Undamaged disks need no process for each question."""
 
     def swap(old: object, new: object) -> None:
@@ -86,8 +86,8 @@ def in_this_process() -> Iterator[None]:
             if name.startswith("shardkv.tools.") and vars(module).get("ask") is old:
                 module.ask = new
 
-    swap(real := reader_client.ask, _ask_here)
+    swap(real := reader_client.ask, _ask_in_process)
     try:
         yield
     finally:
-        swap(_ask_here, real)  # also in modules that were loaded meanwhile
+        swap(_ask_in_process, real)  # also in modules that were loaded meanwhile

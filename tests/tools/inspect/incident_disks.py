@@ -9,8 +9,8 @@ from shardkv.config import ShardConfig
 from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD
 from shardkv.wire import protocol as p
 from shardkv.wire.shard_copy import summary_without_source
-from tests.support.disks import in_force
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command, note
+from tests.support.disks import put_current_config
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, journal_record
 
 
 def load(numbers, prefix=b"user/"):
@@ -26,20 +26,27 @@ def write_group(folder: Path, writes=(), journals=((),), term_3_ms=inf) -> Path:
     timed = [(1, p.Install(0, 1, summary_without_source(1))), *sorted(writes, key=lambda write: write[0])]
     log = [command(index, 2 + (ms > term_3_ms), one, time_ms=NOON_MS + ms) for index, (ms, one) in enumerate(timed, 2)]
     for peer, journal in enumerate(journals):
-        Made(peer, log, len(log) + 1, journal=journal).write(folder)
+        PeerBuilder(peer, log, len(log) + 1, journal=journal).write(folder)
     if writes:  # their replay needs the number of shards
         config = ShardConfig(1, (1,), {1: tuple(f"server-1-{peer}" for peer in range(3))})
         for peer in range(len(journals)):
-            Made(peer, [command(2, 2, in_force(config, 0))], 2, gid=0).write(folder)
+            PeerBuilder(peer, [command(2, 2, put_current_config(config, 0))], 2, gid=0).write(folder)
     return folder
 
 
 def outage_and_delete(folder: Path, prefix: bytes = b"user/") -> Path:
     """No leader from second 10 to 25, a delete of 300 keys in second 40, and 200 orders around them."""
-    leader = [note(1, "leader", 2, 0), note(10_000, NO_MAJORITY_HEARD, 2), note(10_000, "follow", 2)]
-    leader.append(note(25_000, "leader", 3, 0))
-    follower = [note(2, "follow", 2, 0), note(25_001, "follow", 3, 0)]
-    journals = [[note(0, "start", 1), *lines, note(76_000, "stop", 3)] for lines in (leader, follower, follower)]
+    leader = [
+        journal_record(1, "leader", 2, 0),
+        journal_record(10_000, NO_MAJORITY_HEARD, 2),
+        journal_record(10_000, "follow", 2),
+    ]
+    leader.append(journal_record(25_000, "leader", 3, 0))
+    follower = [journal_record(2, "follow", 2, 0), journal_record(25_001, "follow", 3, 0)]
+    journals = [
+        [journal_record(0, "start", 1), *lines, journal_record(76_000, "stop", 3)]
+        for lines in (leader, follower, follower)
+    ]
     writes = [(10, load(range(300), prefix)), *((40_000 + n, delete(range(n, 300, 3), prefix)) for n in range(3))]
     writes += [(100 + 300 * n + 16_000 * (n > 30), p.Put(b"order/%03d" % n, b"paid")) for n in range(200)]
     return write_group(folder, writes, journals, 25_000)

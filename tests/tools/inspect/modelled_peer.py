@@ -21,7 +21,7 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.protocol import Delete, Freeze, Install, Put, encode_command
 from shardkv.wire.shard_copy import summary_without_source
 from tests.shardkv.model import Model
-from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, Made, noop
+from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, noop
 
 SHARDS = 4
 CLIENTS = (0x0123456789ABCDEF, 0xFEDCBA9876543210)
@@ -33,7 +33,7 @@ Rows = dict[bytes, tuple[int, bytes]]
 
 
 @dataclass
-class Kept:
+class ExpectedSession:
     """What a session has to hold: replies are (sequence number -> version in the OK)."""
 
     last_tick: int = 0
@@ -41,12 +41,12 @@ class Kept:
     replies: dict[int, int] = field(default_factory=dict)
 
 
-Sessions = dict[tuple[int, int], Kept]
+Sessions = dict[tuple[int, int], ExpectedSession]
 """(shard, client) -> its session."""
 
 
 @dataclass
-class Past:
+class ModelledLog:
     """The entries from 2 on; `rows[i]` and `sessions[i]` are what has to be there after entry i, `rows[0]` nothing."""
 
     entries: list[Entry]
@@ -63,13 +63,13 @@ class Past:
     def write(self, folder: Path, applied: int, commit: int, compact: int = 0, peer: int = 0, slot: int = 0) -> Path:
         """A peer's directory: all entries behind `compact`, the state as of `applied` in a slot."""
         base = self.id_at(compact) if compact else None
-        directory = Made(peer, self.entries, commit, compact=base).write(folder)
+        directory = PeerBuilder(peer, self.entries, commit, compact=base).write(folder)
         state = LmdbEngine.open(directory / "state", TABLES, None)
         live = SlotEngine(state, GroupMachine().tables, slot)
         machine = GroupMachine(SHARDS)
         with live.write() as txn:
             for entry in [bootstrap_entry(MEMBERS), *self.entries][:applied]:
-                step(machine, txn, entry)
+                apply_entry(machine, txn, entry)
             txn.put("meta", b"slot", dumps(slot))
             write_applied(txn, self.id_at(applied), MEMBERS, machine.state_hash(txn))
         state.close()
@@ -81,20 +81,20 @@ class Past:
         machine = GroupMachine(SHARDS)
         for entry in [bootstrap_entry(MEMBERS), *self.entries]:
             with engine.write() as txn:
-                step(machine, txn, entry)
+                apply_entry(machine, txn, entry)
             with engine.read() as view:
                 yield entry.id.index, machine.state_hash(view).hex()
 
 
-def step(machine: GroupMachine, txn: WriteTxn, entry: Entry) -> None:
+def apply_entry(machine: GroupMachine, txn: WriteTxn, entry: Entry) -> None:
     if entry.kind is EntryKind.COMMAND:
         for operation in decode_operations(entry.data):
             apply_operation(machine, txn, operation, AppliedAt(entry.id, entry.time_ms, entry.level))
 
 
-def make_past(seed: int, count: int = 30) -> Past:
+def make_modelled_log(seed: int, count: int = 30) -> ModelledLog:
     """Entry 1 the membership, 2 a leader's, 3 the shards, then `count` of commands, each with a few operations."""
-    maker = _Maker(random.Random(seed))
+    maker = _OperationGenerator(random.Random(seed))
     installs = [plain(encode_command(Install(s, 1, summary_without_source(1)))) for s in range(SHARDS)]
     entries = [noop(2, 2, 0), _entry(3, installs)]
     rows: list[Rows] = [{}] * 4
@@ -103,21 +103,21 @@ def make_past(seed: int, count: int = 30) -> Past:
         entries.append(_entry(index, [maker.operation() for _ in range(maker.rng.randint(1, 3))]))
         rows.append(dict(maker.rows))
         sessions.append(deepcopy(maker.sessions))
-    return Past(entries, rows, sessions)
+    return ModelledLog(entries, rows, sessions)
 
 
-def freeze(past: Past, shard: int) -> Past:
+def freeze(past: ModelledLog, shard: int) -> ModelledLog:
     """The past with one entry more, which gives a shard away."""
     index = past.last + 1
     entry = _entry(index, [plain(encode_command(Freeze(shard, 2, 7, ("elsewhere:1",))))])
-    return Past([*past.entries, entry], [*past.rows, past.rows[-1]], [*past.sessions, past.sessions[-1]])
+    return ModelledLog([*past.entries, entry], [*past.rows, past.rows[-1]], [*past.sessions, past.sessions[-1]])
 
 
 def _entry(index: int, operations: list[Operation]) -> Entry:
     return Entry(LogId(2, index), EntryKind.COMMAND, encode_operations(operations), NOON_MS + index)
 
 
-class _Maker:
+class _OperationGenerator:
     """Operations and a model of what they do; what is sent again is the same."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -147,11 +147,11 @@ class _Maker:
                 self.rows.pop(key, None)
         if not client:
             return plain(encode_command(command))
-        return self._kept(client, shard, encode_command(command), reply[1])
+        return self._record_in_session(client, shard, encode_command(command), reply[1])
 
-    def _kept(self, client: int, shard: int, command: bytes, version: int) -> Operation:
+    def _record_in_session(self, client: int, shard: int, command: bytes, version: int) -> Operation:
         seq = 1 + (self.sent[shard, client][1] if (shard, client) in self.sent else 0)
-        kept = self.sessions.setdefault((shard, client), Kept())
+        kept = self.sessions.setdefault((shard, client), ExpectedSession())
         acked_below = self.rng.choice((kept.acked_below, seq))
         operation = Operation(client, seq, acked_below, self.ticks[shard], command)
         self.sent[shard, client] = operation, seq

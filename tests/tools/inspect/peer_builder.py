@@ -50,13 +50,13 @@ def commands(first: int, last: int, term: int) -> list[Entry]:
     return [command(index, term) for index in range(first, last + 1)]
 
 
-def note(ms: int, name: str, term: int, peer: int | None = None, boot: int = 1) -> JournalRecord:
+def journal_record(ms: int, name: str, term: int, peer: int | None = None, boot: int = 1) -> JournalRecord:
     """A journal record, `ms` after noon."""
     return JournalRecord(NOON_MS + ms, boot, name, term, peer)
 
 
 @dataclass
-class Made:
+class PeerBuilder:
     """A peer to write; `entries` follow the bootstrap entry."""
 
     peer: int

@@ -25,14 +25,14 @@ from shardkv.tools.demos.stories import LIMITS
 from shardkv.tools.inspect.disk.entry_events import events_of
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.undo_window import open_window
-from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.point_in_time import cluster_state
 from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.recovery.disk_backup import back_up_disks
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.tools.inspect.helpers import in_this_process
+from tests.tools.inspect.helpers import read_in_process
 
 SMALL = replace(LIMITS, log_bytes=2500, keep_bytes=800, behind_bytes=0, flush_bytes=2500)
 SLACK_MS = 30
@@ -103,7 +103,7 @@ class History:
             self.moves.append((began, self.now()))
             await trio.sleep(self.rng.uniform(1, 2))
 
-    def possible(self, key: bytes, at: int) -> set:
+    def possible_values(self, key: bytes, at: int) -> set:
         """Nearly always one result. A shard's clock stands still during a part of each move."""
         writes, slack, found = self.writes[key], self.skew_ms + SLACK_MS, set()
         for write, following in zip(writes, [*writes[1:], Write(inf, inf, None)], strict=True):
@@ -118,7 +118,7 @@ class History:
 
     def check(self, at: int) -> None:
         try:
-            state = disks.cluster_state(self.folder, at=iso(at))
+            state = disks.cluster_state(self.folder, at=format_iso_time(at))
         except disks.DiskError as error:
             earliest = re.search(r"the earliest time that these disks can show is (\S+Z)", str(error))
             assert earliest and parse_time(earliest[1]) > at, error
@@ -130,14 +130,14 @@ class History:
         assert list(state.values) == sorted(state.values)
         self.counts["moments"] += 1
         for key in {*self.writes, *state.values}:
-            possible = self.possible(key, at)
+            possible = self.possible_values(key, at)
             assert state.values.get(key) in possible, (key, at, state.values.get(key), self.writes[key])
             self.counts["keys, exact" if len(possible) == 1 else "keys, in flight"] += 1
         self.last = at, state
 
 
 def check_seed(seed: int) -> Counter:
-    with TemporaryDirectory() as name, in_this_process():
+    with TemporaryDirectory() as name, read_in_process():
         folder = Path(name)
         history = History(seed, folder / "disks")
         rng, counts = history.rng, history.counts

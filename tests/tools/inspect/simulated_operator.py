@@ -27,16 +27,16 @@ from shardkv.errors import NoKey
 from shardkv.places import peer_name
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import BackupReader, Header
-from shardkv.tools.backup.floor import floor_for, number_for
-from shardkv.tools.backup.restore import Installer, announce, first_config, publish
+from shardkv.tools.backup.floor import floor_for, min_config_number
+from shardkv.tools.backup.restore import Installer, announce_restore, first_config, publish_config
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
 from shardkv.tools.cluster.procedures.renewal import MARGIN
-from shardkv.tools.recovery.copies import Cluster, Source, open_sources
+from shardkv.tools.recovery.copies import RecoverySource, TargetCluster, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.deployment import Site, copy_of
+from shardkv.tools.simulate.phases.deployment import Deployment, recovery_source
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -51,7 +51,7 @@ REST_S = 2.5
 
 
 @dataclass
-class Truth:
+class GroundTruth:
     """`writes` are those that were acknowledged, in their order; None is a deletion. `lost` are the numbers of those that the
     cluster no longer has, and `kept` those among them that a directory still holds, by accident."""
 
@@ -102,7 +102,7 @@ class Truth:
         self.lost |= numbers
         self.kept += [numbers] * kept
 
-    def listed(self) -> dict[tuple[bytes, bytes | None], set[str]]:
+    def expected_lost_writes(self) -> dict[tuple[bytes, bytes | None], set[str]]:
         """For each key and each accident: its last lost state that a directory holds, and the right answers to whether it was
         written since. It is never "no" after a later write, lost or not, nor for one of several states of a key. A shard
         that nobody serves has nothing to compare with."""
@@ -134,16 +134,16 @@ class Truth:
         return all(n <= number or self.writes[n][0] != self.writes[number][0] for n in numbers)
 
 
-def operate(seed: int, folder: Path, script: Sequence[str] = (), *, compacted: bool = False) -> Truth:
+def run_operator_case(seed: int, folder: Path, script: Sequence[str] = (), *, compacted: bool = False) -> GroundTruth:
     """Play a case, and write its directories. Seeds that follow each other begin with different operations and layouts.
     With a `script`, these operations are made, and none is killed. With `compacted`, the logs of shard groups keep
     only a few entries."""
 
-    async def body(world: SimWorld) -> Truth:
+    async def body(world: SimWorld) -> GroundTruth:
         with ExitStack() as stack:
             operator = _Operator(world, Random(seed), folder, stack, compacted)
             await operator.run(OPERATIONS[seed % len(OPERATIONS)], script)
-            operator.lay_out(LAYOUTS[seed % len(LAYOUTS)])
+            operator.write_layout(LAYOUTS[seed % len(LAYOUTS)])
             return operator.truth
 
     return simulate(body, seed=seed, limit_s=600)
@@ -154,8 +154,8 @@ class _Operator:
 
     def __init__(self, world: SimWorld, rng: Random, folder: Path, stack: ExitStack, compacted: bool) -> None:
         self.world, self.rng, self.folder, self.stack = world, rng, folder, stack
-        self.truth = Truth()
-        self.site = Site(SimCluster(world), rng)
+        self.truth = GroundTruth()
+        self.site = Deployment(SimCluster(world), rng)
         self.limits = self.site.cluster._limits = SHORT_LOGS if compacted else None
         self.cluster_id = world.rng("cluster id").randbytes(16)
         self.wall_ms = partial(world._wall_ms, "operator")
@@ -169,7 +169,7 @@ class _Operator:
         site = self.site
         site.cluster._replicas = 3
         gids = [site.add_group() for _ in range(2)]
-        await site.control().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
+        await site.controller_client().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
         await self.write(KEYS)
         for name in script or [first, *self.rng.choices(OPERATIONS, k=self.rng.randrange(3))]:
             killed = self.rng.random() < 0.35 and not script
@@ -190,7 +190,7 @@ class _Operator:
 
     async def owner(self) -> tuple[SimGroup, list[int]]:
         """A group that has shards, and those."""
-        config = await self.site.control().query(deadline_s=None)
+        config = await self.site.controller_client().query(deadline_s=None)
         gid = self.rng.choice(config.shards)
         return self.site.cluster.group(gid), list(config.shards_of(gid))
 
@@ -205,7 +205,7 @@ class _Operator:
 
     def some_group(self) -> SimGroup:
         """One that keeps its first addresses for the most part: these peers do not report new ones."""
-        gids = [gid for gid in (0, *self.site.living()) if len(self.site.cluster.group(gid).names) > 1]
+        gids = [gid for gid in (0, *self.site.live_gids()) if len(self.site.cluster.group(gid).names) > 1]
         return self.site.cluster.group(self.rng.choice([gid for gid in gids if gid not in self.changed] or gids))
 
     async def exchange_a_controller(self, killed: bool) -> bool:
@@ -215,7 +215,7 @@ class _Operator:
         group = group or self.some_group()
         self.changed.add(group._gid)
         peer, host = min(group.names.items())
-        await self.until_killed(killed, 0.15, partial(self.site.exchange_a_peer, group, max(group.names)))
+        await self.until_killed(killed, 0.15, partial(self.site.replace_oldest_peer, group, max(group.names)))
         if peer not in group.names:
             self.old.append((self.keep(group, peer, host), peer_name(group._gid, peer), ".removed"))
         return not killed
@@ -231,10 +231,10 @@ class _Operator:
 
     async def move(self, killed: bool) -> bool:
         group, shards = await self.owner()
-        others = [gid for gid in (await self.site.control().query()).groups if gid != group._gid]
+        others = [gid for gid in (await self.site.controller_client().query()).groups if gid != group._gid]
         if others:
             await self.until_killed(
-                killed, 0.1, partial(self.site.control().move, shards[0], others[0], deadline_s=None)
+                killed, 0.1, partial(self.site.controller_client().move, shards[0], others[0], deadline_s=None)
             )
         return not killed
 
@@ -253,24 +253,27 @@ class _Operator:
         for group in self.site.cluster._raft_groups():
             group.crash()
         self.world._disks.clear()
-        self.site = site = Site(self.site.cluster, self.rng)
+        self.site = site = Deployment(self.site.cluster, self.rng)
         site.cluster._limits = self.limits
-        self.truth = Truth(self.truth.told, list(state.items()))
+        self.truth = GroundTruth(self.truth.told, list(state.items()))
         self.old, self.wiped, self.changed, site.cluster._replicas = [], set(), set(), 3
         groups = {gid: site.cluster._servers(gid) for gid in [site.add_group() for _ in range(2)]}
         keys = self.stack.enter_context(
             closing(Spool(BackupReader(BytesIO(data), ""), site.cluster._shards, self.wall_ms))
         )
         floor = floor_for(keys.totals.header.num, keys.totals.changes, self.wall_ms())
-        config, controller = first_config(keys.shards, groups, number_for(floor)), site.cluster._controller().controller
-        await announce(controller, "the backup", groups)
+        config, controller = (
+            first_config(keys.shards, groups, min_config_number(floor)),
+            site.cluster._controller().controller,
+        )
+        await announce_restore(controller, "the backup", groups)
         targets = {gid: GroupCaller(site._rpc, gid, at, rng=self.rng) for gid, at in groups.items()}
         await self.until_killed(killed, 0.1, partial(Installer(config).install_all, ShardSource(keys, floor), targets))
         if killed:
             self.truth.waits, self.truth.faults = "restore", {"unfinished"}
             await trio.sleep(REST_S)
             return False
-        await publish(controller, config, groups, self.wall_ms)
+        await publish_config(controller, config, groups, self.wall_ms)
         return True
 
     async def rebuild(self, killed: bool) -> bool:
@@ -285,27 +288,29 @@ class _Operator:
         self.old = [one for one in self.old if int(one[1].split("-")[1]) not in site.lost]
         truth.kept = [] if site.lost else truth.kept
         truth.accepted = False
-        site.renew(kept=0, least=MARGIN + max(site.controllers._incarnations[peer] for peer in site.controllers.names))
+        site.replace_controllers(
+            kept=0, least=MARGIN + max(site.controllers._incarnations[peer] for peer in site.controllers.names)
+        )
         self.changed.discard(0)
         await site.controllers.wait_leader()
-        rebuild = partial(api.rebuild, site.control(), site.addresses(site.living()), [], None)
+        rebuild = partial(api.rebuild, site.controller_client(), site.addresses(site.live_gids()), [], None)
         await self.until_killed(killed, 0.01, rebuild)
         await trio.sleep(REST_S)
-        if not (await site.control().query(deadline_s=None)).num:
+        if not (await site.controller_client().query(deadline_s=None)).num:
             truth.waits, truth.faults = "ctrl rebuild", {"unfinished", "old-group"}
         return not truth.waits
 
-    async def source(self, group: SimGroup) -> Source:
+    async def source(self, group: SimGroup) -> RecoverySource:
         """A backup, or a survivor that stops now."""
         if self.rng.random() < 0.3:
             file = self.folder.with_name(f"{self.folder.name}-{next(self.copies)}")
             file.write_bytes(await self.backup())
             await trio.sleep(1.5)  # the controllers keep its time in seconds
-            cluster = Cluster(self.cluster_id, self.site.cluster._shards, [group._gid])
+            cluster = TargetCluster(self.cluster_id, self.site.cluster._shards, [group._gid])
             return open_sources(self.stack, [file], cluster, self.wall_ms)[0]
         await trio.sleep(REST_S)
         group.crash(peer := self.rng.choice(sorted(group.names)))
-        return copy_of(group, peer, self.site.cluster._shards, self.stack)
+        return recovery_source(group, peer, self.site.cluster._shards, self.stack)
 
     async def recover(self, killed: bool) -> bool:
         site, truth = self.site, self.truth
@@ -320,13 +325,15 @@ class _Operator:
         self.wiped |= set(self.rng.sample(holders, self.rng.choice((0, 0, 1, len(holders)))))
         group.crash()
         site.lost.add(group._gid)
-        members = (await site.control().query()).groups.keys() - site.lost
+        members = (await site.controller_client().query()).groups.keys() - site.lost
         to = [site.add_group()] if not members or self.rng.random() < 0.3 else []
-        recovery = Recovery(site.control(), [group._gid], [source], targets=to, silence_s=0.01, wall_ms=self.wall_ms)
+        recovery = Recovery(
+            site.controller_client(), [group._gid], [source], targets=to, silence_s=0.01, wall_ms=self.wall_ms
+        )
         plan = await recovery.plan()
         await self.until_killed(killed, 0.25, partial(recovery.carry_out, plan, site.addresses(to)))
         await trio.sleep(REST_S * killed)
-        config, retired = await site.control().query(), (await api.repairs(site.control(), None))[1]
+        config, retired = await site.controller_client().query(), (await api.repairs(site.controller_client(), None))[1]
         if group._gid not in config.groups:
             truth.lose(truth.since(first, shards, len(config.shards)), kept=bool(set(holders) - self.wiped))
             truth.accepted = True
@@ -340,7 +347,7 @@ class _Operator:
 
     async def accept_loss(self, killed: bool) -> bool:
         """A group gets a shard, is cut off before it can say so, and takes writes. If `killed`, it never comes back."""
-        site, truth, world, control = self.site, self.truth, self.world, self.site.control()
+        site, truth, world, control = self.site, self.truth, self.world, self.site.controller_client()
         source, (shard, *_) = await self.owner()
         others = [gid for gid in (await control.query()).groups if gid != source._gid]
         if not others:
@@ -408,7 +415,7 @@ class _Operator:
 
     # --- the directories ---------------------------------------------------------------------------------------------
 
-    def lay_out(self, layout: str) -> None:
+    def write_layout(self, layout: str) -> None:
         site, folder, truth = self.site, self.folder, self.truth
         truth.told.append(f"as by {layout}")
         truth.shards = site.cluster._shards

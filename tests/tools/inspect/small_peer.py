@@ -58,7 +58,7 @@ def entry(index: int, term: int = 2) -> Entry:
     return Entry(LogId(term, index), EntryKind.NOOP, b"\x82\x00\x01", index)
 
 
-def flip(file: Path, at: int, bit: int = 0) -> None:
+def flip_bit(file: Path, at: int, bit: int = 0) -> None:
     """One bit of a file."""
     data = bytearray(file.read_bytes())
     data[at] ^= 1 << bit
@@ -82,5 +82,5 @@ def damage_record(directory: Path, kind: str, table: str, key: bytes) -> None:
     at = data.find(found)
     assert at >= 0
     while at >= 0:
-        flip(file, at + len(found) - 1)
+        flip_bit(file, at + len(found) - 1)
         at = data.find(found, at + 1)

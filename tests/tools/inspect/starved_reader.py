@@ -24,7 +24,7 @@ def main(arguments):
         raise OSError(getattr(errno, lacks), lacks)
 
     if lacks in ("TMPDIR", "ENOSPC"):
-        peer_directory._source = fail
+        peer_directory._safe_path_to_open = fail
     elif lacks == "ENOMEM":
         data_file.lmdb.open = fail
     else:

@@ -12,19 +12,19 @@ import trio
 
 import shardkv
 from shardkv import disks
-from shardkv.tools.cluster.fork_server import Start
+from shardkv.tools.cluster.fork_server import StartRequest
 from shardkv.wire import protocol as p
-from tests.support.disks import FIRST, SECOND, in_force, posted
+from tests.support.disks import FIRST, SECOND, put_current_config, put_next_config
 from tests.support.pages import ROOT
-from tests.tools.inspect.modelled_peer import make_past
-from tests.tools.inspect.peer_builder import Made, command, noop
+from tests.tools.inspect.modelled_peer import make_modelled_log
+from tests.tools.inspect.peer_builder import PeerBuilder, command, noop
 from tests.tools.inspect.small_peer import damage_record
 
 EXAMPLE = ROOT / "docs/examples/disk/test_controller_disk.py"
 
 
 def test_the_state_at_an_index_is_that_of_the_model(tmp_path: Path) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     (peer,) = disks.open(past.write(tmp_path, 20, 28)).peers.values()
     assert (peer.name, peer.gid, peer.running, peer.term, peer.last) == ("server-1-0", 1, False, 2, past.last)
     for index, state in ((28, peer.state()), (9, peer.state(9)), (past.last, peer.state(past.last))):
@@ -44,8 +44,8 @@ def test_the_state_at_an_index_is_that_of_the_model(tmp_path: Path) -> None:
 def test_entries_are_decoded_and_all_peers_say_which_are_committed(tmp_path: Path) -> None:
     both = p.Transact((p.Check(b"a"),), (p.Transact((), (p.GetStep(b"b"), p.GetStep(b"a"))),))
     log = [noop(2, 2, 0), command(3, 2, p.Put(b"\xff", b"v" * 99), both), command(4, 2, p.Delete(b"k"))]
-    Made(0, log, 2).write(tmp_path)
-    Made(1, log[:2], 2).write(tmp_path)
+    PeerBuilder(0, log, 2).write(tmp_path)
+    PeerBuilder(1, log[:2], 2).write(tmp_path)
     _, first, puts, last = disks.open(tmp_path).peers["server-1-0"].entries()
     assert (first.kind, first.time_ms, first.operations, first.text[:18]) == ("noop", None, (), "noop from leader 0")
     assert [(one.command, one.keys, one.value) for one in puts.operations] == [
@@ -56,8 +56,8 @@ def test_entries_are_decoded_and_all_peers_say_which_are_committed(tmp_path: Pat
 
 
 async def test_configurations_and_the_verdict_from_a_thread_of_trio(tmp_path: Path) -> None:
-    steps = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1)]
-    Made(0, [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(steps))], 5, gid=0).write(tmp_path)
+    steps = [put_next_config(FIRST, 0), put_current_config(FIRST, 0), put_next_config(SECOND, 1)]
+    PeerBuilder(0, [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(steps))], 5, gid=0).write(tmp_path)
     opened = await trio.to_thread.run_sync(disks.open, tmp_path)
     assert opened.configurations() == (FIRST,)
     state = opened.peers["server-0-0"].state(prefix=b"none")
@@ -81,7 +81,7 @@ def test_a_folder_has_a_state_and_no_log(tmp_path: Path) -> None:
 
 
 def test_damage_is_an_error_and_hides_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     directories = [past.write(tmp_path, 20, 28, peer=peer) for peer in range(3)]
     damage_record(directories[0], "log", "entries", (9).to_bytes(8, "big"))
     (directories[1] / "log" / "data.mdb").write_bytes(b"cut")
@@ -95,8 +95,8 @@ def test_damage_is_an_error_and_hides_nothing_else(tmp_path: Path, monkeypatch: 
     for wrong in (opened.configurations, lambda: disks.open(tmp_path / "nothing")):
         with pytest.raises(disks.DiskError):
             wrong()
-    dies = Start(["tests.tools.inspect.dying_reader"])
-    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.Start", lambda modules, words: dies)
+    dies = StartRequest(["tests.tools.inspect.dying_reader"])
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.StartRequest", lambda modules, words: dies)
     with pytest.raises(disks.DiskError, match="killed the reader"):
         opened.peers["server-1-0"].state()
 

@@ -15,7 +15,7 @@ from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import GIVEN_UP, Addition, Entry, EntryKind, LogId, Member, Membership
 from shardkv.wire.protocol import Put, SetStep, Transact, encode_command
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, Made, command, commands, noop
+from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, command, commands, noop
 from tests.tools.inspect.small_peer import damage_record
 
 SHOP = bytes(range(8))
@@ -39,10 +39,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The clock of group 1 goes back, and two of its entries have the same text. The controllers' log ends days earlier."""
     folder = tmp_path_factory.mktemp("cluster")
     log = [noop(2, 2, 0), put(3, 30, b"a/1"), put(4, 10, b"a/1"), put(5, 50, b"b", b"a/2", by=SHOP)]
-    Made(0, log[:2], 3).write(folder)
-    Made(1, log, 5).write(folder)
-    Made(0, [noop(2, 2, 0), put(3, 20, b"c", by=SHOP), put(4, 40, b"a/3")], 3, gid=2).write(folder)
-    Made(0, [put(2, -200_000_000, b"a/0")], 2, gid=0).write(folder)
+    PeerBuilder(0, log[:2], 3).write(folder)
+    PeerBuilder(1, log, 5).write(folder)
+    PeerBuilder(0, [noop(2, 2, 0), put(3, 20, b"c", by=SHOP), put(4, 40, b"a/3")], 3, gid=2).write(folder)
+    PeerBuilder(0, [put(2, -200_000_000, b"a/0")], 2, gid=0).write(folder)
     return folder
 
 
@@ -75,14 +75,14 @@ def test_a_peer_takes_the_same_conditions_and_wrong_ones_are_refused(cluster: Pa
 
 
 def test_both_sides_of_a_fork_are_marked_but_of_a_tail_only_the_tail(tmp_path: Path) -> None:
-    Made(0, [noop(2, 2, 0), noop(3, 3, 0), *commands(4, 5, 3)], 5).write(tmp_path)
-    Made(1, [noop(2, 2, 0), command(3, 2)], 2).write(tmp_path)
+    PeerBuilder(0, [noop(2, 2, 0), noop(3, 3, 0), *commands(4, 5, 3)], 5).write(tmp_path)
+    PeerBuilder(1, [noop(2, 2, 0), command(3, 2)], 2).write(tmp_path)
 
     def marked() -> list[tuple[int, int, str]]:
         return [(row["index"], row["term"], row["fate"]) for row in rows("log", tmp_path) if row["forked"]]
 
     assert marked() == [(3, 2, "no")]
-    old = Made(2, [noop(2, 2, 0), noop(3, 3, 2), command(4, 3, Put(b"other", b"v"))], 3).write(tmp_path)
+    old = PeerBuilder(2, [noop(2, 2, 0), noop(3, 3, 2), command(4, 3, Put(b"other", b"v"))], 3).write(tmp_path)
     old.rename(f"{old}.replaced")
     assert [(index, fate) for index, _, fate in marked()] == [
         *[(3, "yes"), (3, "no"), (3, "yes")],
@@ -93,15 +93,15 @@ def test_both_sides_of_a_fork_are_marked_but_of_a_tail_only_the_tail(tmp_path: P
 
 
 def test_renewed_controllers_are_no_fork(tmp_path: Path) -> None:
-    old = Made(0, [put(2, 1, b"old"), put(3, 2, b"old")], 3, gid=0).write(tmp_path)
+    old = PeerBuilder(0, [put(2, 1, b"old"), put(3, 2, b"old")], 3, gid=0).write(tmp_path)
     old.rename(f"{old}.replaced")
-    Made(0, [put(2, 3, b"new")], 2, gid=0, incarnation=renewed_incarnation(101)).write(tmp_path)
+    PeerBuilder(0, [put(2, 3, b"new")], 2, gid=0, incarnation=renewed_incarnation(101)).write(tmp_path)
     assert [(row["index"], row["forked"]) for row in rows("log", tmp_path)] == [(n, False) for n in (1, 2, 3, 1, 2)]
 
 
 def test_damage_is_named_and_filled_from_another_peer_and_so_is_compaction(tmp_path: Path) -> None:
     for peer in (0, 1):
-        Made(peer, commands(2, 6, 2), 6, compact=LogId(2, 2 + peer)).write(tmp_path)
+        PeerBuilder(peer, commands(2, 6, 2), 6, compact=LogId(2, 2 + peer)).write(tmp_path)
     damage_record(tmp_path / "server-1-0", "log", "entries", (5).to_bytes(8, "big"))
     code, out, err = run("log", tmp_path)
     assert (code, err.count("\n")) == (1, 1) and "server-1-0: entry 5 cannot be read" in err
@@ -119,7 +119,7 @@ def test_each_change_of_members_is_told_in_its_place_and_with_no_other_time(tmp_
     old, new = MEMBERS.voters, Member(3, 103)
     log = [members(3, 50, old, new), members(4, 0, (*old, new)), members(5, 40, old)]
     log += [members(index, 60, (*old[:2], Member(2, 200 + index))) for index in (6, 7)]
-    Made(0, [command(2, 2), *log], 7, compact=LogId(2, 2)).write(tmp_path)
+    PeerBuilder(0, [command(2, 2), *log], 7, compact=LogId(2, 2)).write(tmp_path)
     said = ["server-1-3 added as a learner", "server-1-3 becomes a voter", "server-1-3 removed"]
     said += ["server-1-2 gets a new disk"] * 2
     events = [(event["text"].split(":")[0], event["time_ms"]) for event in rows("timeline", tmp_path)]
@@ -133,7 +133,7 @@ def test_the_disks_of_a_new_learner_are_not_told_as_replacements(tmp_path: Path)
         return Entry(LogId(2, index), EntryKind.MEMBERSHIP, dumps(pack_membership(found)), NOON_MS, found.level)
 
     log = [members(2, 103, 0), members(3, 104, 77), members(4, 104, GIVEN_UP), members(5, 105, 0), members(6, 106, 88)]
-    Made(0, log, 6).write(tmp_path)
+    PeerBuilder(0, log, 6).write(tmp_path)
     said = [row["text"].split("; now")[0].removeprefix("membership: server-1-3 ") for row in rows("log", tmp_path)]
     assert said[1].startswith("added as a learner at h:1")
     assert said[2:] == ["has a disk admitted", "gives up its disk", "has its old disk shut out", "has a disk admitted"]

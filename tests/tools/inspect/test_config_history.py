@@ -37,16 +37,21 @@ from shardkv.wire.protocol import (
     encode_command,
 )
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
-from tests.support.disks import FIRST, SECOND, in_force, posted
+from tests.support.disks import FIRST, SECOND, put_current_config, put_next_config
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, Made, command, noop
+from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, PeerBuilder, command, noop
 from tests.tools.inspect.peer_builder import command as entry_of
 
 MOVED = [shard for shard in range(4) if SECOND.shards[shard] == 2]
 
 
 def controllers() -> list[Entry]:
-    steps = [posted(FIRST, 0, b"\x01\x02"), in_force(FIRST, 0), posted(SECOND, 1), in_force(SECOND, 1)]
+    steps = [
+        put_next_config(FIRST, 0, b"\x01\x02"),
+        put_current_config(FIRST, 0),
+        put_next_config(SECOND, 1),
+        put_current_config(SECOND, 1),
+    ]
     return [noop(2, 2, 0), *(command(3 + n, 2, one, time_ms=NOON_MS + 1000 * n) for n, one in enumerate(steps))]
 
 
@@ -57,7 +62,7 @@ def history(*arguments: object, doubts: int = 0) -> list[dict[str, Any]]:
 
 
 def test_each_configuration_is_told_with_its_times_and_request(tmp_path: Path) -> None:
-    found = history(Made(0, controllers(), 6, gid=0).write(tmp_path))
+    found = history(PeerBuilder(0, controllers(), 6, gid=0).write(tmp_path))
     assert [(c["num"], c["posted_ms"] - NOON_MS, c["in_force_ms"] - NOON_MS, c["request"]) for c in found] == [
         (1, 0, 1000, "0102"),
         (2, 2000, 3000, ""),
@@ -73,11 +78,11 @@ def test_the_steps_are_in_the_groups_logs(tmp_path: Path) -> None:
     source = [Freeze(shard, 2, 2, ()), DeleteShard(shard, 2)]
     summary = EMPTY_SUMMARY._replace(rows=7)
     target = [InstallChunk(shard, 2, b"", b""), InstallChunk(shard, 2, b"", b"rows"), Install(shard, 2, summary)]
-    Made(0, controllers(), 6, gid=0).write(tmp_path)
+    PeerBuilder(0, controllers(), 6, gid=0).write(tmp_path)
     one = [command(3 + n, 2, c, time_ms=NOON_MS + 2100 + 1000 * n) for n, c in enumerate(source)]
     two = [command(3 + n, 2, c, time_ms=NOON_MS + 2200 + 100 * n) for n, c in enumerate(target)]
-    Made(0, [noop(2, 2, 0), *one], 4, gid=1).write(tmp_path)
-    Made(0, [noop(2, 2, 0), *two], 5, gid=2).write(tmp_path)
+    PeerBuilder(0, [noop(2, 2, 0), *one], 4, gid=1).write(tmp_path)
+    PeerBuilder(0, [noop(2, 2, 0), *two], 5, gid=2).write(tmp_path)
     moves = {move["shard"]: move for move in history(tmp_path, doubts=3)[1]["moves"]}
     steps = [moves[shard][name] - NOON_MS for name in ("freeze_ms", "copy_ms", "install_ms", "delete_ms")]
     assert (steps, moves[shard]["rows"]) == ([2100, 2300, 2400, 3100], 7)
@@ -88,14 +93,14 @@ def test_the_steps_are_in_the_groups_logs(tmp_path: Path) -> None:
 
 def test_a_post_that_lost_the_race_is_no_configuration(tmp_path: Path) -> None:
     other = FIRST.move(0, 1)
-    entries = [*controllers(), command(7, 2, posted(other, 1, b"\xff"), time_ms=NOON_MS + 9000)]
-    found = history(Made(0, entries, 7, gid=0).write(tmp_path))
+    entries = [*controllers(), command(7, 2, put_next_config(other, 1, b"\xff"), time_ms=NOON_MS + 9000)]
+    found = history(PeerBuilder(0, entries, 7, gid=0).write(tmp_path))
     assert [c["request"] for c in found] == ["0102", ""]
     assert tuple(found[1]["shards"]) == SECOND.shards
 
 
 def test_a_change_that_is_not_committed_says_so(tmp_path: Path) -> None:
-    directory = Made(0, controllers()[:4], 4, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, controllers()[:4], 4, gid=0).write(tmp_path)
     found = history(directory)
     assert [(c["num"], c["committed"], c["in_force_ms"]) for c in found][1] == (2, False, None)
     assert "not known to be committed" in run("config-history", directory)[1]
@@ -116,12 +121,12 @@ def test_a_change_that_is_cancelled_is_told_so_and_each_of_its_steps_once(tmp_pa
             for n, one in enumerate((installs, installs._replace(cancelled=Cancel.YES)))
         ),
         lost_race,
-        in_force(decided, 1),
-        in_force(decided, 1),
+        put_current_config(decided, 1),
+        put_current_config(decided, 1),
     ]
     log = [*controllers()[:4], *(command(6 + n, 2, one, time_ms=NOON_MS + 3000 + n) for n, one in enumerate(steps))]
     for name, last in (("over", 10), ("running", 7)):
-        Made(0, log[: last - 1], last, gid=0).write(tmp_path / name)
+        PeerBuilder(0, log[: last - 1], last, gid=0).write(tmp_path / name)
     posted_, *rest = changes(tmp_path / "over")
     assert posted_.startswith("configuration 2 is posted") and rest == [
         f"configuration 2: shard {MOVED[0]} may now be installed",
@@ -136,12 +141,12 @@ def test_a_change_that_is_cancelled_is_told_so_and_each_of_its_steps_once(tmp_pa
 
 
 def test_a_step_that_was_repeated_is_one_event(tmp_path: Path) -> None:
-    Made(0, [noop(2, 2, 0), *(command(index, 2, Freeze(1, 2, 2, ())) for index in (3, 4))], 4).write(tmp_path)
+    PeerBuilder(0, [noop(2, 2, 0), *(command(index, 2, Freeze(1, 2, 2, ())) for index in (3, 4))], 4).write(tmp_path)
     assert run("timeline", tmp_path)[1].count("frozen") == 1
 
 
 def test_without_a_controller_it_is_one_line(tmp_path: Path) -> None:
-    code, out, err = run("config-history", Made(0).write(tmp_path))
+    code, out, err = run("config-history", PeerBuilder(0).write(tmp_path))
     assert (code, out, err.count("\n")) == (2, "", 1) and "group 0" in err
 
 
@@ -206,11 +211,11 @@ def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_
         for number, config in enumerate((FIRST, SECOND), 1):
             past = PastConfig(config, b"\x0a", NOON_MS + 1000 * number, NOON_MS + 1000 * number + 500)
             put = Put(config_key(config.num).encode(), pack_past(past))
-            for one in (put, in_force(config, None)):
+            for one in (put, put_current_config(config, None)):
                 apply_operation(machine, txn, plain(encode_command(one)), AppliedAt(LogId(0, number)))
     state.close()
     for peer in range(2):
-        Made(peer, [noop(2, 2, 0)], 2, gid=1).write(tmp_path)
+        PeerBuilder(peer, [noop(2, 2, 0)], 2, gid=1).write(tmp_path)
     assert [(c["num"], c["posted_ms"] - NOON_MS, c["source"]) for c in history(tmp_path, doubts=2)] == [
         (1, 1000, "history"),
         (2, 2000, "history"),

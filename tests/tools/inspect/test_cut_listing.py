@@ -10,17 +10,17 @@ from shardkv.peer.cut_entries import save_cut_entries
 from shardkv.raftlog.storage import index_key, read_entries
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.recovery.copies import Cluster, newer_copies
+from shardkv.tools.recovery.copies import TargetCluster, newer_copy_warnings
 from shardkv.tools.recovery.disk_backup import back_up_disks
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.support.cut_log import BEHIND, CLUSTER, make_damaged, saves, start
+from tests.support.cut_log import BEHIND, CLUSTER, make_damaged, open_initial_state, saved_cut_entries
 
 
 @pytest.fixture
 def file(tmp_path):
-    start(peer := make_damaged(tmp_path / "server-1-0"))
+    open_initial_state(peer := make_damaged(tmp_path / "server-1-0"))
     return peer / "cut-entries.1"
 
 
@@ -64,7 +64,9 @@ def test_an_answer_about_the_peer_names_the_file(file, verb):
 
 def test_a_recovery_names_the_file_of_a_lost_group_also_if_its_directory_is_not_given(file, tmp_path):
     def warnings(given, lost):
-        return [str(file) in text for text in newer_copies(given, tmp_path, Cluster(CLUSTER, 12, lost), {})]
+        return [
+            str(file) in text for text in newer_copy_warnings(given, tmp_path, TargetCluster(CLUSTER, 12, lost), {})
+        ]
 
     assert (warnings([file.parent], [1]), warnings([], [1]), warnings([], [2])) == ([True], [True], [])
 
@@ -93,7 +95,7 @@ def test_a_simulated_peer_saves_too_and_beside_a_healthy_majority_nothing_counts
 
     behind = simulate(body)
     for moment, advice in (("recovering", "Keep the file"), ("filled", "does not need the file")):
-        assert saves(tmp_path / moment / name) == {"cut-entries.1": behind}
+        assert saved_cut_entries(tmp_path / moment / name) == {"cut-entries.1": behind}
         cluster = disks.open(tmp_path / moment)
         assert cluster.lost_writes().limits == ()
         assert [one.severity for one in cluster.verdict().findings if advice in one.advice] == ["note"]

@@ -19,7 +19,7 @@ from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.disk.peer_directory import environments, open_peer
 from shardkv.tools.inspect.verdict.run_checks import findings, verify_places
 from tests.support.systems import LMDB_PAGE_BYTES
-from tests.tools.inspect.helpers import contents
+from tests.tools.inspect.helpers import all_records
 from tests.tools.inspect.small_peer import MEMBERS, STATE_TABLES, stamp
 
 Damage = Callable[[random.Random, bytearray, bytes], None]
@@ -92,7 +92,7 @@ def test_damaged_files_are_never_fine_and_never_fatal(
     cluster_directory: Path, tmp_path: Path, damaged_files: int
 ) -> None:
     whole = cluster_directory / "server-1-0"
-    before = contents(whole)
+    before = all_records(whole)
     made: dict[Path, str] = {}
     for seed in range(damaged_files):
         rng = random.Random(seed)
@@ -112,7 +112,7 @@ def test_damaged_files_are_never_fine_and_never_fatal(
         for finding in told[directory]:
             assert "\n" not in finding and "reading it" not in finding, (what, finding)
         if not told[directory]:
-            assert contents(directory) == before, what
+            assert all_records(directory) == before, what
     assert sum(1 for directory in made if told[directory]) > damaged_files // 4
 
 

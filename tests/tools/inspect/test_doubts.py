@@ -14,16 +14,16 @@ import pytest
 
 from shardkv import disks
 from shardkv.tools.cluster.files.manifest import GroupSpec
-from shardkv.tools.cluster.procedures.renewal import _renewed
+from shardkv.tools.cluster.procedures.renewal import _with_new_incarnations
 from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.checks import doubts
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.disk import read_facts
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.doubtful_disks import BYSTANDER, CONDITIONS, KEY, make_all
-from tests.tools.inspect.helpers import browser_data, in_this_process, run
-from tests.tools.inspect.peer_builder import Made, command, noop
+from tests.tools.inspect.doubtful_disks import BYSTANDER, CONDITIONS, KEY, write_all_conditions
+from tests.tools.inspect.helpers import browser_data, read_in_process, run
+from tests.tools.inspect.peer_builder import PeerBuilder, command, noop
 from tests.tools.installed import made_once
 
 pytestmark = pytest.mark.slow
@@ -55,12 +55,12 @@ Answer = tuple[bool, str]
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return made_once(tmp_path_factory, "doubtful", make_all)
+    return made_once(tmp_path_factory, "doubtful", write_all_conditions)
 
 
 def asked(*words: object) -> tuple[list[dict], str]:
     """Return the objects of an answer, and its `limits`, or standard error if it has no such key."""
-    with in_this_process():
+    with read_in_process():
         _, out, said = run(*words, "--json")
     rows = [json.loads(line) for line in out.splitlines()]
     return rows, "\n".join(rows[-1]["limits"]) if rows and "limits" in rows[-1] else said
@@ -136,7 +136,7 @@ OF_THE_STATE = ("get --at", "scan --at", "cluster_state")
 def test_an_answer_is_the_truth_or_names_the_doubt(folders: Path, condition: str) -> None:
     wrong = {}
     for name, question in QUESTIONS.items():
-        with in_this_process():
+        with read_in_process():
             is_true, limits = question(folders / condition)
         # Compacted entries do not change the state at the end.
         if condition not in DOUBTS or (condition == "gap" and name in OF_THE_STATE):
@@ -156,7 +156,7 @@ def test_lost_says_nothing_only_if_nothing_can_be_lost(folders: Path, condition:
 
 @pytest.mark.parametrize("condition", ["healthy", "compacted-fork", "missing-group"])
 def test_the_page_and_python_name_the_same_doubts(folders: Path, condition: str, tmp_path: Path, caplog) -> None:
-    with in_this_process():
+    with read_in_process():
         run(folders / condition, "--html", tmp_path / "page.html")
         disks.open(folders / condition).timeline()
     for said in (json.dumps(browser_data(tmp_path / "page.html")), caplog.text):
@@ -191,14 +191,16 @@ def test_a_running_peer_is_behind_only_if_it_stays_so(folders, tmp_path, monkeyp
             shutil.rmtree(peer)
             shutil.copytree(folders / "healthy" / peer.name, peer)
 
-    def running(*arguments: object, read=read_facts._shape) -> tuple:
+    def running(*arguments: object, read=read_facts._shape_and_members) -> tuple:
         shape, *rest = read(*arguments)
         return replace(shape, running=True), *rest
 
-    monkeypatch.setattr(read_facts, "_shape", running)
+    monkeypatch.setattr(read_facts, "_shape_and_members", running)
     monkeypatch.setattr(doubts.time, "sleep", receive)
-    with in_this_process():
-        assert [doubt.kind for doubt in doubts.doubts_of_peer(AtHand(peer))] == ([] if catches_up else ["behind"])
+    with read_in_process():
+        assert [doubt.kind for doubt in doubts.doubts_of_peer(PeerWithSiblings(peer))] == (
+            [] if catches_up else ["behind"]
+        )
 
 
 def test_the_history_of_a_key_asks_no_peer_the_same_twice(folders: Path, monkeypatch) -> None:
@@ -241,13 +243,17 @@ def test_new_identifiers_survive_a_reader_of_json_that_has_only_floats(folders: 
     entries = asked("log", folders / "healthy", "--kind", "identify")[0]
     numbers = [operation["identity"] for entry in entries for operation in entry["operations"]]
     group = GroupSpec.fresh(("a:1", "b:1", "c:1"))
-    assert numbers and max(*numbers, *group.incarnations, *_renewed(_renewed(group)).incarnations) < 2**53
-    assert min(_renewed(group, [2**62]).incarnations) > 2**62  # as drawn by earlier releases
+    assert (
+        numbers
+        and max(*numbers, *group.incarnations, *_with_new_incarnations(_with_new_incarnations(group)).incarnations)
+        < 2**53
+    )
+    assert min(_with_new_incarnations(group, [2**62]).incarnations) > 2**62  # as drawn by earlier releases
 
 
 def test_a_peer_that_has_missed_only_an_election_gets_no_doubt(tmp_path: Path) -> None:
     entries = [command(2, 2), noop(3, 3, 1)]
-    first, *_ = (Made(peer, entries[: last - 1], last).write(tmp_path) for peer, last in enumerate((2, 3, 3)))
+    first, *_ = (PeerBuilder(peer, entries[: last - 1], last).write(tmp_path) for peer, last in enumerate((2, 3, 3)))
     assert asked("log", first)[1] == ""
 
 
@@ -255,7 +261,7 @@ def test_an_old_copy_proves_nothing_after_a_move_that_it_lacks_although_it_has_g
     folder = folders / "old-group-gone-on"
     _, move = asked("config-history", folder)[0]
     assert asked("log", folder, "--group", 2, "--last", 1)[0][0]["time_ms"] > move["in_force_ms"]
-    with in_this_process():
+    with read_in_process():
         assert disks.cluster_state(folder, at=f"{move['posted_ms'] - 1}ms").limits == ()
         assert OLD in disks.cluster_state(folder, at=f"{move['in_force_ms']}ms").limits[0]
 
@@ -267,7 +273,7 @@ def test_a_minority_is_called_stale_only_if_it_lacks_a_finished_move(folders: Pa
 
 
 def test_the_history_of_a_key_names_a_doubt_once(folders: Path) -> None:
-    with in_this_process():
+    with read_in_process():
         code, out, _ = run("history", folders / "compacted-fork", KEY)
     assert (code, out.count("which history of group 2")) == (1, 1)
 

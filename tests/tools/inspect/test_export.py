@@ -31,7 +31,7 @@ from shardkv.tools.inspect.copies.export import (
 )
 from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.store.boxes import kept_by_lmdb_1
-from tests.tools.inspect.helpers import contents
+from tests.tools.inspect.helpers import all_records
 from tests.tools.inspect.small_peer import STATE_TABLES, damage_record, entry, make_peer, stamp
 
 
@@ -43,7 +43,7 @@ def peer(tmp_path: Path) -> Path:
 def test_an_import_holds_what_was_exported_and_a_peer_starts_from_it(peer: Path, tmp_path: Path) -> None:
     export_peer(peer, tmp_path / "x.skv")
     import_peer(tmp_path / "x.skv", tmp_path / "new")
-    assert contents(tmp_path / "new") == contents(peer)
+    assert all_records(tmp_path / "new") == all_records(peer)
     assert not findings([tmp_path / "new"])
     log = LmdbEngine.open(tmp_path / "new" / "log", LOG_TABLES, stamp("log"))
     state = LmdbEngine.open(tmp_path / "new" / "state", STATE_TABLES, stamp("state"))
@@ -59,7 +59,9 @@ def test_a_cluster_made_by_processes_survives_export_import_and_copy(cluster_dir
         export_peer(source, tmp_path / f"{name}.skv")
         import_peer(tmp_path / f"{name}.skv", tmp_path / "imported" / name)
         copy_peer(source, tmp_path / "copied" / name)
-        assert contents(tmp_path / "imported" / name) == contents(source) == contents(tmp_path / "copied" / name)
+        assert (
+            all_records(tmp_path / "imported" / name) == all_records(source) == all_records(tmp_path / "copied" / name)
+        )
 
 
 def test_an_export_leads_from_another_generation_of_lmdb_to_this_one(peer: Path, tmp_path: Path) -> None:
@@ -80,7 +82,7 @@ def test_an_export_leads_from_another_generation_of_lmdb_to_this_one(peer: Path,
     with pytest.raises(FormatMismatch, match=r"LMDB 1\.x"):
         read_file_sizes(tmp_path / "one")
     import_peer(tmp_path / "y.skv", tmp_path / "new")
-    assert contents(tmp_path / "new") == contents(peer)
+    assert all_records(tmp_path / "new") == all_records(peer)
     assert not findings([tmp_path / "new"])
 
 
@@ -144,7 +146,7 @@ def test_bytes_behind_the_trailer_and_keys_out_of_order_are_refused() -> None:
 
 
 def test_a_copy_is_of_one_moment_while_the_owner_goes_on(peer: Path, tmp_path: Path) -> None:
-    before = contents(peer)
+    before = all_records(peer)
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     try:
         result = CliRunner().invoke(inspect, ["copy", str(peer), str(tmp_path / "new")])
@@ -153,7 +155,7 @@ def test_a_copy_is_of_one_moment_while_the_owner_goes_on(peer: Path, tmp_path: P
             append_entries(txn, [entry(11)])
     finally:
         log.close()
-    assert contents(tmp_path / "new") == before != contents(peer)
+    assert all_records(tmp_path / "new") == before != all_records(peer)
 
 
 def test_nothing_that_exists_is_written_to(peer: Path, tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ def peer(tmp_path: Path) -> Path:
 
 
 def shown(follower: LogTail) -> list[Any]:
-    return [tuple(item.id) if isinstance(item, Entry) else tuple(item.values()) for item in follower.news()]
+    return [tuple(item.id) if isinstance(item, Entry) else tuple(item.values()) for item in follower.poll()]
 
 
 def test_new_overwritten_and_compacted_entries_are_shown(peer: Path) -> None:

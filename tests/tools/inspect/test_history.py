@@ -23,14 +23,14 @@ from shardkv.raftlog.types import Entry
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.export import export_peer
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.stored_state import moment
+from shardkv.tools.inspect.disk.stored_state import open_state_view
 from shardkv.tools.inspect.history import key_in_cluster, key_on_peer
 from shardkv.wire import protocol as p
 from shardkv.wire.shard_copy import encode_entries, live_position, summary_without_source
-from tests.support.disks import FIRST, in_force, posted
+from tests.support.disks import FIRST, put_current_config, put_next_config
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.modelled_peer import Past, make_past
-from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, Made, command, noop
+from tests.tools.inspect.modelled_peer import ModelledLog, make_modelled_log
+from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, command, noop
 
 NEW = summary_without_source
 
@@ -52,8 +52,8 @@ def test_a_key_is_followed_from_group_to_group_whatever_the_clocks_say(tmp_path:
     back = [p.Install(0, 3, NEW(3)), p.Put(b"k", b"3")]
     between = [p.Install(0, 2, NEW(2)), p.Put(b"k", b"2"), p.Freeze(0, 3, 2, ())]
     for peer in range(2):
-        Made(peer, log(*there, *back), 9, gid=2).write(tmp_path)
-        Made(peer, log(*between, from_ms=NOON_MS - 3_600_000), 5).write(tmp_path)
+        PeerBuilder(peer, log(*there, *back), 9, gid=2).write(tmp_path)
+        PeerBuilder(peer, log(*between, from_ms=NOON_MS - 3_600_000), 5).write(tmp_path)
     rows, end = told(tmp_path, "k", "--shards", 1)
     assert " ".join(row["peer"][7] + row["command"] for row in rows) == (
         "2install 2put 2delete 2freeze 1install 1put 1freeze 2install 2put"
@@ -64,7 +64,7 @@ def test_a_key_is_followed_from_group_to_group_whatever_the_clocks_say(tmp_path:
 
 def test_of_many_puts_in_one_transaction_only_that_of_the_key_is_worded(tmp_path: Path) -> None:
     batch = p.Transact((), tuple(p.SetStep(b"k%d" % number, b"v%d" % number) for number in range(256)))
-    directory = Made(0, log(p.Install(0, 1, NEW(1)), p.Put(b"k7", b""), batch), 5).write(tmp_path)
+    directory = PeerBuilder(0, log(p.Install(0, 1, NEW(1)), p.Put(b"k7", b""), batch), 5).write(tmp_path)
     line = "transact: put k7 = v7, and puts of 255 other keys  -> done, version 2 "
     assert line in run("history", directory, "k7", "--shards", 1)[1]
     assert len(told(directory, "k7", "--shards", 1)[0][-1]["steps"]) == 256
@@ -73,7 +73,9 @@ def test_of_many_puts_in_one_transaction_only_that_of_the_key_is_worded(tmp_path
 def test_of_many_conditional_puts_only_that_of_the_key_is_worded_with_its_own_outcome(tmp_path: Path) -> None:
     keys = [b"k%d" % number for number in range(200)]
     batch = p.Transact((), tuple(p.Transact((p.Check(key, 0),), (p.SetStep(key, b"v"),)) for key in keys))
-    directory = Made(0, log(p.Install(0, 1, NEW(1)), p.Put(b"k7", b""), p.Put(b"k19", b""), batch), 6).write(tmp_path)
+    directory = PeerBuilder(0, log(p.Install(0, 1, NEW(1)), p.Put(b"k7", b""), p.Put(b"k19", b""), batch), 6).write(
+        tmp_path
+    )
     for key, outcome in (("k7", "check failed"), ("k8", "done")):
         line = f"transact: (if {key} is missing, put {key} = v), and steps on 199 other keys  -> {outcome}"
         assert line in run("history", directory, key, "--shards", 1)[1]
@@ -93,7 +95,7 @@ def test_each_transaction_that_writes_the_key_names_its_version(tmp_path: Path) 
         p.Transact((), (p.ExpireStep(b"k", 60_000),)),
         p.Transact((), (p.GetStep(b"k"), p.SetStep(b"other", b""))),
     ]
-    Made(0, log(p.Install(0, 1, NEW(1)), *transactions), 10).write(tmp_path)
+    PeerBuilder(0, log(p.Install(0, 1, NEW(1)), *transactions), 10).write(tmp_path)
     rows, _ = told(tmp_path, "k", "--shards", 1)
     said = [row["outcome"]["text"] for row in rows[1:]]
     assert said == [
@@ -109,11 +111,11 @@ def test_each_transaction_that_writes_the_key_names_its_version(tmp_path: Path) 
 
 def test_a_minority_of_the_disks_may_lack_the_newest_writes(tmp_path: Path) -> None:
     entries = log(p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Put(b"k", b"2"))
-    behind = Made(0, entries[:-1], 4).write(tmp_path)
+    behind = PeerBuilder(0, entries[:-1], 4).write(tmp_path)
     assert "-- last known, at index 4 of server-1-0: k: version 1" in run("history", behind, "k", "--shards", 1)[1]
     doubt = "the newest writes of group 1: only 1 of 3 voters were read"
     assert doubt in told(tmp_path, "k", "--shards", 1)[1]["limits"]
-    Made(1, entries, 5).write(tmp_path)
+    PeerBuilder(1, entries, 5).write(tmp_path)
     out = run("history", tmp_path, "k", "--shards", 1)[1]
     assert "-- last known, at index 5 of server-1-1: k: version 2" in out and "newest writes" not in out
 
@@ -123,23 +125,23 @@ def test_if_no_disk_serves_the_shard_any_minority_may_lack_its_arrival(tmp_path:
     def limits() -> list[str]:
         return told(tmp_path, "k", "--shards", 1)[1]["limits"]
 
-    Made(0, log(), 2, gid=3).write(tmp_path)
+    PeerBuilder(0, log(), 2, gid=3).write(tmp_path)
     assert "the newest writes of group 3: only 1 of 3 voters were read" in limits()
     for peer in range(3):
-        Made(peer, log(p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Freeze(0, 2, 2, ())), 5).write(tmp_path)
+        PeerBuilder(peer, log(p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Freeze(0, 2, 2, ())), 5).write(tmp_path)
     assert "the shard is given to group 2, and none of its peers can be read here" in limits()
-    Made(0, log(), 2, gid=2).write(tmp_path)
+    PeerBuilder(0, log(), 2, gid=2).write(tmp_path)
     assert "the newest writes of group 2: only 1 of 3 voters were read" in limits()
     for peer in range(3):
-        Made(peer, log(p.Install(0, 2, NEW(2))), 3, gid=2).write(tmp_path / "served")
-    Made(0, log(), 2, gid=3).write(tmp_path / "served")
+        PeerBuilder(peer, log(p.Install(0, 2, NEW(2))), 3, gid=2).write(tmp_path / "served")
+    PeerBuilder(0, log(), 2, gid=3).write(tmp_path / "served")
     assert not any("voters" in limit for limit in told(tmp_path / "served", "k", "--shards", 1)[1]["limits"])
 
 
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
-    Made(0, log(posted(FIRST, 0), in_force(FIRST, 0)), 4, gid=0).write(tmp_path)
+    PeerBuilder(0, log(put_next_config(FIRST, 0), put_current_config(FIRST, 0)), 4, gid=0).write(tmp_path)
     for peer in range(2):
-        Made(peer, log(), 2, gid=9).write(tmp_path)
+        PeerBuilder(peer, log(), 2, gid=9).write(tmp_path)
     (limit,) = told(tmp_path, "k")[1]["limits"]
     gid = FIRST.shards[FIRST.shard_of("k")]
     assert limit == f"a configuration gives the shard to group {gid}, and none of its peers can be read here"
@@ -147,16 +149,16 @@ def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None
 
 def test_the_other_peers_decide_what_is_committed(tmp_path: Path) -> None:
     entries = log(p.Put(b"k", b"acknowledged"))
-    directory = Made(0, entries, 2, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, entries, 2, gid=0).write(tmp_path)
     assert [row["fate"] for row in told(directory, "k")[0]] == ["unknown"]
-    other = Made(1, entries, 2, gid=0).write(tmp_path)
+    other = PeerBuilder(1, entries, 2, gid=0).write(tmp_path)
     rows, end = told(directory, "k")
     assert (rows[0]["fate"], rows[0]["committed"], end["now"]["value"]) == ("yes", True, "acknowledged")
     assert run("get", directory, "k", "--through-log")[1].endswith("acknowledged\n")
     assert run("replay", directory, "--to-index", "commit")[1].startswith("at index 3,")
     assert "do not show" not in run("log", directory)[1] and "up to 3 are committed" in run("info", directory)[1]
     shutil.rmtree(other)
-    Made(1, [entries[0], noop(3, 3, 1)], 3, gid=0).write(tmp_path)
+    PeerBuilder(1, [entries[0], noop(3, 3, 1)], 3, gid=0).write(tmp_path)
     assert all("[never committed]" in run("history", place, "k")[1] for place in (directory, tmp_path))
     assert "after 2 were never committed" in run("log", directory)[1]
 
@@ -166,13 +168,13 @@ def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others
     base: int, gaps: list[str], tmp_path: Path, monkeypatch
 ) -> None:
     entries = log(p.Put(b"k", b"1"), *[p.Put(b"other", b"")] * 3)
-    Made(0, entries[:3], 4, gid=0).write(tmp_path)
-    second = Made(1, entries[:2], 3, gid=0).write(tmp_path)
+    PeerBuilder(0, entries[:3], 4, gid=0).write(tmp_path)
+    second = PeerBuilder(1, entries[:2], 3, gid=0).write(tmp_path)
 
     def read_and_go_on(*args: Any, read: Any = key_in_cluster.peer_history) -> Any:
         found = read(*args)
         shutil.rmtree(second)
-        Made(1, entries, 6, gid=0, compact=entries[base - 2].id).write(tmp_path)
+        PeerBuilder(1, entries, 6, gid=0, compact=entries[base - 2].id).write(tmp_path)
         tables = state_tables(KvMachine().tables)
         with closing(LmdbEngine.open(second / "state", tables, None)) as state, state.write() as txn:
             write_applied(txn, entries[-1].id, MEMBERS, b"")
@@ -186,8 +188,8 @@ def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others
 def test_the_gap_of_a_busy_key_is_that_of_the_peer_that_reaches_back_furthest(tmp_path: Path) -> None:
     """The other peer has one more write of the key, as a running peer has that is read later."""
     entries = log(*[p.Put(b"other", b"")] * 3, *[p.Put(b"k", b"1")] * 2)
-    Made(0, entries[:-1], 6, gid=0, compact=entries[1].id).write(tmp_path)
-    Made(1, entries, 7, gid=0, compact=entries[3].id).write(tmp_path)
+    PeerBuilder(0, entries[:-1], 6, gid=0, compact=entries[1].id).write(tmp_path)
+    PeerBuilder(1, entries, 7, gid=0, compact=entries[3].id).write(tmp_path)
     rows, end = told(tmp_path, "k")
     assert [row["index"] for row in rows] == [6, 7]
     assert [limit.partition(",")[0] for limit in end["limits"]] == ["server-0-0: entries 1..3 are compacted"]
@@ -198,15 +200,15 @@ def test_a_write_of_the_key_after_its_operations_were_read_is_mentioned(
     written: p.Command, tmp_path: Path, monkeypatch
 ) -> None:
     entries = log(p.Put(b"k", b"1"), written)
-    directory = Made(0, entries[:2], 3, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, entries[:2], 3, gid=0).write(tmp_path)
 
-    def write_before_the_get(verb: str, *args: Any, ask: Any = key_on_peer.maybe, **options: Any) -> Any:
+    def write_before_the_get(verb: str, *args: Any, ask: Any = key_on_peer.ask_or_empty, **options: Any) -> Any:
         if verb == "get":
             shutil.rmtree(directory)
-            Made(0, entries, 4, gid=0).write(tmp_path)
+            PeerBuilder(0, entries, 4, gid=0).write(tmp_path)
         return ask(verb, *args, **options)
 
-    monkeypatch.setattr(key_on_peer, "maybe", write_before_the_get)
+    monkeypatch.setattr(key_on_peer, "ask_or_empty", write_before_the_get)
     out = run("history", tmp_path, "k")[1]
     assert "last known, at index 4" in out
     assert "operations after index 3 may be missing" in out
@@ -215,9 +217,9 @@ def test_a_write_of_the_key_after_its_operations_were_read_is_mentioned(
 
 def test_a_gap_is_named_also_if_the_newest_peer_does_not_answer(tmp_path: Path, monkeypatch) -> None:
     entries = log(*[p.Put(b"k", b"1")] * 6)
-    Made(0, entries[:2], 3, gid=0).write(tmp_path)
-    Made(1, entries[:5], 6, gid=0, compact=entries[4].id).write(tmp_path)
-    newest = Made(2, entries, 8, gid=0, compact=entries[-1].id).write(tmp_path)
+    PeerBuilder(0, entries[:2], 3, gid=0).write(tmp_path)
+    PeerBuilder(1, entries[:5], 6, gid=0, compact=entries[4].id).write(tmp_path)
+    newest = PeerBuilder(2, entries, 8, gid=0, compact=entries[-1].id).write(tmp_path)
 
     def read_the_others(peer: Any, *args: Any, read: Any = key_in_cluster.peer_history) -> Any:
         if peer.place == newest:
@@ -230,11 +232,11 @@ def test_a_gap_is_named_also_if_the_newest_peer_does_not_answer(tmp_path: Path, 
 
 def test_peers_that_have_committed_different_writes_are_named(tmp_path: Path) -> None:
     for peer, key in enumerate((b"k", b"other")):
-        Made(peer, log(p.Put(key, b"1")), 3, gid=0).write(tmp_path)
+        PeerBuilder(peer, log(p.Put(key, b"1")), 3, gid=0).write(tmp_path)
     (limit,) = told(tmp_path, "k", code=1)[1]["limits"]
     assert limit.startswith("server-0-0 and server-0-1 have committed different things at index 3")
     for name in ("a", "b"):
-        Made(0, log(p.Put(b"k" if name == "a" else b"other", b"1")), 3, gid=0).write(tmp_path / "both" / name)
+        PeerBuilder(0, log(p.Put(b"k" if name == "a" else b"other", b"1")), 3, gid=0).write(tmp_path / "both" / name)
     limit, minority = told(tmp_path / "both", "k", code=1)[1]["limits"]
     assert "only 1 of 3 voters" in minority  # two copies of one peer
     assert limit.startswith(f"{tmp_path}/both/a/server-0-0 and {tmp_path}/both/b/server-0-0 have committed")
@@ -245,11 +247,13 @@ def test_the_token_that_wrote_is_named_also_after_it_was_withdrawn(tmp_path: Pat
     operations = [plain(p.encode_command(p.Put(b"k", b"v"))) for _ in range(3)]
     operations[1].token, operations[2].token = b"admin", token_id(grant.verifier)
     entries = [*log(p.Install(0, 1, NEW(1))), command(4, 2)._replace(data=encode_operations(operations))]
-    directory = Made(0, entries, 4).write(tmp_path)
+    directory = PeerBuilder(0, entries, 4).write(tmp_path)
     authors = [(row.get("token"), row["by"]) for row in told(directory, "k", "--shards", 1)[0][1:]]
     number = token_id(grant.verifier).hex()
     assert authors == [(None, "unknown"), ("admin", "the operator"), (number, f"a token with the id {number}")]
-    Made(0, log(p.Put(b"tokens", pack_grants([grant])), p.Put(b"tokens", pack_grants([]))), 4, gid=0).write(tmp_path)
+    PeerBuilder(0, log(p.Put(b"tokens", pack_grants([grant])), p.Put(b"tokens", pack_grants([]))), 4, gid=0).write(
+        tmp_path
+    )
     assert "version 3  by token shop" in run("history", tmp_path, "k", "--shards", 1)[1]
 
 
@@ -258,14 +262,14 @@ def test_only_the_key_that_expires_has_an_expiry(tmp_path: Path) -> None:
         return p.Transact((), (p.SetStep(key, b"x", 50),))
 
     steps = [p.Put(b"order", b"paid"), p.Delete(b"order"), brief(b"cache"), p.Expire(), brief(b"late"), brief(b"other")]
-    directory = Made(0, log(*steps, p.Expire()), 9, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, log(*steps, p.Expire()), 9, gid=0).write(tmp_path)
     found = {key: [row["command"] for row in told(directory, key)[0]] for key in ("order", "cache", "late")}
     assert found == {"order": ["put", "delete"], "cache": ["transact", "expire"], "late": ["transact", "expire"]}
 
 
 def test_an_expiry_is_shown_if_an_operation_on_the_key_finds_it(tmp_path: Path) -> None:
     brief = p.Transact((), (p.SetStep(b"k", b"x", 50),))
-    directory = Made(0, log(brief, p.Put(b"k", b"y", 0), brief, p.Delete(b"k")), 6, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, log(brief, p.Put(b"k", b"y", 0), brief, p.Delete(b"k")), 6, gid=0).write(tmp_path)
     for place in (directory, tmp_path):
         rows, _ = told(place, "k")
         assert " ".join(row["command"] for row in rows) == "transact expire put transact expire delete"
@@ -274,10 +278,13 @@ def test_an_expiry_is_shown_if_an_operation_on_the_key_finds_it(tmp_path: Path) 
 
 def test_a_key_that_expires_in_a_move_expires_once(tmp_path: Path) -> None:
     before = [p.Install(0, 1, NEW(1)), p.Transact((), (p.SetStep(b"k", b"x", 50),)), p.Freeze(0, 2, 2, ())]
-    with open_peer(Made(0, log(*before), 5).write(tmp_path)) as peer, moment(peer, through_log=True, shards=1) as now:
+    with (
+        open_peer(PeerBuilder(0, log(*before), 5).write(tmp_path)) as peer,
+        open_state_view(peer, through_log=True, shards=1) as now,
+    ):
         _, summary, entries, _, _ = now.machine.read_shard(now.txn, 0, 2, b"", 1000)
     after = [p.InstallChunk(0, 2, b"", entries), p.Install(0, 2, p.Summary(*summary))]
-    target = Made(0, log(*after), 4, gid=2).write(tmp_path)
+    target = PeerBuilder(0, log(*after), 4, gid=2).write(tmp_path)
     found = [" ".join(row["command"] for row in told(place, "k", "--shards", 1)[0]) for place in (tmp_path, target)]
     assert found == ["install transact expire freeze installchunk install", "installchunk install expire"]
 
@@ -286,7 +293,7 @@ def test_a_key_is_followed_through_the_patches_of_a_live_copy(tmp_path: Path) ->
     first, second, gone = (encode_entries([(b"\0k", row)]) for row in (encode_row(1, b"x"), encode_row(2, b"y"), b""))
     one, two = (live_position(b"\0k", mark) for mark in (1, 2))
     pages = [(b"", one, b"", first), (one, two, second, b""), (two, b"\0k", gone, b"")]
-    target = Made(0, log(*(p.LiveChunk(0, 2, *page) for page in pages)), 5, gid=2).write(tmp_path)
+    target = PeerBuilder(0, log(*(p.LiveChunk(0, 2, *page) for page in pages)), 5, gid=2).write(tmp_path)
     assert [(row["text"], row["outcome"]["version_after"]) for row in told(target, "k", "--shards", 1)[0]] == [
         ("copy shard 0 live: version 1 of this key, not served here yet (change 2)", 1),
         ("copy shard 0 live: version 2 of this key, not served here yet (change 2)", 2),
@@ -297,17 +304,17 @@ def test_a_key_is_followed_through_the_patches_of_a_live_copy(tmp_path: Path) ->
 
 def test_a_text_and_the_binary_key_that_is_shown_like_it_are_not_mixed_up(tmp_path: Path) -> None:
     steps = [p.Put(b"0xff", b"text"), p.Put(b"\xff", b"binary"), p.Delete(b"0xff")]
-    rows, end = told(Made(0, log(*steps), 5, gid=0).write(tmp_path), "0xff")
+    rows, end = told(PeerBuilder(0, log(*steps), 5, gid=0).write(tmp_path), "0xff")
     assert ([row["index"] for row in rows], end["now"]["found"]) == ([3, 5], False)
     assert "give --hex" in end["limits"][0]
 
 
-def with_exports(past: Past, folder: Path) -> Path:
+def with_exports(past: ModelledLog, folder: Path) -> Path:
     """A peer that has compacted its log twice, each time after an export."""
     directory = past.write(folder, 26, past.last, compact=22)
     (directory / "exports").mkdir()
     for applied, base in ((10, 0), (22, 10)):
-        then = Past(past.entries[: applied + 1], past.rows, past.sessions)
+        then = ModelledLog(past.entries[: applied + 1], past.rows, past.sessions)
         source = then.write(folder.parent / f"at-{applied}", applied, applied + 1, compact=base)
         export_peer(source, directory / "exports" / f"export-{applied:020}.skv")
     return directory
@@ -315,7 +322,7 @@ def with_exports(past: Past, folder: Path) -> Path:
 
 @pytest.mark.medium
 def test_kept_exports_give_the_whole_history_once(tmp_path: Path) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     whole, _ = told(past.write(tmp_path / "whole", 26, past.last), "a")
     directory = with_exports(past, tmp_path / "kept")
     rows, end = told(directory, "a")
@@ -334,7 +341,7 @@ def test_kept_exports_give_the_whole_history_once(tmp_path: Path) -> None:
 
 
 def test_replay_checks_the_stored_state_against_a_kept_export_or_says_that_it_has_not(tmp_path: Path) -> None:
-    directory = with_exports(make_past(1), tmp_path / "kept")
+    directory = with_exports(make_modelled_log(1), tmp_path / "kept")
     out = run("replay", directory, "--to-index", "applied")[1]
     assert "4 entries applied" in out and out.endswith("row by row: equal\n")
     assert "not compared with the stored state of index 26" in run("replay", directory, "--to-index", 15)[1]
@@ -345,7 +352,7 @@ def test_replay_checks_the_stored_state_against_a_kept_export_or_says_that_it_ha
 @pytest.mark.medium
 @pytest.mark.parametrize("better", [0, 1])
 def test_of_peers_whose_logs_begin_alike_the_one_that_knows_most_names_the_gap(better: int, tmp_path: Path) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     for peer in range(2):
         past.write(tmp_path, 23 if peer == better else 26, past.last, compact=22, peer=peer)
     blind = [limit for limit in told(tmp_path, "never written")[1]["limits"] if "the state before" in limit]
@@ -353,7 +360,7 @@ def test_of_peers_whose_logs_begin_alike_the_one_that_knows_most_names_the_gap(b
 
 
 def test_what_one_peer_has_compacted_another_one_tells(tmp_path: Path) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     past.write(tmp_path, 26, past.last, compact=22)
     whole, _ = told(past.write(tmp_path, 26, past.last, peer=1), "a")
     rows, end = told(tmp_path, "a")
@@ -363,7 +370,7 @@ def test_what_one_peer_has_compacted_another_one_tells(tmp_path: Path) -> None:
 def test_what_depends_on_other_shards_is_not_called_refused(tmp_path: Path) -> None:
     installs = [p.Install(shard, 1, NEW(1)) for shard in (0, 1)]
     log = [command(2, 2, *installs), command(3, 2, p.Identify(7, bytes([0, 0, 0, 1]))), command(4, 2)]
-    code, out, _ = run("history", Made(0, log, 4).write(tmp_path), "key", "--shards", 2)
+    code, out, _ = run("history", PeerBuilder(0, log, 4).write(tmp_path), "key", "--shards", 2)
     assert (code, "refused" in out, "put key = 4  -> done" in out) == (0, False, True), out
 
 
@@ -382,7 +389,7 @@ input("grown\\n")
 
 @pytest.mark.medium
 def test_the_log_of_a_running_peer_may_grow_while_it_is_read(tmp_path: Path) -> None:
-    directory = Made(0, log(p.Put(b"k", b"1")), 3, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, log(p.Put(b"k", b"1")), 3, gid=0).write(tmp_path)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", GROWING_PEER, directory], **pipes) as running:
         assert running.stdout.readline() == "open\n"

@@ -8,24 +8,24 @@ import pytest
 
 from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, PAUSED, UNREACHABLE, Cause
 from shardkv.raftlog.types import Membership
-from shardkv.tools.demos.stories import make
-from shardkv.tools.inspect.checks.member_check import sort_out
-from shardkv.tools.inspect.cluster.collect_facts import survey
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.demos.stories import write_story
+from shardkv.tools.inspect.checks.member_check import classify_disks
+from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.incidents import unusual_writes
-from shardkv.tools.inspect.incidents.collect import incidents
+from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.report.verdict_page import Report, traces_of
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
 from tests.tools.inspect import peer_builder
-from tests.tools.inspect.helpers import in_this_process, run
+from tests.tools.inspect.helpers import read_in_process, run
 from tests.tools.inspect.incident_disks import delete, load, outage_and_delete, write_group
-from tests.tools.inspect.peer_builder import Made, note
+from tests.tools.inspect.peer_builder import PeerBuilder, journal_record
 
 
 @pytest.fixture(autouse=True)
 def _no_processes():
-    with in_this_process():
+    with read_in_process():
         yield
 
 
@@ -124,32 +124,43 @@ def test_steady_work_is_not_replayed(tmp_path, monkeypatch):
 
 # --- journals ---------------------------------------------------------------------------------------------------------
 
-LEADS = [note(0, "start", 1), note(1, "leader", 2, 0)]
-FOLLOWS = [note(0, "start", 1), note(2, "follow", 2, 0)]
-BACK = [note(29_000, "start", 2, boot=2), note(30_001, "follow", 3, 1, 2), note(31_000, "stop", 3, boot=2)]
-ASKS = [*FOLLOWS, note(10_000, UNREACHABLE, 2, 0), note(10_000, "pre-candidate", 2)]
-WINS = [note(30_000, "leader", 3, 1), note(31_000, "stop", 3)]
+LEADS = [journal_record(0, "start", 1), journal_record(1, "leader", 2, 0)]
+FOLLOWS = [journal_record(0, "start", 1), journal_record(2, "follow", 2, 0)]
+BACK = [
+    journal_record(29_000, "start", 2, boot=2),
+    journal_record(30_001, "follow", 3, 1, 2),
+    journal_record(31_000, "stop", 3, boot=2),
+]
+ASKS = [*FOLLOWS, journal_record(10_000, UNREACHABLE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
+WINS = [journal_record(30_000, "leader", 3, 1), journal_record(31_000, "stop", 3)]
 JOURNALS = {
     "two are killed": ([LEADS + BACK, ASKS + WINS, FOLLOWS + BACK], "Group 1 probably could take no write for 20.0 s"),
     "two go on without the third": (
-        [[*LEADS, note(27_000, "alive", 2), *BACK], ASKS + WINS, [*FOLLOWS, note(27_000, "alive", 2), *BACK]],
+        [
+            [*LEADS, journal_record(27_000, "alive", 2), *BACK],
+            ASKS + WINS,
+            [*FOLLOWS, journal_record(27_000, "alive", 2), *BACK],
+        ],
         None,
     ),
     "the third has never reached the term": (
-        [LEADS + BACK, ASKS + WINS, [FOLLOWS[0], note(29_000, "start", 1, boot=2), *BACK[1:]]],
+        [LEADS + BACK, ASKS + WINS, [FOLLOWS[0], journal_record(29_000, "start", 1, boot=2), *BACK[1:]]],
         "Group 1 could take no write for 20.0 s",
     ),
-    "only a follower's disk": ([[*ASKS, note(30_000, "follow", 3, 1)]], None),
+    "only a follower's disk": ([[*ASKS, journal_record(30_000, "follow", 3, 1)]], None),
     "a new leader notes the old one's heartbeat": (
-        [[*LEADS, note(5, LAST_HEARTBEAT.format(1), 1, 2), *BACK], FOLLOWS + WINS],
+        [[*LEADS, journal_record(5, LAST_HEARTBEAT.format(1), 1, 2), *BACK], FOLLOWS + WINS],
         None,
     ),
     "a hand-over to a fast clock": (
-        [[*LEADS, note(9000, "stop", 2)], [*FOLLOWS, note(29_999, Cause.HAND_OVER.value, 3, 0), *WINS]],
+        [
+            [*LEADS, journal_record(9000, "stop", 2)],
+            [*FOLLOWS, journal_record(29_999, Cause.HAND_OVER.value, 3, 0), *WINS],
+        ],
         None,
     ),
     "all are paused": (
-        [[*LEADS, note(9000, f"{PAUSED}4000", 2)], FOLLOWS, FOLLOWS],
+        [[*LEADS, journal_record(9000, f"{PAUSED}4000", 2)], FOLLOWS, FOLLOWS],
         "Group 1 could take no write for 4.0 s",
     ),
 }
@@ -164,16 +175,18 @@ def test_an_outage_needs_evidence(tmp_path, name):
 
 @pytest.mark.parametrize(("running", "wanted"), [(0, []), (1, ["Group 1 has no majority now"]), (2, [])])
 def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_path, running, wanted):
-    scope = scope_of([write_group(tmp_path, (), [LEADS, FOLLOWS, FOLLOWS])])
-    disks = survey(scope.places)
+    scope = discover_peers([write_group(tmp_path, (), [LEADS, FOLLOWS, FOLLOWS])])
+    disks = read_disk_facts(scope.places)
     for disk in disks[:running]:
         disk.facts = replace(disk.facts, running=True)
-    assert [one.title for one in incidents(sort_out(disks, scope), None, []) if one.kind == "outage"] == wanted
+    assert [
+        one.title for one in collect_incidents(classify_disks(disks, scope), None, []) if one.kind == "outage"
+    ] == wanted
 
 
 def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, monkeypatch):
     monkeypatch.setattr(peer_builder, "MEMBERS", Membership(peer_builder.MEMBERS.voters[:1]))
-    write_group(tmp_path, (), [[*LEADS, BACK[0], note(29_500, "stop", 2, boot=2)]])
+    write_group(tmp_path, (), [[*LEADS, BACK[0], journal_record(29_500, "stop", 2, boot=2)]])
     (one,) = judge([tmp_path]).incidents
     assert (one.title, one.since_ms) == ("Group 1 had no running peer for up to 29.0 s", None) and one.doubt
 
@@ -181,9 +194,9 @@ def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, mo
 @pytest.mark.parametrize(("apart_ms", "wanted"), [(50, [("server-1-1", "server-2-1")]), (5000, [])])
 def test_peers_of_two_groups_ended_together_if_they_were_missed_together(tmp_path, apart_ms, wanted):
     for gid in (1, 2):
-        journal = [*LEADS, note(gid * apart_ms, UNREACHABLE, 2, 1), note(31_000, "stop", 2)]
-        Made(0, gid=gid, journal=journal).write(tmp_path)
-        Made(1, gid=gid, journal=[*FOLLOWS, BACK[0], note(31_000, "stop", 2, boot=2)]).write(tmp_path)
+        journal = [*LEADS, journal_record(gid * apart_ms, UNREACHABLE, 2, 1), journal_record(31_000, "stop", 2)]
+        PeerBuilder(0, gid=gid, journal=journal).write(tmp_path)
+        PeerBuilder(1, gid=gid, journal=[*FOLLOWS, BACK[0], journal_record(31_000, "stop", 2, boot=2)]).write(tmp_path)
     assert [one.peers for one in judge([tmp_path]).incidents if one.kind == "ended-together"] == wanted
 
 
@@ -193,6 +206,6 @@ def test_peers_of_two_groups_ended_together_if_they_were_missed_together(tmp_pat
     [("full-disk", "no-space"), ("partitioned-leader", "lost-contact"), ("killed-in-a-move", "not-served")],
 )
 def test_a_story_with_fine_disks_has_its_incident_first(tmp_path, story, kind):
-    make(story, tmp_path / story)
+    write_story(story, tmp_path / story)
     verdict = judge([tmp_path / story])
     assert (verdict.result, [one.kind for one in verdict.incidents]) == ("fine", [kind, "ended-together"])

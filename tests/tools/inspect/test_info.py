@@ -17,17 +17,22 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import Put
-from tests.support.disks import FIRST, SECOND, in_force, posted
-from tests.tools.inspect.helpers import browser_data, in_this_process, run
-from tests.tools.inspect.modelled_peer import make_past
-from tests.tools.inspect.peer_builder import CLUSTER, Made, command, commands, noop, note
+from tests.support.disks import FIRST, SECOND, put_current_config, put_next_config
+from tests.tools.inspect.helpers import browser_data, read_in_process, run
+from tests.tools.inspect.modelled_peer import make_modelled_log
+from tests.tools.inspect.peer_builder import CLUSTER, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.inspect.small_peer import damage_record
 
 
 def test_a_controller_recovers_the_configuration_in_its_log(tmp_path: Path) -> None:
-    steps = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1), in_force(SECOND, 1)]
+    steps = [
+        put_next_config(FIRST, 0),
+        put_current_config(FIRST, 0),
+        put_next_config(SECOND, 1),
+        put_current_config(SECOND, 1),
+    ]
     log = [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(steps))]
-    directory = Made(0, log, 5, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, log, 5, gid=0).write(tmp_path)
     assert run("info", directory)[1].splitlines()[:3] == [
         "server-0-0 is a controller, which assigns shards to groups. It does not run.",
         "server-0-0 would recover configuration 1 with change 2 unfinished, from an empty state plus 5 entries",
@@ -37,14 +42,14 @@ def test_a_controller_recovers_the_configuration_in_its_log(tmp_path: Path) -> N
 
 
 def test_a_group_recovers_its_snapshot_and_the_committed_entries(tmp_path: Path) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     found = json.loads(run("info", past.write(tmp_path, 20, 28), "--json")[1])["recovers"]
     assert found["text"] == f"{len(past.rows[28])} keys in shards 0-3, from the snapshot at index 20 plus 8 entries"
     assert (found["snapshot"], found["entries"], found["later"]) == (20, 8, past.last - 28)
 
 
 def test_a_damaged_last_entry_does_not_hide_the_rest(tmp_path: Path) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     directory = past.write(tmp_path, 20, 28)
     damage_record(directory, "log", "entries", past.last.to_bytes(8, "big"))
     code, out, _ = run("info", directory, "--json")
@@ -54,7 +59,7 @@ def test_a_damaged_last_entry_does_not_hide_the_rest(tmp_path: Path) -> None:
 
 
 def test_the_number_of_shards_comes_from_the_settings_or_is_not_known(tmp_path: Path) -> None:
-    directory = Made(0, commands(2, 4, 2), 4).write(tmp_path)
+    directory = PeerBuilder(0, commands(2, 4, 2), 4).write(tmp_path)
     for cluster, rows in ((bytes(16), 0), (CLUSTER, 3)):
         (tmp_path / "cluster.toml").write_text(f'cluster = "{cluster.hex()}"\nshards = 3\n')
         found = json.loads(run("info", directory, "--json")[1])
@@ -62,25 +67,31 @@ def test_the_number_of_shards_comes_from_the_settings_or_is_not_known(tmp_path: 
 
 
 def test_an_old_log_beside_a_new_state_is_a_finding(tmp_path: Path) -> None:
-    directory = make_past(1).write(tmp_path / "new", 20, 28)
+    directory = make_modelled_log(1).write(tmp_path / "new", 20, 28)
     shutil.rmtree(directory / "log")
-    shutil.copytree(make_past(1, 5).write(tmp_path / "old", 5, 5) / "log", directory / "log")
+    shutil.copytree(make_modelled_log(1, 5).write(tmp_path / "old", 5, 5) / "log", directory / "log")
     code, out, _ = run("info", directory)
     assert code == 1 and "log/ and state/ do not fit" in out.splitlines()[1]
 
 
 def test_the_first_line_says_how_the_last_run_ended(tmp_path: Path) -> None:
     for last, words in (("stop", "It was stopped cleanly."), ("vote", "It has crashed or was killed.")):
-        peer = Made(0, [command(2, 2, in_force(FIRST, 0))], 2, gid=0, journal=[note(0, "start", 1), note(1, last, 2)])
+        peer = PeerBuilder(
+            0,
+            [command(2, 2, put_current_config(FIRST, 0))],
+            2,
+            gid=0,
+            journal=[journal_record(0, "start", 1), journal_record(1, last, 2)],
+        )
         out = run("info", peer.write(tmp_path / last))[1]
         assert out.splitlines()[0].endswith(words) and "group 1 has shard" in out and "…" not in out
 
 
 def test_a_controllers_records_are_shown_as_configurations_with_the_present_servers(tmp_path: Path) -> None:
     report = Put(addresses_key(1).encode(), dumps([FORMAT, {"added": "localhost:1"}, CLUSTER]), 0)
-    steps = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1), report]
-    peer = Made(0, [command(2 + n, 2, one) for n, one in enumerate(steps)], 5, gid=0).write(tmp_path)
-    with in_this_process():
+    steps = [put_next_config(FIRST, 0), put_current_config(FIRST, 0), put_next_config(SECOND, 1), report]
+    peer = PeerBuilder(0, [command(2 + n, 2, one) for n, one in enumerate(steps)], 5, gid=0).write(tmp_path)
+    with read_in_process():
         assert json.loads(run("info", peer, "--json")[1])["servers"] == [[1, ["added"]]]
         assert "group 1: added" in run("info", peer)[1]
         out = run("replay", peer, "--to-index", 4, "--scan")[1]
@@ -93,7 +104,7 @@ def test_a_controllers_records_are_shown_as_configurations_with_the_present_serv
 def test_an_embedded_store_is_named_by_its_folder(tmp_path: Path) -> None:
     with shardkv.open_sync(folder := tmp_path / "notes") as kv:
         kv.put("key", b"value")
-    with in_this_process():
+    with read_in_process():
         out = run("info", folder)[1]
         assert out.startswith(f"{folder} is an embedded store") and "server-0-0" not in out
         assert run("scan", folder)[1].endswith("\n1 row\n")
@@ -121,7 +132,7 @@ def test_a_users_own_state_is_not_checked_but_damage_to_it_is_found(tmp_path: Pa
         return found["result"], [one["kind"] for one in found["findings"] if one["place"] == str(peer)]
 
     peer = simulate(body)
-    with in_this_process():
+    with read_in_process():
         assert verdict() == ("partial", ["not-compared"])
         assert [run(*words)[0] for words in (["info", peer], ["scan", peer], [tmp_path, "--html", tmp_path / "p"])] == [
             0,

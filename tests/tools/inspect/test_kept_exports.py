@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 from shardkv.peer.exports import kept_exports
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.cluster.local import Layout
-from tests.support.clusters import clients, running
+from tests.support.clusters import clients, running_cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.system]
 
@@ -31,7 +31,7 @@ async def run(*words: str) -> Result:
 async def test_every_index_since_the_first_export_is_replayed(tmp_path: Path) -> None:
     layout = Layout(ctrl_peers=1, groups=1, replicas=1, keep_exports=20, past_bytes=LOG_BYTES)
     peer = tmp_path / "c" / "server-1-0"
-    async with running(tmp_path / "c", layout) as cluster:
+    async with running_cluster(tmp_path / "c", layout) as cluster:
         async with clients(cluster) as (kv, _, _):
             for number in range(PUTS_MAX):
                 await kv.put("key", b"%d " % number + b"x" * VALUE_BYTES)

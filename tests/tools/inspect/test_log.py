@@ -18,11 +18,11 @@ from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.disk.entry_json import diagnostic, redacted
+from shardkv.tools.inspect.disk.entry_json import cbor_diagnostic, redacted
 from shardkv.tools.inspect.queries.dump_log import BLOCK
-from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.wire.protocol import Delete, Freeze, Put, encode_command
-from tests.tools.inspect.peer_builder import NOON_MS, Made, noop
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, noop
 from tests.tools.inspect.small_peer import damage_record
 
 KEYS = [b"color", b"size", b"\x00\xff", "é".encode()]
@@ -45,7 +45,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Path:
     entries = [noop(2, 2, 1), *(made(index) for index in range(3, 41))]
     entries.append(Entry(LogId(4, 41), EntryKind.COMMAND, encode_operations([Operation(0, 0, 0, 0, b"\xff")])))
     entries.append(Entry(LogId(4, 42), EntryKind.COMMAND, b"\xff"))
-    return Made(0, entries, commit=40).write(tmp_path_factory.mktemp("log"))
+    return PeerBuilder(0, entries, commit=40).write(tmp_path_factory.mktemp("log"))
 
 
 def run(peer: Path, *options: str) -> str:
@@ -112,7 +112,7 @@ def test_commands_of_another_machine_are_shown_by_itself(tmp_path: Path, monkeyp
     )
     monkeypatch.chdir(tmp_path)
     pay = Entry(LogId(2, 2), EntryKind.COMMAND, encode_operations([Operation(7, 1, 0, 0, b"\x05")]), NOON_MS)
-    peer = Made(0, [pay], commit=2).write(tmp_path)
+    peer = PeerBuilder(0, [pay], commit=2).write(tmp_path)
     shutil.rmtree(peer / "state")
     assert ops(rows(peer, "--machine", "bank:Bank")[1])[0]["command"] == "pay 5"
     assert ops(rows(peer, "--machine", "bank:Mute")[1])[0]["command"] == "0x05"
@@ -153,10 +153,10 @@ def test_what_cannot_be_decoded_is_shown_as_it_is(peer: Path) -> None:
 def test_diagnostic_notation_shows_what_is_inside_byte_strings() -> None:
     put = Operation(7, 8, 9, 10, encode_command(Put(b"k", b"it's", 0)))
     entry = Entry(LogId(2, 5), EntryKind.COMMAND, encode_operations([put]), 99)
-    assert diagnostic(entry) == "[2, 5, 1, 8, 99, <<[[7, 8, 9, 10, <<[1, 'k', h'69742773', 0]>>]]>>]"
-    assert "h'6b'" in diagnostic(entry, in_hex=True)
+    assert cbor_diagnostic(entry) == "[2, 5, 1, 8, 99, <<[[7, 8, 9, 10, <<[1, 'k', h'69742773', 0]>>]]>>]"
+    assert "h'6b'" in cbor_diagnostic(entry, in_hex=True)
     other = Entry(LogId(2, 6), EntryKind.NOOP, dumps([True, None, {"a": b"\x00"}]))
-    assert diagnostic(other) == "[2, 6, 0, 8, 0, <<[true, null, {\"a\": h'00'}]>>]"
+    assert cbor_diagnostic(other) == "[2, 6, 0, 8, 0, <<[true, null, {\"a\": h'00'}]>>]"
 
 
 def test_redacted_keys_can_be_told_apart_and_nothing_else(peer: Path) -> None:
@@ -185,7 +185,7 @@ def test_a_condition_that_is_none_is_a_usage_error(peer: Path, options: list[str
 @pytest.mark.slow
 def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     last = 5 * BLOCK + 3
-    peer = Made(0, [made(index) for index in range(2, last + 1)], commit=last).write(tmp_path)
+    peer = PeerBuilder(0, [made(index) for index in range(2, last + 1)], commit=last).write(tmp_path)
     alone = list(reader.log_lines(peer, "jsonl"))
     monkeypatch.setattr(reader, "ALONE", 0)
     monkeypatch.setattr(reader.os, "cpu_count", lambda: 3)
@@ -202,7 +202,7 @@ def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeyp
 
 def test_a_block_of_large_values_comes_in_parts(tmp_path: Path) -> None:
     big = [Entry(LogId(2, i), EntryKind.COMMAND, bytes(1 << 20), 1) for i in range(2, 8)]
-    peer = Made(0, big, commit=7).write(tmp_path)
+    peer = PeerBuilder(0, big, commit=7).write(tmp_path)
     found = list(reader.log_lines(peer, "jsonl", raw=True))
     lines = [block["text"].splitlines() for block in found]
     assert [len(some) for some in lines] == [2, 1, 1, 1, 1, 1, 0]
@@ -210,5 +210,5 @@ def test_a_block_of_large_values_comes_in_parts(tmp_path: Path) -> None:
 
 
 def test_times_far_away_are_still_told() -> None:
-    assert (clock(0), clock(NOON_MS + 1)) == ("-", "2023-11-14 22:13:20.001")
-    assert clock((1 << 63) - 1).endswith(".807")
+    assert (format_time(0), format_time(NOON_MS + 1)) == ("-", "2023-11-14 22:13:20.001")
+    assert format_time((1 << 63) - 1).endswith(".807")

@@ -12,15 +12,15 @@ import pytest
 from shardkv.config import ShardConfig
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.tools.inspect.report import log_excerpt
-from shardkv.tools.inspect.text.formatting import multiline
+from shardkv.tools.inspect.text.formatting import format_multiline
 from shardkv.wire import protocol as p
 from shardkv.wire.shard_copy import summary_without_source
 from tests.support.chromium import Tab, chromium
-from tests.support.disks import in_force, posted
-from tests.tools.inspect.helpers import browser_data, in_this_process, run
+from tests.support.disks import put_current_config, put_next_config
+from tests.tools.inspect.helpers import browser_data, read_in_process, run
 from tests.tools.inspect.incident_disks import outage_and_delete
-from tests.tools.inspect.modelled_peer import make_past
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.modelled_peer import make_modelled_log
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 
 EVIL = "</script><img/onerror=alert(1)>"
 INSTALL = command(2, 2, p.Install(0, 1, summary_without_source(1)))
@@ -43,18 +43,23 @@ def shop(folder: Path) -> Path:
         command(6, 2, p.Put(b"order", b"secret-late", 0), p.Transact((), (p.AddStep(b"sum", 987654321),))),
     ]
     for peer in range(2):
-        Made(peer, [*log, noop(7, 3, 0), command(8, 3, p.Delete(b"order"))], 8).write(folder)
-    Made(2, [*log, command(7, 2, p.Put(b"stray", b"secret"))], 6).write(folder)
+        PeerBuilder(peer, [*log, noop(7, 3, 0), command(8, 3, p.Delete(b"order"))], 8).write(folder)
+    PeerBuilder(2, [*log, command(7, 2, p.Put(b"stray", b"secret"))], 6).write(folder)
     one, two = (ShardConfig(num, (1,), {1: ("server-1-0", "server-1-1", "server-1-2")}) for num in (1, 2))
-    changes = [(posted(one, 0), 1), (in_force(one, 0), 25), (posted(two, 1), 45), (in_force(two, 1), 55)]
-    Made(0, [command(2 + n, 2, put, time_ms=NOON_MS + ms) for n, (put, ms) in enumerate(changes)], 5, gid=0).write(
-        folder
-    )
+    changes = [
+        (put_next_config(one, 0), 1),
+        (put_current_config(one, 0), 25),
+        (put_next_config(two, 1), 45),
+        (put_current_config(two, 1), 55),
+    ]
+    PeerBuilder(
+        0, [command(2 + n, 2, put, time_ms=NOON_MS + ms) for n, (put, ms) in enumerate(changes)], 5, gid=0
+    ).write(folder)
     return folder
 
 
 def test_the_values_before_and_after_are_those_of_a_model(tmp_path: Path) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     past.write(tmp_path, 20, past.last)
     held: dict[str, object] = {}
     entries = browser_data(page_of(tmp_path))[1]
@@ -63,7 +68,7 @@ def test_the_values_before_and_after_are_those_of_a_model(tmp_path: Path) -> Non
         for *_, (key,), ((before, after),) in operations:
             assert before == held.get(key, "no such key")
             held[key] = after
-        wanted = sorted([version, multiline(value, 99), 0] for version, value in past.rows[index].values())
+        wanted = sorted([version, format_multiline(value, 99), 0] for version, value in past.rows[index].values())
         assert sorted(row for row in held.values() if isinstance(row, list)) == wanted
 
 
@@ -78,7 +83,7 @@ def test_a_redacted_page_has_keys_and_no_value(tmp_path: Path) -> None:
 
 
 def test_a_redacted_page_does_not_quote_an_undecodable_command(tmp_path: Path) -> None:
-    Made(0, [command(2, 2)._replace(data=encode_operations([plain(b"\x46secret")]))], 2, gid=0).write(tmp_path)
+    PeerBuilder(0, [command(2, 2)._replace(data=encode_operations([plain(b"\x46secret")]))], 2, gid=0).write(tmp_path)
     for options in ((), ("--redact-values",)):
         outcome = browser_data(page_of(tmp_path, *options))[1][-1][-1][0][4]
         assert outcome.startswith("refused: BAD_REQUEST") and ("secret" in outcome) == (not options)
@@ -89,7 +94,7 @@ def test_the_page_says_what_it_leaves_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
 ) -> None:
     monkeypatch.setattr(log_excerpt, limit, most)
-    past = make_past(1)
+    past = make_modelled_log(1)
     shutil.rmtree(past.write(tmp_path, 20, past.last, compact=5) / "state")
     rest, entries = browser_data(page_of(tmp_path))
     assert entries and [entry[1] for entry in entries] == list(range(past.last + 1))[-len(entries) :]
@@ -117,8 +122,8 @@ def test_compacted_entries_come_from_the_kept_past(used_disks) -> None:
 def tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tab]:
     with chromium(tmp_path_factory.mktemp("profile")) as found:
         yield found
-        assert not found.reported("Runtime.exceptionThrown") and not found.reported("Runtime.consoleAPICalled")
-        assert len(found.reported("Network.requestWillBeSent")) == 1, "only the file itself"
+        assert not found.event_params("Runtime.exceptionThrown") and not found.event_params("Runtime.consoleAPICalled")
+        assert len(found.event_params("Network.requestWillBeSent")) == 1, "only the file itself"
 
 
 def choose(tab: Tab, name: str, value: str) -> None:
@@ -157,8 +162,10 @@ def test_entries_are_found_and_explained(tab: Tab, tmp_path: Path) -> None:
 @pytest.mark.system
 def test_the_key_filter_finds_keys_that_are_shown_in_quotes_or_hex(tab: Tab, tmp_path: Path) -> None:
     keys = [b"a/\n", b"a/\xff", b"a/it's", b"0x612f", b"0xff", b"0x00", b"\0", b"a/*"]
-    Made(0, [INSTALL, command(3, 2, *(p.Put(key, b"0x00") for key in keys))], 3).write(tmp_path)
-    Made(0, [command(2, 2, in_force(ShardConfig(1, (1,), {1: ("server-1-0",)}), 0))], 2, gid=0).write(tmp_path)
+    PeerBuilder(0, [INSTALL, command(3, 2, *(p.Put(key, b"0x00") for key in keys))], 3).write(tmp_path)
+    PeerBuilder(0, [command(2, 2, put_current_config(ShardConfig(1, (1,), {1: ("server-1-0",)}), 0))], 2, gid=0).write(
+        tmp_path
+    )
     tab.open(page_of(tmp_path))
     choose(tab, "key", "a/*")
     tab.click("#details button")
@@ -171,7 +178,7 @@ def test_the_key_filter_finds_keys_that_are_shown_in_quotes_or_hex(tab: Tab, tmp
 
 @pytest.mark.system
 def test_of_a_long_log_only_the_visible_rows_are_drawn(tab: Tab, tmp_path: Path) -> None:
-    tab.open(page_of(Made(0, commands(2, 3000, 2), 3000, gid=0).write(tmp_path).parent))
+    tab.open(page_of(PeerBuilder(0, commands(2, 3000, 2), 3000, gid=0).write(tmp_path).parent))
     assert tab.text("#matches") == "3,000 of 3,000 operations" and "put key = 3000" in tab.text("#list")
     tab.press("k", "Home", "j")
     assert "put key = 2 done" in tab.text("#list [aria-selected=true]")
@@ -182,8 +189,8 @@ def test_of_a_long_log_only_the_visible_rows_are_drawn(tab: Tab, tmp_path: Path)
 def test_the_chart_comes_first_and_a_key_is_listed_without_events_unless_they_are_wanted(
     tab: Tab, tmp_path: Path
 ) -> None:
-    journal = [note(0, "start", 1), note(5, "leader", 2, 0), note(100, "stop", 2)]
-    Made(0, [INSTALL, command(3, 2, p.Put(b"order", b"1"))], 3, journal=journal).write(tmp_path)
+    journal = [journal_record(0, "start", 1), journal_record(5, "leader", 2, 0), journal_record(100, "stop", 2)]
+    PeerBuilder(0, [INSTALL, command(3, 2, p.Put(b"order", b"1"))], 3, journal=journal).write(tmp_path)
     tab.open(page_of(tmp_path))
     assert (tab.text("#chart h2"), tab.text("#bar [aria-selected=true]")) == ("Peers over time", "Log")
     counts = "[all('#list .op').length, all('#list .event').length, by('story').offsetWidth > 0]"
@@ -196,9 +203,14 @@ def test_the_chart_comes_first_and_a_key_is_listed_without_events_unless_they_ar
 
 @pytest.mark.system
 def test_events_stand_between_the_entries_and_the_chart_chooses_a_range(tab: Tab, tmp_path: Path) -> None:
-    journal = [note(0, "start", 1), note(5, "leader", 2, 0), note(44, "start", 2, boot=2), note(48, "leader", 3, 0, 2)]
+    journal = [
+        journal_record(0, "start", 1),
+        journal_record(5, "leader", 2, 0),
+        journal_record(44, "start", 2, boot=2),
+        journal_record(48, "leader", 3, 0, 2),
+    ]
     log = [noop(2, 2, 0), *commands(3, 4, 2), noop(5, 3, 0, 2), *commands(6, 7, 3)]
-    Made(0, log, 7, gid=0, journal=[*journal, note(100, "stop", 3, boot=2)]).write(tmp_path)
+    PeerBuilder(0, log, 7, gid=0, journal=[*journal, journal_record(100, "stop", 3, boot=2)]).write(tmp_path)
     tab.open(page_of(tmp_path))
     listed = "all('#list .op').map(({children}) => children[2].textContent || children[4].textContent).join(' ')"
     assert tab.value(listed) == (everything := "1 start election 2 3 4 crash start election 5 6 7 stop")
@@ -215,7 +227,7 @@ def test_events_stand_between_the_entries_and_the_chart_chooses_a_range(tab: Tab
 @pytest.mark.system
 def test_one_selection_drives_all_panes_and_lives_in_the_url(tab: Tab, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(log_excerpt, "NEWEST", 10)
-    with in_this_process():
+    with read_in_process():
         file = page_of(outage_and_delete(tmp_path, EVIL.encode() + b"/"))
     tab.resize(1440, 900)
     tab.open(file)

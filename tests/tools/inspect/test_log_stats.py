@@ -12,8 +12,8 @@ import pytest
 from shardkv.tools.demos.stories import flip_bit
 from shardkv.tools.inspect.history import log_stats
 from shardkv.wire.protocol import Check, Delete, GetStep, Put, SetStep, Transact, encode_command
-from tests.tools.inspect.helpers import contents, in_this_process, run
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command
+from tests.tools.inspect.helpers import all_records, read_in_process, run
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command
 
 PUTS = [Put(b"user/ann/mail", b"12345"), Put(b"user/bob", b"1"), Put(b"\x1b[2J", b"")]
 BATCH = Transact(
@@ -25,8 +25,8 @@ ENTRIES = [command(2, 2, *PUTS), command(3, 2, BATCH), command(4, 2, Delete(b"us
 @pytest.fixture
 def folder(tmp_path: Path):
     for peer in range(3):
-        Made(peer, ENTRIES[:2] if peer else ENTRIES, 3).write(tmp_path)
-    with in_this_process():
+        PeerBuilder(peer, ENTRIES[:2] if peer else ENTRIES, 3).write(tmp_path)
+    with read_in_process():
         yield tmp_path
 
 
@@ -74,7 +74,7 @@ def test_the_filters_of_the_log_choose_what_counts(folder: Path, place: str) -> 
 @pytest.mark.parametrize("place", [".", "server-1-0"])
 def test_damage_is_named_beside_the_sums(folder: Path, place: str) -> None:
     peer = folder / "server-1-0"
-    flip_bit(peer / "log", "entries", *contents(peer)["log", "entries"][1])
+    flip_bit(peer / "log", "entries", *all_records(peer)["log", "entries"][1])
     found = stats(folder / place, code=1)
     assert "entry 2 cannot be read" in found["limits"][0] and found["operations"] == (5 if place == "." else 2)
     assert "entries that were not read may raise that peak" in run("log", folder / place, "--stats")[1]
@@ -104,8 +104,8 @@ def test_a_full_tally_stays_small_and_within_its_error(monkeypatch, seed: int) -
 
 def test_both_sides_of_a_fork_count_and_it_is_named(tmp_path: Path) -> None:
     for peer, put in enumerate(PUTS[:2]):
-        Made(peer, [command(2, 2, put)], 2).write(tmp_path)
-    with in_this_process():
+        PeerBuilder(peer, [command(2, 2, put)], 2).write(tmp_path)
+    with read_in_process():
         assert "the logs fork, and all sides count: 2 of the entries" in run("log", tmp_path, "--stats")[1]
 
 
@@ -114,8 +114,8 @@ def test_the_busiest_second_and_the_longest_gap_are_found_also_if_time_goes_back
     read = Transact((), (GetStep(b"read"),))
     told = [(0, PUTS[:1]), (1900, PUTS), (2900, PUTS[:1]), (2100, [BATCH]), (5000, [read]), (7400, PUTS[:1])]
     entries = [command(index, 2, *some, time_ms=NOON_MS + ms) for index, (ms, some) in enumerate(told, 2)]
-    Made(0, entries, 7).write(tmp_path)
-    with in_this_process():
+    PeerBuilder(0, entries, 7).write(tmp_path)
+    with read_in_process():
         found, one, none = (stats(tmp_path / place, "--to", last) for last in (7, 2, 1))
         text = run("log", tmp_path / place, "--stats")[1]
     assert found["peak"] == {"writes": 5, "from_ms": NOON_MS + 1900}

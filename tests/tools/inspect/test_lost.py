@@ -23,18 +23,18 @@ from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.demos import stories
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand, heading_of
-from shardkv.tools.inspect.lost_writes.database import Ledger
-from shardkv.tools.inspect.lost_writes.search import _Search
-from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, read_peer_summary
+from shardkv.tools.inspect.lost_writes.database import SegmentDatabase
+from shardkv.tools.inspect.lost_writes.search import _LostWriteSearch
+from shardkv.tools.recovery.copies import TargetCluster, newer_copy_warnings, open_sources
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import Method
 from tests.support.reconfiguration import Operator
-from tests.support.recovery import IN, SHARDS, disk_of, recover
-from tests.tools.inspect.peer_builder import Made, command, noop
+from tests.support.recovery import IN, SHARDS, recover, source_from_disk
+from tests.tools.inspect.peer_builder import PeerBuilder, command, noop
 
 pytestmark = pytest.mark.virtual
 
@@ -123,7 +123,7 @@ class Accident:
         await self.survivor_gone()
 
     async def survivor_gone(self) -> None:
-        await self.recovered([disk_of(self.cluster, self.stack, 1)])
+        await self.recovered([source_from_disk(self.cluster, self.stack, 1)])
 
     async def empty(self) -> None:
         await self.recovered([], everything=True)
@@ -135,7 +135,7 @@ class Accident:
         file = self.folder.with_suffix(".backup")
         with file.open("w+b") as stream:
             await ClusterBackup(self.cluster.client()._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
-        return open_sources(self.stack, [file], Cluster(b"id", SHARDS, [gid]), lambda: 1)
+        return open_sources(self.stack, [file], TargetCluster(b"id", SHARDS, [gid]), lambda: 1)
 
     async def accepted_loss(self, returns: bool = False) -> None:
         async with trio.open_nursery() as nursery:
@@ -270,7 +270,7 @@ def test_two_losses_in_a_row(tmp_path):
     async def script(accident: Accident, kv) -> None:
         cluster, (a, b, c, d, e, f) = accident.cluster, KEYS[:6]
         await kv.put(e, b"base")
-        old = disk_of(cluster, accident.stack, 1)
+        old = source_from_disk(cluster, accident.stack, 1)
         for key in (a, b, c, d):
             await kv.put(key, b"first")
         await trio.sleep(3)
@@ -305,7 +305,7 @@ def test_a_delete_that_found_no_key_and_voters_that_are_not_at_hand(tmp_path):
     async def script(accident: Accident, kv) -> None:
         await kv.put(KEYS[3], b"base")
         await trio.sleep(3)
-        old = disk_of(accident.cluster, accident.stack, 1)
+        old = source_from_disk(accident.cluster, accident.stack, 1)
         accident.cluster.group(1).crash(0)
         for key in KEYS[:3]:
             await kv.put(key, b"lost")
@@ -371,7 +371,7 @@ def test_a_group_of_which_only_an_empty_replacement_is_left_is_not_known(tmp_pat
 def test_a_key_that_one_loss_leaves_missing_is_still_in_doubt_after_another(tmp_path):
     async def script(accident: Accident, kv) -> None:
         cluster, (a, b, c) = accident.cluster, KEYS[:3]
-        old = disk_of(cluster, accident.stack, 1)
+        old = source_from_disk(cluster, accident.stack, 1)
         await kv.put(a, b"first")
         await kv.delete(a)
         await trio.sleep(3)
@@ -449,13 +449,13 @@ def test_a_removed_peer_that_shares_no_entry_is_doubted_only_if_its_group_may_ha
 @pytest.mark.parametrize("shares_a_command", [False, True])
 def test_a_command_proves_a_common_past_only_if_both_logs_have_it(tmp_path, monkeypatch, shares_a_command):
     """Both sides of a fork can write the same no-op."""
-    monkeypatch.setattr(AtHand, "shards", SHARDS)  # these disks have no settings file
+    monkeypatch.setattr(PeerWithSiblings, "shards", SHARDS)  # these disks have no settings file
     shared = command(4, 3) if shares_a_command else noop(4, 3, 0)
     entries = [noop(2, 2, 0), command(3, 2), shared]
-    behind = Made(2, [*entries, command(5, 3)], commit=4).write(tmp_path)
+    behind = PeerBuilder(2, [*entries, command(5, 3)], commit=4).write(tmp_path)
     for peer in (0, 1):
-        Made(peer, [*entries, noop(5, 4, 1)], commit=5, compact=LogId(2, 3)).write(tmp_path)
-    search = _Search(scope_of([tmp_path]))
+        PeerBuilder(peer, [*entries, noop(5, 4, 1)], commit=5, compact=LogId(2, 3)).write(tmp_path)
+    search = _LostWriteSearch(discover_peers([tmp_path]))
     search.run(lambda done, total: None)
     assert (behind in search.past) == shares_a_command
 
@@ -463,7 +463,7 @@ def test_a_command_proves_a_common_past_only_if_both_logs_have_it(tmp_path, monk
 @pytest.mark.slow
 @pytest.mark.process
 def test_a_healthy_cluster_in_use_needs_no_replay(used_disks, monkeypatch):
-    monkeypatch.setattr(Ledger, "add", lambda *_: pytest.fail("a disk was replayed"))
+    monkeypatch.setattr(SegmentDatabase, "add", lambda *_: pytest.fail("a disk was replayed"))
     assert lost(used_disks.folder) == (0, "These disks hold no committed write that the cluster has lost.\n")
 
 
@@ -474,7 +474,7 @@ def lost(*words) -> tuple[int, str]:
 
 @pytest.fixture(scope="module")
 def forked(tmp_path_factory) -> Path:
-    stories.make("lost-vote", folder := tmp_path_factory.mktemp("forked") / "cluster")
+    stories.write_story("lost-vote", folder := tmp_path_factory.mktemp("forked") / "cluster")
     return folder
 
 
@@ -496,7 +496,7 @@ def test_after_a_fork_both_sides_are_shown(forked, tmp_path):
 
 @pytest.mark.medium
 def test_writes_that_were_never_committed_are_not_lost_and_damage_is_not_none(tmp_path):
-    stories.make("partitioned-leader", folder := tmp_path / "cluster")
+    stories.write_story("partitioned-leader", folder := tmp_path / "cluster")
     assert lost(folder) == (0, "These disks hold no committed write that the cluster has lost.\n")
     (folder / "server-1-0" / "log" / "data.mdb").write_bytes(b"no database")
     code, text = lost(folder)
@@ -514,12 +514,14 @@ def test_a_recovery_is_warned_of_and_named_and_no_byte_of_a_key_reaches_the_term
     history = CliRunner().invoke(inspect, ["history", str(folder), KEYS[0].decode()]).output
     assert "in the recovery of group 1: shards 0, 2 from server-1-0 up to entry" in history
 
-    cluster = Cluster(bytes.fromhex(heading_of(given).cluster), SHARDS, [1])
+    cluster = TargetCluster(bytes.fromhex(read_peer_summary(given).cluster), SHARDS, [1])
 
     def warnings(path: Path, beside: Path) -> list[str]:
         with ExitStack() as stack:
             (source,) = open_sources(stack, [path], cluster, lambda: 1)
-        return list(newer_copies([path], beside, cluster, {shard: one.changes for shard, one in source.shards.items()}))
+        return list(
+            newer_copy_warnings([path], beside, cluster, {shard: one.changes for shard, one in source.shards.items()})
+        )
 
     (warning,) = warnings(given, folder)
     assert warning.startswith(f"{folder / 'server-1-0'} has a NEWER copy of shard 0.")

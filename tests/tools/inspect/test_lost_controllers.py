@@ -26,11 +26,11 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.inspect.checks.peer_findings import no_state
-from shardkv.tools.inspect.cluster.event_log import TEXT_MAX, last_words
+from shardkv.tools.inspect.cluster.event_log import TEXT_MAX, read_event_log
 from tests.support.cli import call, serve
 from tests.support.clusters import clients
 from tests.support.waiting import LIMIT_S, until
-from tests.tools.inspect.advice_cluster import KEYS, Advised
+from tests.tools.inspect.advice_cluster import KEYS, AdviceCluster
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -240,14 +240,14 @@ def test_with_a_shard_group_lost_too_only_that_group_goes_back_to_the_backup(ori
 
 def test_a_controller_with_a_settings_file_is_renewed_as_inspect_and_its_refused_start_say(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    site = Advised(tmp_path / "cluster")
+    site = AdviceCluster(tmp_path / "cluster")
     try:
         site.begin("serve", 1)
         site.stop("server-0-0", how="kill")
         lose(site.folder, "server-0-0/log")
         file = site.folder / "server-0-0.toml"
         renew, rebuild = commands_in(serve(file).stderr, has_majority=False)
-        (fault,) = site.found("missing")
+        (fault,) = site.findings_of("missing")
         assert (
             f"`{renew}`, then start the new controllers as it says, and all other peers, then `{rebuild}`"
             in fault.advice
@@ -257,7 +257,7 @@ def test_a_controller_with_a_settings_file_is_renewed_as_inspect_and_its_refused
         )
         site.serve(file, "--new")
         site.run(shlex.split(rebuild)[1:])
-        site.until_well()
+        site.wait_until_healthy()
         assert site.keys_with(b"old") == KEYS
     finally:
         site.end()
@@ -344,7 +344,7 @@ def test_a_long_error_is_cut_before_a_command_and_says_so(tmp_path):
     file.parent.mkdir()
     start = "x" * (TEXT_MAX - 20)
     file.write_text(json.dumps({"event": "error", "text": f"{start} `shardkv recover 1 --from backup`"}))
-    assert last_words(tmp_path / "server-1-0").deaths[0].why == f"{start} ..."
+    assert read_event_log(tmp_path / "server-1-0").deaths[0].why == f"{start} ..."
 
 
 def test_a_group_without_a_state_gets_a_whole_command():

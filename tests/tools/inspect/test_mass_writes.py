@@ -15,11 +15,11 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cli.data import delete
-from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.tools.inspect.helpers import in_this_process, run
+from tests.tools.inspect.helpers import read_in_process, run
 
 KEYS = [f"it's/{n:02}" for n in range(60)]
 
@@ -52,7 +52,7 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
         return json.loads(run("history", tmp_path, key, "--json")[1].splitlines()[-1])["mass_writes"][-1]
 
     simulate(body, seed=1)
-    with in_this_process():
+    with read_in_process():
         found = mass_write(KEYS[-1])
         assert [found[name] for name in ("kind", "keys", "groups", "whole")] == [kind, 60, [1, 2], True]
         scan, saving = found["command"].split(" > ")
@@ -61,9 +61,12 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
         code, out, said = run(*shlex.split(scan)[2:])
         assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS, "good")
         assert code == 0 and "middle" not in said
-        inside = "scan", tmp_path, "--at", iso(found["last_ms"] - 100)
-        assert f"Only to undo that, use {iso(found['first_ms'] - 1)}" in run(*inside)[2]
-        assert "middle" not in run(*inside, "--prefix", "other")[2] + run(*inside[:3], iso(found["last_ms"]))[2]
+        inside = "scan", tmp_path, "--at", format_iso_time(found["last_ms"] - 100)
+        assert f"Only to undo that, use {format_iso_time(found['first_ms'] - 1)}" in run(*inside)[2]
+        assert (
+            "middle"
+            not in run(*inside, "--prefix", "other")[2] + run(*inside[:3], format_iso_time(found["last_ms"]))[2]
+        )
         assert "now 14" in run("history", tmp_path, "counter")[1]
         owner = json.loads(run("history", tmp_path, KEYS[-1], "--json")[1].splitlines()[0])["peer"]
         shutil.rmtree(tmp_path / ({"server-1-0", "server-2-0"} - {owner}).pop() / "past")
@@ -107,7 +110,7 @@ def busy(tmp_path_factory) -> Path:
 
 
 def named_for(folder: Path, key: str) -> list[tuple[str, int]]:
-    with in_this_process():
+    with read_in_process():
         end = json.loads(run("history", folder, key, "--json")[1].splitlines()[-1])
     return [(one["kind"], one["keys"]) for one in end["mass_writes"]]
 
@@ -127,7 +130,7 @@ def test_a_pause_ends_a_load_unless_it_waited_for_a_leader(busy) -> None:
 @pytest.mark.slow
 def test_the_recipe_of_version_0_8_still_finds_the_accident_among_the_batches_of_an_application(busy) -> None:
     choice = "grep -A1 'mass delete of 2 keys' | grep '^shardkv'"
-    with in_this_process():
+    with read_in_process():
         history = run("history", busy, KEYS[1])[1]
         chosen = subprocess.run(["sh", "-c", choice], input=history, capture_output=True, text=True, check=True).stdout
         scan, saving = chosen.split(" > ")

@@ -24,7 +24,7 @@ from shardkv.wire import protocol as p
 from shardkv.wire.shard_copy import encode_entries, live_position, summary_without_source
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.modelled_peer import TABLES
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command, noop, note
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, journal_record, noop
 
 INSTALL = p.Install(0, 1, summary_without_source(1))
 
@@ -39,19 +39,23 @@ def crashes(place: Path) -> list[int]:
 
 def peer_with(folder: Path, *commands: p.Command) -> Path:
     entries = [command(index, 2, one) for index, one in enumerate([INSTALL, *commands], 2)]
-    return Made(0, entries, len(entries) + 1).write(folder)
+    return PeerBuilder(0, entries, len(entries) + 1).write(folder)
 
 
 def test_a_leader_lived_until_its_last_entry_on_any_disk(tmp_path: Path) -> None:
     log = [noop(2, 2, 0), command(3, 2, time_ms=NOON_MS + 50_000), command(4, 3, time_ms=NOON_MS + 55_000)]
-    again = [note(60_000, "start", 2, boot=2), note(61_000, "stop", 2, boot=2)]
-    Made(0, log, 4, compact=log[1].id, journal=[note(0, "start", 1), note(9, "leader", 2, 0), *again]).write(tmp_path)
-    Made(1, log, 4).write(tmp_path)
+    again = [journal_record(60_000, "start", 2, boot=2), journal_record(61_000, "stop", 2, boot=2)]
+    PeerBuilder(
+        0, log, 4, compact=log[1].id, journal=[journal_record(0, "start", 1), journal_record(9, "leader", 2, 0), *again]
+    ).write(tmp_path)
+    PeerBuilder(1, log, 4).write(tmp_path)
     assert crashes(tmp_path) == [50_000]
 
 
 def test_a_follower_lived_until_the_last_entry_that_it_had_before_its_restart(tmp_path: Path) -> None:
-    directory = Made(1, [command(2, 2, time_ms=NOON_MS + 50_000)], journal=[note(0, "start", 1)]).write(tmp_path)
+    directory = PeerBuilder(
+        1, [command(2, 2, time_ms=NOON_MS + 50_000)], journal=[journal_record(0, "start", 1)]
+    ).write(tmp_path)
     log, state = (
         LmdbEngine.open(directory / "log", LOG_TABLES, None),
         LmdbEngine.open(directory / "state", TABLES, None),
@@ -69,13 +73,19 @@ def test_a_follower_lived_until_the_last_entry_that_it_had_before_its_restart(tm
 
 def test_only_a_leader_steps_down(tmp_path: Path) -> None:
     names = ["candidate", "follow", "candidate", "leader", "follow", "{odd}", "stop"]
-    found = rows("timeline", Made(0, journal=[note(ms, name, 2) for ms, name in enumerate(names)]).write(tmp_path))
+    found = rows(
+        "timeline",
+        PeerBuilder(0, journal=[journal_record(ms, name, 2) for ms, name in enumerate(names)]).write(tmp_path),
+    )
     assert " ".join(row["kind"] for row in found[1:]) == "candidate step-down candidate leader step-down journal stop"
     assert "stops asking for votes" in found[2]["text"] and "steps down" in found[5]["text"]
 
 
 def test_a_new_peer_that_catches_up_has_lost_nothing(tmp_path: Path) -> None:
-    found = rows("timeline", Made(0, journal=[note(0, "recovered", 2), note(1, "stop", 2)]).write(tmp_path))
+    found = rows(
+        "timeline",
+        PeerBuilder(0, journal=[journal_record(0, "recovered", 2), journal_record(1, "stop", 2)]).write(tmp_path),
+    )
     assert "caught up" in found[1]["text"] and "lost" not in found[1]["text"]
 
 
@@ -124,7 +134,7 @@ def test_timeline_and_log_fit_a_terminal_and_drop_no_directory(used_disks) -> No
 
 
 def test_python_keeps_directories_of_one_name_apart(tmp_path: Path) -> None:
-    Made(0).write(tmp_path / "a")
+    PeerBuilder(0).write(tmp_path / "a")
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     found = {name: peer.directory.parent.name for name, peer in disks.open(tmp_path).peers.items()}
     assert found == {"a/server-1-0": "a", "server-1-0": "b"}
@@ -133,7 +143,7 @@ def test_python_keeps_directories_of_one_name_apart(tmp_path: Path) -> None:
 def test_a_history_is_about_its_key_and_a_live_copy_stands_where_it_happened(tmp_path: Path) -> None:
     peer_with(tmp_path, p.Put(b"k", b"x"), p.Delete(b"k"), p.Freeze(0, 2, 2, ()))
     page = p.LiveChunk(0, 2, b"", live_position(b"\0k", 1), b"", encode_entries([(b"\0k", encode_row(1, b"x"))]))
-    Made(0, [command(2, 2, p.Identify(7, b""), page, time_ms=NOON_MS - 5)], 2, gid=2).write(tmp_path)
+    PeerBuilder(0, [command(2, 2, p.Identify(7, b""), page, time_ms=NOON_MS - 5)], 2, gid=2).write(tmp_path)
     asked = ("history", tmp_path, "k", "--shards", 1)
     assert [row["command"] for row in rows(*asked)[1:-1]] == [
         "install",
@@ -150,7 +160,7 @@ def test_a_history_is_about_its_key_and_a_live_copy_stands_where_it_happened(tmp
 
 @pytest.mark.parametrize(("ids", "refused"), [({2: 9}, True), ({0: 7, 1: 8, 2: 9}, False)])
 def test_a_new_disk_of_an_old_member_is_a_fault(tmp_path: Path, ids: dict[int, int], refused: bool) -> None:
-    places = [Made(peer).write(tmp_path) for peer in range(3)]
+    places = [PeerBuilder(peer).write(tmp_path) for peer in range(3)]
     log = LmdbEngine.open(places[2] / "log", LOG_TABLES, None)
     with log.write() as txn:
         write_hard(txn, HardState(1, None, 1, mode=Mode.FORMING))

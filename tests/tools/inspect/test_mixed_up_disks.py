@@ -19,9 +19,9 @@ from shardkv.raftlog.storage import LOG_TABLES, read_hard, state_tables, write_h
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
-from tests.support.disks import FIRST, SECOND, in_force, posted
+from tests.support.disks import FIRST, SECOND, put_current_config, put_next_config
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 
 LOG = [noop(2, 2, 0), *commands(3, 9, 2)]
 DAY_MS = 86_400_000
@@ -38,7 +38,7 @@ def findings(*directories: Path) -> dict[str, list[str]]:
 
 def test_a_disk_copied_over_another_peers_is_found(tmp_path: Path) -> None:
     """The copy has taken the place of peer 1: two disks say that they are peer 0."""
-    peers = [Made(peer, LOG, 9).write(tmp_path) for peer in range(3)]
+    peers = [PeerBuilder(peer, LOG, 9).write(tmp_path) for peer in range(3)]
     assert not findings(tmp_path)
     shutil.rmtree(peers[1])
     shutil.copytree(peers[0], peers[1])
@@ -52,7 +52,7 @@ def test_a_disk_copied_over_another_peers_is_found(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("recovering", [1, 2, 3])
 def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: Path, recovering: int) -> None:
-    peers = [Made(peer, LOG[:-1] if peer < recovering else LOG, 8).write(tmp_path) for peer in range(3)]
+    peers = [PeerBuilder(peer, LOG[:-1] if peer < recovering else LOG, 8).write(tmp_path) for peer in range(3)]
     for directory in peers[:recovering]:
         log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
         with log.write() as txn:
@@ -65,14 +65,14 @@ def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: 
 
 
 def test_peers_of_two_clusters_are_told_apart(tmp_path: Path) -> None:
-    Made(0, LOG, 9).write(tmp_path)
-    Made(1, LOG, 9, cluster=bytes(16)).write(tmp_path)
+    PeerBuilder(0, LOG, 9).write(tmp_path)
+    PeerBuilder(1, LOG, 9, cluster=bytes(16)).write(tmp_path)
     (found,) = findings(tmp_path)["all together"]
     assert found.startswith("peers of 2 clusters are mixed: ") and "server-1-1 of cluster 00000000" in found
 
 
 def test_a_log_that_lost_its_last_entries_is_found(tmp_path: Path) -> None:
-    directory = Made(0, LOG, 5).write(tmp_path)
+    directory = PeerBuilder(0, LOG, 5).write(tmp_path)
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     with log.write() as txn:
         write_hard(txn, replace(read_hard(txn), log_end=LogId(2, 9)))
@@ -85,7 +85,7 @@ def test_a_log_that_lost_its_last_entries_is_found(tmp_path: Path) -> None:
 
 def test_of_three_peers_the_one_that_differs_is_named(tmp_path: Path) -> None:
     other = [*LOG[:4], command(6, 2, time_ms=1), *LOG[5:]]
-    directories = [Made(peer, other if peer == 1 else LOG, 9).write(tmp_path) for peer in range(3)]
+    directories = [PeerBuilder(peer, other if peer == 1 else LOG, 9).write(tmp_path) for peer in range(3)]
     (found,) = findings(tmp_path)["group 1"]
     assert found.startswith(f"committed entry 6 at {directories[1]} differs from that at {directories[0]} and ")
     code, out, _ = run("diff", tmp_path)
@@ -93,7 +93,7 @@ def test_of_three_peers_the_one_that_differs_is_named(tmp_path: Path) -> None:
 
 
 def test_an_unreadable_peer_does_not_hide_the_others(tmp_path: Path) -> None:
-    directories = [Made(peer, LOG, 9).write(tmp_path) for peer in range(3)]
+    directories = [PeerBuilder(peer, LOG, 9).write(tmp_path) for peer in range(3)]
     file = directories[2] / "log" / "data.mdb"
     file.write_bytes(file.read_bytes()[:5000])
     code, out, err = run("diff", tmp_path)
@@ -101,7 +101,9 @@ def test_an_unreadable_peer_does_not_hide_the_others(tmp_path: Path) -> None:
 
 
 def test_a_peer_whose_state_is_damaged_or_gone_still_tells_its_log(tmp_path: Path) -> None:
-    directories = [Made(peer, LOG, 9, journal=[note(0, "start", 1)]).write(tmp_path) for peer in range(3)]
+    directories = [
+        PeerBuilder(peer, LOG, 9, journal=[journal_record(0, "start", 1)]).write(tmp_path) for peer in range(3)
+    ]
     file = directories[1] / "state" / "data.mdb"
     file.write_bytes(file.read_bytes()[:5000])
     shutil.rmtree(directories[2] / "state")
@@ -118,9 +120,9 @@ def test_a_peer_whose_state_is_damaged_or_gone_still_tells_its_log(tmp_path: Pat
 
 def test_a_change_that_was_recorded_and_not_in_force_is_told_so(tmp_path: Path) -> None:
     """The controllers died between the record of configuration 2 in the history and `current`."""
-    steps = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1)]
+    steps = [put_next_config(FIRST, 0), put_current_config(FIRST, 0), put_next_config(SECOND, 1)]
     log = [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(steps))]
-    directory = Made(0, log, 5, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, log, 5, gid=0).write(tmp_path)
     tables = state_tables(KvMachine().tables)
     state = LmdbEngine.open(directory / "state", tables, None)
     scope = scope_of(0, ShardRecord(State.SERVING))
@@ -136,7 +138,7 @@ def test_a_change_that_was_recorded_and_not_in_force_is_told_so(tmp_path: Path) 
 def clocks(folder: Path, *journals: list[Any]) -> list[str]:
     """What the timeline says of the peers' clocks."""
     for peer, journal in enumerate(journals):
-        Made(peer, LOG, 9, journal=journal).write(folder)
+        PeerBuilder(peer, LOG, 9, journal=journal).write(folder)
     code, out, _ = run("timeline", "--json", folder)
     told = [event for line in out.splitlines() if (event := json.loads(line))["kind"] == "clock"]
     assert code == (1 if told else 0)
@@ -145,8 +147,8 @@ def clocks(folder: Path, *journals: list[Any]) -> list[str]:
 
 @pytest.mark.parametrize("off_ms", [0, 500, DAY_MS, -DAY_MS])
 def test_a_clock_that_differs_is_told(tmp_path: Path, off_ms: int) -> None:
-    leader = [note(0, "start", 1), note(130, "leader", 2, 0), note(900, "stop", 2)]
-    voter = [note(off_ms + ms, name, 2, 0) for ms, name in ((120, "vote"), (140, "follow"), (900, "stop"))]
+    leader = [journal_record(0, "start", 1), journal_record(130, "leader", 2, 0), journal_record(900, "stop", 2)]
+    voter = [journal_record(off_ms + ms, name, 2, 0) for ms, name in ((120, "vote"), (140, "follow"), (900, "stop"))]
     told = clocks(tmp_path, leader, voter)
     if abs(off_ms) < 1000:
         assert told == []
@@ -157,5 +159,12 @@ def test_a_clock_that_differs_is_told(tmp_path: Path, off_ms: int) -> None:
 
 
 def test_a_clock_that_went_back_is_told(tmp_path: Path) -> None:
-    told = clocks(tmp_path, [note(DAY_MS, "start", 1), note(DAY_MS + 10, "stop", 1), note(50, "start", 1, boot=2)])
+    told = clocks(
+        tmp_path,
+        [
+            journal_record(DAY_MS, "start", 1),
+            journal_record(DAY_MS + 10, "stop", 1),
+            journal_record(50, "start", 1, boot=2),
+        ],
+    )
     assert told == ["server-1-0: its clock went back by 24.0 h"]

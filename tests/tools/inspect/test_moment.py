@@ -25,16 +25,16 @@ from shardkv.machine.shards import State
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import open_backup
-from shardkv.tools.inspect.messages.time_query import Controllers, GroupAt, ShardAt, iso
+from shardkv.tools.inspect.messages.time_query import ControllersAt, GroupAt, ShardAt, format_iso_time
 from shardkv.tools.inspect.point_in_time import shard_owners
-from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.limits import MAX_COPY_ROWS
 from tests.support.cli import call
-from tests.tools.inspect.helpers import in_this_process
+from tests.tools.inspect.helpers import read_in_process
 from tests.tools.inspect.point_in_time_sweep import check_seed
 
 pytestmark = pytest.mark.slow
@@ -56,7 +56,7 @@ def test_random_moments_equal_the_model_in_many_seeds(seed):
 
 
 def test_the_model_notices_a_shard_that_is_lost_between_two_clocks(monkeypatch):
-    monkeypatch.setattr(shard_owners, "_handed_over", lambda deleted, source, target: deleted)
+    monkeypatch.setattr(shard_owners, "_copy_in_transit", lambda deleted, source, target: deleted)
     with pytest.raises(AssertionError, match="Write"):
         check_seed(3)
 
@@ -74,7 +74,7 @@ def test_group_1_has_the_copy_that_counts(case):
     groups = {
         gid: SimpleNamespace(found=GroupAt(), shards={0: ShardAt(0, gid, *COPIES[case][gid - 1])}) for gid in (2, 1)
     }
-    assert shard_owners.copy_of(0, groups, Controllers()) == groups[1].shards[0]
+    assert shard_owners.authoritative_copy(0, groups, ControllersAt()) == groups[1].shards[0]
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +96,7 @@ def play(tmp_path_factory, last=b"new"):
         await change_tokens(records, lambda has: has.update(grants))
         await kv.put_many({A: b"old", B: b"old"})
         await trio.sleep(3)
-        found.before = iso(world._wall_ms(""))
+        found.before = format_iso_time(world._wall_ms(""))
         write_directories(cluster._raft_groups(), found.early)
         await trio.sleep(1)
         await change_tokens(records, lambda has: has.pop("gone"))
@@ -113,7 +113,7 @@ def play(tmp_path_factory, last=b"new"):
 
 @pytest.fixture
 def quick():
-    with in_this_process():
+    with read_in_process():
         yield
 
 
@@ -189,7 +189,7 @@ def test_forked_disks_are_refused_although_their_terms_agree(played, quick, tmp_
 
 def test_old_copies_of_a_whole_group_prove_nothing_about_a_later_time(played, quick):
     places = *played.late.glob("server-[01]-*"), *played.early.glob("server-2-*")
-    at = iso(parse_time(played.before) + 500)
+    at = format_iso_time(parse_time(played.before) + 500)
     assert scan(played.late, "--at", at) == (0, {A: "old", B: "old"}, "")
     code, rows, said = scan(*places, "--at", at)
     assert (code, len(rows)) == (3, 2) and "may be incomplete: group 2: the disks end" in said
@@ -234,9 +234,9 @@ def test_the_forms_of_a_time():
 
 
 def test_each_printed_time_can_be_given_to_each_option(played, quick, tmp_path):
-    shown = clock(ms := parse_time(played.before))
-    peer, east = played.late / "server-1-0", clock(ms + 3_600_000)[11:] + "+01:00"
-    for text in (shown, f"{shown} UTC", iso(ms), shown[11:], east, f"{ms}ms"):
+    shown = format_time(ms := parse_time(played.before))
+    peer, east = played.late / "server-1-0", format_time(ms + 3_600_000)[11:] + "+01:00"
+    for text in (shown, f"{shown} UTC", format_iso_time(ms), shown[11:], east, f"{ms}ms"):
         done = call("inspect", "get", played.late, A, "--at", text)
         assert done.stdout.endswith("old\n") and done.stderr == f"shardkv: --at is {shown} UTC\n"
         said = call("inspect", "log", peer, "--since", text, "--until", text).stderr

@@ -11,11 +11,11 @@ from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.peer_check import notes
-from shardkv.tools.inspect.checks.replica_group import Group
-from shardkv.tools.inspect.cluster.collect_facts import survey
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.verdict.run_checks import judge
-from tests.support.disks import LOG, own_log, start, write
-from tests.tools.inspect.peer_builder import MEMBERS, Made, note
+from tests.support.disks import LOG, start_event, write_event_log, write_peers
+from tests.tools.inspect.peer_builder import MEMBERS, PeerBuilder, journal_record
 
 
 def log_with(members: Membership) -> list[Entry]:
@@ -23,18 +23,20 @@ def log_with(members: Membership) -> list[Entry]:
 
 
 def notes_of(places: list[Path], running: bool) -> list[Finding]:
-    disks = survey(places)
+    disks = read_disk_facts(places)
     for disk in disks:
         assert disk.facts and disk.facts.shape
         disk.facts = replace(disk.facts, running=running, shape=replace(disk.facts.shape, running=running))
-    return list(notes(Group(1, disks)))
+    return list(notes(ReplicaGroup(1, disks)))
 
 
 @pytest.mark.parametrize("running", [False, True])
 @pytest.mark.parametrize("on_a_majority", [False, True])
 def test_a_removal_is_told_until_it_is_committed(tmp_path: Path, running: bool, on_a_majority: bool) -> None:
     log = log_with(Membership(MEMBERS.voters[::2]))
-    places = write(tmp_path, Made(0, log if on_a_majority else LOG, 9), Made(1, LOG, 9), Made(2, log, 9))
+    places = write_peers(
+        tmp_path, PeerBuilder(0, log if on_a_majority else LOG, 9), PeerBuilder(1, LOG, 9), PeerBuilder(2, log, 9)
+    )
     told = [one for one in notes_of(places, running) if "removal of server-1-1" in one.text]
     assert [(one.kind, one.place) for one in told] == [("undecided", "group 1")] * (not on_a_majority)
     assert all("Keep the files of server-1-1" in one.advice for one in told)
@@ -43,7 +45,7 @@ def test_a_removal_is_told_until_it_is_committed(tmp_path: Path, running: bool, 
 @pytest.mark.parametrize(("running", "advice"), [(False, "Start it:"), (True, "Wait:")])
 def test_only_a_learner_that_does_not_run_is_to_be_started(tmp_path: Path, running: bool, advice: str) -> None:
     log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
-    places = write(tmp_path, *(Made(peer, log, 10) for peer in range(4)))
+    places = write_peers(tmp_path, *(PeerBuilder(peer, log, 10) for peer in range(4)))
     (told,) = notes_of(places, running)
     assert (told.kind, told.place) == ("learner", str(places[3]))
     assert told.advice.startswith(advice) and "server-1-3" not in told.text
@@ -51,11 +53,11 @@ def test_only_a_learner_that_does_not_run_is_to_be_started(tmp_path: Path, runni
 
 def test_a_learner_is_told_before_its_commit_is_stored_and_no_longer_once_it_votes(tmp_path: Path) -> None:
     log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
-    places = write(tmp_path / "added", *(Made(peer, log, 9) for peer in range(3)))
+    places = write_peers(tmp_path / "added", *(PeerBuilder(peer, log, 9) for peer in range(3)))
     assert ["server-1-3 is a learner" in one.text for one in notes_of(places, False)] == [True]
     votes = dumps(pack_membership(Membership((*MEMBERS.voters, Member(3, 103)))))
     log = [*log, Entry(LogId(2, 11), EntryKind.MEMBERSHIP, votes)]
-    places = write(tmp_path / "promoted", *(Made(peer, log, 10) for peer in range(4)))
+    places = write_peers(tmp_path / "promoted", *(PeerBuilder(peer, log, 10) for peer in range(4)))
     assert not notes_of(places, False)
 
 
@@ -66,7 +68,9 @@ def test_a_change_of_a_learner_that_only_one_log_has_is_undecided(tmp_path: Path
     later = [*added, Entry(LogId(2, 11), EntryKind.MEMBERSHIP, dumps(pack_membership(after)))]
     ahead, others = (added, LOG) if change == "addition" else (later, added)
     commit = others[-1].id.index
-    places = write(tmp_path, Made(0, ahead, commit), Made(1, others, commit), Made(2, others, commit))
+    places = write_peers(
+        tmp_path, PeerBuilder(0, ahead, commit), PeerBuilder(1, others, commit), PeerBuilder(2, others, commit)
+    )
     (told,) = (one for one in notes_of(places, False) if "server-1-3" in one.text)
     assert told.kind == "undecided" and told.text.startswith(f"the {change} of server-1-3 is in the log of server-1-0")
     assert ("Keep the files" in told.advice) == (change != "addition")
@@ -80,21 +84,30 @@ def and_a_write(log: list[Entry]) -> list[Entry]:
 def test_an_undecided_write_does_not_make_the_change_before_it_undecided(tmp_path: Path, change: str) -> None:
     comes = change == "a learner comes"
     log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)) if comes else Membership(MEMBERS.voters[::2]))
-    places = write(tmp_path, Made(0, and_a_write(log), 9), Made(1, log, 9), Made(2, log, 9))
+    places = write_peers(tmp_path, PeerBuilder(0, and_a_write(log), 9), PeerBuilder(1, log, 9), PeerBuilder(2, log, 9))
     assert [one.kind for one in notes_of(places, False) if "entry 11" not in one.text] == ["learner"] * comes
 
 
 def test_the_answer_of_an_older_peer_does_not_turn_an_addition_into_a_removal(tmp_path: Path) -> None:
     log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
-    disks = survey(write(tmp_path, Made(0, and_a_write(log), 9), Made(1, log, 10), Made(2, log, 10)))
+    disks = read_disk_facts(
+        write_peers(tmp_path, PeerBuilder(0, and_a_write(log), 9), PeerBuilder(1, log, 10), PeerBuilder(2, log, 10))
+    )
     disks[0].facts = replace(disks[0].facts, last_learners=None, members_at=None)
-    assert [one.kind for one in notes(Group(1, disks)) if "server-1-3" in one.text] == ["learner"]
+    assert [one.kind for one in notes(ReplicaGroup(1, disks)) if "server-1-3" in one.text] == ["learner"]
 
 
 @pytest.mark.parametrize("killed_before", [False, True])
 def test_a_peer_that_has_ended_itself_has_not_crashed(tmp_path: Path, killed_before: bool) -> None:
-    write(tmp_path, Made(0, LOG, 9, journal=[note(0, "start", 1)]), Made(1, LOG, 9), Made(2, LOG, 9))
+    write_peers(
+        tmp_path,
+        PeerBuilder(0, LOG, 9, journal=[journal_record(0, "start", 1)]),
+        PeerBuilder(1, LOG, 9),
+        PeerBuilder(2, LOG, 9),
+    )
     next_start = [{"event": "imported"}] * killed_before
-    own_log(tmp_path, "server-1-0", start(0, 1), *next_start, {"event": "error", "text": "the disk is too slow"})
+    write_event_log(
+        tmp_path, "server-1-0", start_event(0, 1), *next_start, {"event": "error", "text": "the disk is too slow"}
+    )
     kinds = {one.kind for one in judge([tmp_path]).findings}
     assert "died" in kinds and ("crashed" in kinds) == killed_before

@@ -14,11 +14,11 @@ import trio
 
 from shardkv.raftlog.storage import LOG_TABLES, read_base, read_hard, write_hard, write_intent
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.demos.stories import LIMITS, _get_ready, _puts_of, until
+from shardkv.tools.demos.stories import LIMITS, _put_keys_with, _warm_up_client, wait_until
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.tools.inspect.helpers import in_this_process, run
+from tests.tools.inspect.helpers import read_in_process, run
 
 pytestmark = pytest.mark.slow
 
@@ -37,11 +37,11 @@ def old_leader(tmp_path_factory: pytest.TempPathFactory):
         kv, hasty, group = cluster.client(), cluster.client(deadline_s=0.02), cluster.group(1)
         await kv.put("order", b"paid")
         old = await group.wait_leader()
-        await _get_ready(hasty)
+        await _warm_up_client(hasty)
         others = [peer for peer in group.names if peer != old]
         world.net.isolate(group.names[old], [group.names[peer] for peer in others])
-        await _puts_of(hasty, "lost", 8)
-        await until(lambda: any(peer in group.leaders() for peer in others))
+        await _put_keys_with(hasty, "lost", 8)
+        await wait_until(lambda: any(peer in group.leaders() for peer in others))
         await kv.put("order", b"sent")
         await trio.sleep(5)
         for node in (group.peers[peer].node for peer in others):
@@ -63,7 +63,7 @@ def old_leader(tmp_path_factory: pytest.TempPathFactory):
     with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
         write_intent(txn, snapshot, members)
         write_hard(txn, replace(read_hard(txn), term=snapshot.term))
-    with in_this_process():
+    with read_in_process():
         yield peer
 
 

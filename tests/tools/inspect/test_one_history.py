@@ -15,18 +15,18 @@ import pytest
 import trio
 
 from shardkv import disks
-from shardkv.peer.past_format import Piece
+from shardkv.peer.past_format import FlushRecord
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.tools.cli.inspect.commands import SECTIONS
 from shardkv.tools.demos.stories import LIMITS
 from shardkv.tools.inspect.cluster import group_history
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.queries.follow_log import follow
-from shardkv.tools.inspect.queries.range_checksums import sums
+from shardkv.tools.inspect.queries.range_checksums import range_checksums
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.tools.inspect.helpers import browser_data, in_this_process, run
+from tests.tools.inspect.helpers import browser_data, read_in_process, run
 
 pytestmark = pytest.mark.slow
 
@@ -72,7 +72,7 @@ def played(tmp_path_factory: pytest.TempPathFactory):
     for name, pasts in (("one", "server-*-0/past"), ("none", "*/past")):
         for past in shutil.copytree(folder / "after", folder / name).glob(pasts):
             shutil.rmtree(past)
-    with in_this_process():
+    with read_in_process():
         yield folder, at
 
 
@@ -170,7 +170,7 @@ def test_python_and_the_page_have_the_same_history(played, caplog: pytest.LogCap
         peer = opened.peers["server-1-1"]
         run(folder / name, "--html", folder / "page.html")
         page = [(entry[:6], entry[7]) for entry in browser_data(folder / "page.html")[1] if entry[3]]
-        assert list(AtHand(peer.directory).token_names.values()) == ["cron"]
+        assert list(PeerWithSiblings(peer.directory).token_names.values()) == ["cron"]
         values, lost = disks.cluster_state(folder / name, at=at).values, opened.lost_writes()
         past = [list(peer.entries(1, peer.last)), peer.state(5), values, page]
         return [*past, opened.configurations(), peer.starts(), peer.state(), list(lost.writes), lost.limits]
@@ -235,20 +235,20 @@ def test_equal_pasts_are_not_decoded(played, monkeypatch: pytest.MonkeyPatch) ->
     """One peer has the entries in its past, and the other one in its log."""
     mixed = shutil.copytree(played[0] / "after", played[0] / "mixed", ignore=shutil.ignore_patterns("server-1-0"))
     shutil.copytree(played[0] / "before/server-1-0", mixed / "server-1-0", ignore=shutil.ignore_patterns("past"))
-    first, second = (sums(mixed / f"server-1-{peer}", [1, 4, 5, 10, 99])["sums"] for peer in (0, 1))
+    first, second = (range_checksums(mixed / f"server-1-{peer}", [1, 4, 5, 10, 99])["sums"] for peer in (0, 1))
     assert first == second and len(set(first)) == 4 and first[-1] is None
-    monkeypatch.setattr(Piece, "entries", lambda piece: 1 / 0)
+    monkeypatch.setattr(FlushRecord, "entries", lambda piece: 1 / 0)
     assert run("verdict", mixed)[0] == run("diff", mixed, "--group", 1)[0] == 0
 
 
 @pytest.mark.parametrize("words", ["verdict", "verify", "diff --group 1", "log"])
 def test_a_past_that_cannot_be_read_for_the_comparison_is_named(played, monkeypatch, words) -> None:
-    def maybe_each(verb, places, ask=group_history.maybe_each, **options):
+    def maybe_each(verb, places, ask=group_history.ask_each_or_empty, **options):
         answers = ask(verb, places, **options)
         return {at: {} if (verb, at.name) == ("sums", "server-1-0") else answers[at] for at in answers}
 
     verb, *rest = words.split()
     assert "was not compared" not in "".join(run(verb, played[0] / "after", *rest)[1:])
-    monkeypatch.setattr(group_history, "maybe_each", maybe_each)
+    monkeypatch.setattr(group_history, "ask_each_or_empty", maybe_each)
     told = " ".join("".join(run(verb, played[0] / "after", *rest)[1:]).split())
     assert "server-1-0 could not be read, so it was not compared" in told

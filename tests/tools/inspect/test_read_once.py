@@ -12,31 +12,31 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.demos.stories import flip_bit
 from shardkv.tools.inspect.queries import dump_log, event_trace, key_operations
 from shardkv.wire.protocol import Put
-from tests.tools.inspect.helpers import contents, in_this_process, run
-from tests.tools.inspect.modelled_peer import make_past
-from tests.tools.inspect.peer_builder import Made, command, commands
+from tests.tools.inspect.helpers import all_records, read_in_process, run
+from tests.tools.inspect.modelled_peer import make_modelled_log
+from tests.tools.inspect.peer_builder import PeerBuilder, command, commands
 
 
 def asked(*words: object) -> tuple[int, list[dict]]:
-    with in_this_process():
+    with read_in_process():
         code, out, _ = run(*words, "--json")
     return code, [json.loads(line) for line in out.splitlines()]
 
 
 def replicas(folder: Path) -> list[Path]:
-    past = make_past(1)
+    past = make_modelled_log(1)
     return [past.write(folder, 10, past.last, peer=peer) for peer in range(3)]
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("compacted", [(0, 0, 0), (20, 10, 0), (10, 0, 20)])
 def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, compacted: tuple[int, ...]) -> None:
-    past = make_past(1)
+    past = make_modelled_log(1)
     peers = [past.write(tmp_path, base or 5, past.last, base, peer) for peer, base in enumerate(compacted)]
     _, *expected, _ = asked("history", peers[compacted.index(0)], "a")[1]
-    replayed, concerns = [], key_operations._Subject.may_concern
+    replayed, concerns = [], key_operations._KeyTracker.may_concern
     monkeypatch.setattr(
-        key_operations._Subject, "may_concern", lambda *args: replayed.append(args[-1].index) or concerns(*args)
+        key_operations._KeyTracker, "may_concern", lambda *args: replayed.append(args[-1].index) or concerns(*args)
     )
     code, (_, *found, end) = asked("history", tmp_path, "a")
     assert sorted(replayed) == list(range(1, past.last + 1))
@@ -46,7 +46,7 @@ def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, comp
 
 def test_equal_logs_are_compared_without_decoding_them(tmp_path: Path, monkeypatch) -> None:
     names = [peer.name for peer in replicas(tmp_path)]
-    monkeypatch.delattr(event_trace, "trace")
+    monkeypatch.delattr(event_trace, "read_event_trace")
     code, rows = asked("log", tmp_path, "--last", 2)
     assert (code, [(row["index"], row["peers"]) for row in rows]) == (0, [(32, names), (33, names)])
 
@@ -56,7 +56,7 @@ def test_equal_logs_are_compared_without_decoding_them(tmp_path: Path, monkeypat
 def test_an_old_damaged_entry_of_the_last_replica_is_reported(tmp_path: Path, damage: str) -> None:
     last = replicas(tmp_path)[-1]
     if damage == "flipped":
-        flip_bit(last / "log", "entries", *contents(last)["log", "entries"][5])
+        flip_bit(last / "log", "entries", *all_records(last)["log", "entries"][5])
     else:
         log = LmdbEngine.open(last / "log", LOG_TABLES, None)
         with log.write() as txn:
@@ -70,16 +70,18 @@ def test_an_old_damaged_entry_of_the_last_replica_is_reported(tmp_path: Path, da
 @pytest.mark.medium
 def test_a_fork_within_a_term_is_found_although_the_logs_end_alike(tmp_path: Path) -> None:
     for peer, value in enumerate((b"one", b"two")):
-        Made(peer, [command(2, 2, Put(b"key", value)), *commands(3, 300, 2)], 300).write(tmp_path)
+        PeerBuilder(peer, [command(2, 2, Put(b"key", value)), *commands(3, 300, 2)], 300).write(tmp_path)
     rows = asked("log", tmp_path, "--to", 2, "--last", 2)[1]
     assert [(row["forked"], row["peers"]) for row in rows] == [(True, ["server-1-0"]), (True, ["server-1-1"])]
 
 
 def test_the_reader_formats_the_committed_entries_and_the_command_the_others(tmp_path: Path, monkeypatch) -> None:
     for peer in range(3):
-        Made(peer, commands(2, 4 if peer else 6, 2), 3).write(tmp_path)
+        PeerBuilder(peer, commands(2, 4 if peer else 6, 2), 3).write(tmp_path)
     expected = asked("log", tmp_path, "--last", 9)  # the command formats all entries of a tail
-    formatted, line = [], dump_log.cluster_line
-    monkeypatch.setattr(dump_log, "cluster_line", lambda form, row: formatted.append(row["index"]) or line(form, row))
+    formatted, line = [], dump_log.cluster_log_line
+    monkeypatch.setattr(
+        dump_log, "cluster_log_line", lambda form, row: formatted.append(row["index"]) or line(form, row)
+    )
     assert asked("log", tmp_path) == expected and len(expected[1]) == 6
     assert formatted == [1, 2, 3, 4]

@@ -25,11 +25,11 @@ from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.queries import follow_log
-from shardkv.tools.inspect.stopped_peer_guard import Started
+from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from tests.measure.long_log import make_long_log
 from tests.store.other_process import READER, other_process
-from tests.support.processes import youngest
+from tests.support.processes import leaf_descendants
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.small_peer import LAST, entry, make_peer
@@ -185,7 +185,7 @@ def test_a_commit_changes_the_mark_also_if_the_times_of_the_files_do_not_show_it
     def mark_without_times():
         for file in (peer / "log").iterdir():
             os.utime(file, ns=(0, 0))
-        return files.mark(peer / "log")
+        return files.database_fingerprint(peer / "log")
 
     with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log:
         marks = {mark_without_times()}
@@ -199,7 +199,7 @@ def test_a_commit_changes_the_mark_also_if_the_times_of_the_files_do_not_show_it
 @pytest.mark.medium
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_peer_that_has_started_and_stopped_again_is_noticed_and_not_taken_for_damage(peer, fails):
-    with pytest.raises(Started), open_peer(peer) as opened, opened.log.read():
+    with pytest.raises(PeerStarted), open_peer(peer) as opened, opened.log.read():
         subprocess.run([sys.executable, "-c", START, peer], check=True)
         if fails:
             raise StoreError("a record is damaged")
@@ -224,7 +224,7 @@ def test_what_is_read_beside_a_peer_with_another_lock_file_is_not_taken_for_dama
         assert writer.stdout.readline()
         if not has_lock_file:
             (peer / "log/lock.mdb").unlink()
-        with pytest.raises(StoreError if has_lock_file else Started), open_peer(peer):
+        with pytest.raises(StoreError if has_lock_file else PeerStarted), open_peer(peer):
             writer.stdin.write(b"commit\n")
             assert writer.stdout.readline()
             raise StoreError("a record is damaged")
@@ -275,10 +275,10 @@ def test_nothing_is_printed_that_was_read_after_the_start(peer, monkeypatch, cap
 
 def test_a_reader_that_dies_after_a_start_does_not_prove_damage(tmp_path):
     make_long_log(tmp_path / "peer", 5)
-    before = youngest(os.getpid())
+    before = leaf_descendants(os.getpid())
     news = ask("follow", tmp_path / "peer")
     next(news)
-    readers = youngest(os.getpid()) - before
+    readers = leaf_descendants(os.getpid()) - before
     start_and_stop(tmp_path / "peer")
     for reader in readers:
         os.kill(reader, signal.SIGKILL)
@@ -287,7 +287,7 @@ def test_a_reader_that_dies_after_a_start_does_not_prove_damage(tmp_path):
 
 
 def test_follow_changes_nothing_until_the_peer_starts_and_then_uses_the_table_of_readers(peer):
-    before, others = everything(peer), youngest(os.getpid())
+    before, others = everything(peer), leaf_descendants(os.getpid())
     with closing(ask("follow", peer, first=LAST)) as news:
         indexes = (row["index"] for row in news if "index" in row)
         assert next(indexes) == LAST and everything(peer) == before
@@ -295,7 +295,7 @@ def test_follow_changes_nothing_until_the_peer_starts_and_then_uses_the_table_of
             with log.write() as txn:
                 append_entries(txn, [entry(LAST + 1)])
             assert next(indexes) == LAST + 1
-            readers = youngest(os.getpid()) - others
+            readers = leaf_descendants(os.getpid()) - others
             files_of = psutil.Process.memory_maps if sys.platform == "linux" else psutil.Process.open_files
             files = [file.path for pid in readers for file in files_of(psutil.Process(pid))]
             assert any(file.endswith("log/lock.mdb") for file in files)

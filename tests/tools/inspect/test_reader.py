@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
 from tests.measure.long_log import make_long_log
-from tests.support.processes import youngest
+from tests.support.processes import leaf_descendants
 
 
 def state(pid: int) -> str:
@@ -20,10 +20,10 @@ def state(pid: int) -> str:
 @pytest.mark.slow
 def test_a_reader_that_is_killed_in_the_middle_of_a_word_is_told_in_one_line(tmp_path: Path) -> None:
     make_long_log(tmp_path / "peer", 60_000)
-    before = youngest(os.getpid())
+    before = leaf_descendants(os.getpid())
     blocks = log_lines(tmp_path / "peer")
     next(blocks)
-    readers = youngest(os.getpid()) - before
+    readers = leaf_descendants(os.getpid()) - before
     while any(state(reader) != "S" for reader in readers):  # until what they say fills their pipes: a word is cut then
         os.sched_yield()
     for reader in readers:

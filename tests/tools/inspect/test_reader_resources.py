@@ -5,7 +5,7 @@ import tempfile
 import pytest
 
 from shardkv import disks
-from shardkv.tools.cluster.fork_server import Start
+from shardkv.tools.cluster.fork_server import StartRequest
 from tests.measure.long_log import make_long_log
 
 
@@ -20,7 +20,9 @@ def test_a_peer_is_not_checked_and_the_cause_is_named(peer, monkeypatch, lacks):
     opened = disks.open(peer)
     monkeypatch.setenv("LACKS", lacks)
     short = ["tests.tools.inspect.starved_reader"]
-    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.Start", lambda modules, words: Start(short, words))
+    monkeypatch.setattr(
+        "shardkv.tools.inspect.cluster.reader_client.StartRequest", lambda modules, words: StartRequest(short, words)
+    )
     verdict = opened.verdict()
     assert any(lacks in finding.text for finding in verdict.findings)
     assert bool(verdict.suspects) == (lacks == "EIO")  # that one is of the disk

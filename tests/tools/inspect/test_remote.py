@@ -18,9 +18,9 @@ from click.testing import CliRunner, Result
 
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.processes import open_process
+from shardkv.tools.cluster.processes import open_pidfd
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
-from tests.support.clusters import clients, running
+from tests.support.clusters import clients, running_cluster
 from tests.support.processes import children
 
 pytestmark = pytest.mark.process
@@ -33,7 +33,7 @@ OF_ALL = [["verify"], ["timeline", "--json"]]
 @asynccontextmanager
 async def at_rest(folder: Path) -> AsyncIterator[LocalCluster]:
     """A cluster whose peers have something on their disks and nothing more to write."""
-    async with running(folder, Layout(ctrl_peers=1, groups=1, replicas=2)) as cluster:
+    async with running_cluster(folder, Layout(ctrl_peers=1, groups=1, replicas=2)) as cluster:
         async with clients(cluster) as (kv, _, _):
             await kv.put_many({f"key-{n}": b"value-%d" % n * 400 for n in range(60)})
         with trio.fail_after(30):
@@ -79,7 +79,7 @@ async def test_every_view_of_a_directory_is_given_by_its_running_peer(tmp_path: 
 
 @pytest.mark.slow
 async def test_one_reader_answers_all_questions_and_ends_with_its_peer(tmp_path: Path) -> None:
-    async with running(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
+    async with running_cluster(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1)) as cluster:
         address, peer = cluster.address("server-1-0"), cluster.process("server-1-0").pid()
 
         async def readers() -> set[int]:
@@ -91,7 +91,7 @@ async def test_one_reader_answers_all_questions_and_ends_with_its_peer(tmp_path:
             await trio.to_thread.run_sync(lambda: list(ask("unknown", address)))
         assert await readers() == {reader}
         assert str(tmp_path / "c" / "server-1-0") not in Path(f"/proc/{reader}/maps").read_text()
-        with os.fdopen(open_process(reader)) as ended, trio.fail_after(60):
+        with os.fdopen(open_pidfd(reader)) as ended, trio.fail_after(60):
             await cluster.kill("server-1-0")
             await trio.lowlevel.wait_readable(ended)
 

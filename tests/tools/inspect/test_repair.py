@@ -32,11 +32,11 @@ from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.repair import repair_peer
 from shardkv.tools.inspect.disk.peer_directory import structure_findings
-from shardkv.tools.inspect.stopped_peer_guard import Started
+from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.support.systems import LMDB_PAGE_BYTES
-from tests.tools.inspect.helpers import contents
-from tests.tools.inspect.peer_builder import Made, commands, noop
+from tests.tools.inspect.helpers import all_records
+from tests.tools.inspect.peer_builder import PeerBuilder, commands, noop
 from tests.tools.inspect.small_peer import LAST, MEMBERS, STATE_TABLES, damage_record, entry, make_peer
 
 
@@ -60,14 +60,14 @@ def files(directory: Path) -> dict[Path, bytes]:
 
 
 def test_a_stale_intent_is_dropped_and_nothing_else(peer: Path, tmp_path: Path) -> None:
-    before = contents(peer)
+    before = all_records(peer)
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
         write_intent(txn, LogId(4, 40), MEMBERS)
     log.close()
     audit = repair_peer(peer, tmp_path / "new", unsafe=False)
     assert (audit["way"], audit["intent"], audit["mode"]) == ("whole", [4, 40], "voter")
-    after = contents(tmp_path / "new")
+    after = all_records(tmp_path / "new")
     for place in before:
         if place != ("log", "journal"):
             assert after[place] == before[place], place
@@ -134,7 +134,7 @@ def test_a_bad_record_of_the_state_is_made_again_from_a_whole_log(peer: Path, tm
 def test_a_state_that_cannot_be_opened_is_filled_again(tmp_path: Path, compact: LogId | None) -> None:
     """LMDB refuses such a file. A plain start heals the peer, so a repair must do so too."""
     log = [noop(2, 2, 0), *commands(3, 9, 2)]
-    peer = Made(0, log, 9, compact=compact).write(tmp_path)
+    peer = PeerBuilder(0, log, 9, compact=compact).write(tmp_path)
     file = peer / "state" / "data.mdb"
     file.write_bytes(file.read_bytes()[: 2 * LMDB_PAGE_BYTES] + bytes(25 * LMDB_PAGE_BYTES))
     audit = repair_peer(peer, tmp_path / "new", unsafe=False)
@@ -256,6 +256,6 @@ def test_a_start_between_the_check_of_the_pages_and_the_copy_is_noticed(
 
     os.utime(peer / "log/owner.lock", ns=(0, 0))
     monkeypatch.setattr("shardkv.tools.inspect.copies.repair.structure_findings", while_it_runs)
-    with pytest.raises(Started):
+    with pytest.raises(PeerStarted):
         repair_peer(peer, tmp_path / "new", unsafe=False)
     assert not (tmp_path / "new").exists()

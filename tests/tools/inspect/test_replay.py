@@ -14,26 +14,26 @@ from shardkv.machine.versioned import ROWS
 from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, index_key, read_applied, write_applied, write_intent
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.fork_server import Start
+from shardkv.tools.cluster.fork_server import StartRequest
 from shardkv.tools.inspect.copies.export import export_peer
 from shardkv.tools.inspect.disk import stored_state
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.queries.state_at_index import Target, replayed
+from shardkv.tools.inspect.queries.state_at_index import ReplayTarget, open_replayed_state
 from shardkv.tools.inspect.verdict.run_checks import findings
-from tests.tools.inspect.helpers import change, run
-from tests.tools.inspect.modelled_peer import TABLES, Past, make_past
-from tests.tools.inspect.peer_builder import MEMBERS, Made
+from tests.tools.inspect.helpers import run, tamper_with_row
+from tests.tools.inspect.modelled_peer import TABLES, ModelledLog, make_modelled_log
+from tests.tools.inspect.peer_builder import MEMBERS, PeerBuilder
 
 APPLIED, COMMIT, COMPACTED = 20, 28, 15
 
 
 @pytest.fixture(scope="module")
-def past() -> Past:
-    return make_past(2)
+def past() -> ModelledLog:
+    return make_modelled_log(2)
 
 
 def summary(directory: Path, to: int, export: Path | None = None) -> dict[str, Any]:
-    with open_peer(directory) as peer, replayed(peer, Target(str(to), export, None, True)) as (_, row):
+    with open_peer(directory) as peer, open_replayed_state(peer, ReplayTarget(str(to), export, None, True)) as (_, row):
         return row
 
 
@@ -45,7 +45,7 @@ def replay(directory: Path, *options: object) -> tuple[int, list[dict[str, Any]]
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("spill_bytes", [stored_state.SPILL_BYTES, 200], ids=["in memory", "spilled"])
 def test_every_index_has_the_hash_of_applying_step_by_step(
-    past: Past, tmp_path: Path, spill_bytes: int, monkeypatch: pytest.MonkeyPatch
+    past: ModelledLog, tmp_path: Path, spill_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stored_state, "SPILL_BYTES", spill_bytes)
     directory = past.write(tmp_path, APPLIED, COMMIT)
@@ -58,7 +58,7 @@ def test_every_index_has_the_hash_of_applying_step_by_step(
     assert summary(directory, 0)["rows"] == 0
 
 
-def test_the_stored_state_carries_on_where_the_log_is_compacted(past: Past, tmp_path: Path) -> None:
+def test_the_stored_state_carries_on_where_the_log_is_compacted(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT, compact=COMPACTED)
     for index, state_hash in past.hashes():
         if index >= APPLIED:
@@ -71,7 +71,7 @@ def test_the_stored_state_carries_on_where_the_log_is_compacted(past: Past, tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exported", [COMPACTED, 6], ids=["at the log's base", "before it, with its log"])
-def test_an_export_reaches_back_behind_the_compact_base(past: Past, tmp_path: Path, exported: int) -> None:
+def test_an_export_reaches_back_behind_the_compact_base(past: ModelledLog, tmp_path: Path, exported: int) -> None:
     export_peer(past.write(tmp_path / "then", exported, 17, peer=1, slot=1), tmp_path / "then.skv")
     directory = past.write(tmp_path, APPLIED, COMMIT, compact=COMPACTED)
     for index, state_hash in past.hashes():
@@ -86,15 +86,15 @@ def test_an_export_reaches_back_behind_the_compact_base(past: Past, tmp_path: Pa
     assert rows and all(row["outcome"]["told_by"] == "replay" for row in rows)
 
 
-def test_an_export_that_ends_before_the_log_begins_does_not_do(past: Past, tmp_path: Path) -> None:
+def test_an_export_that_ends_before_the_log_begins_does_not_do(past: ModelledLog, tmp_path: Path) -> None:
     export_peer(past.write(tmp_path / "then", 5, 8), tmp_path / "then.skv")
     directory = past.write(tmp_path, APPLIED, COMMIT, compact=COMPACTED)
     code, rows, err = replay(directory, "--to-index", "applied", "--export", tmp_path / "then.skv")
     assert (code, rows) == (3, []) and f"has the entries up to 8, and the log begins after {COMPACTED}" in err
 
 
-def test_an_export_of_others_or_a_damaged_one_is_refused(past: Past, tmp_path: Path) -> None:
-    export_peer(Made(0, gid=2).write(tmp_path), tmp_path / "other.skv")
+def test_an_export_of_others_or_a_damaged_one_is_refused(past: ModelledLog, tmp_path: Path) -> None:
+    export_peer(PeerBuilder(0, gid=2).write(tmp_path), tmp_path / "other.skv")
     directory = past.write(tmp_path, APPLIED, COMMIT)
     code, _, err = replay(directory, "--to-index", "applied", "--export", tmp_path / "other.skv")
     assert code == 3 and "from another cluster or group" in err
@@ -104,8 +104,8 @@ def test_an_export_of_others_or_a_damaged_one_is_refused(past: Past, tmp_path: P
     assert replay(directory, "--to-index", "applied", "--export", tmp_path / "none.skv")[0] == 3
 
 
-def test_another_past_with_the_same_numbers_is_no_base(past: Past, tmp_path: Path) -> None:
-    other = make_past(3)
+def test_another_past_with_the_same_numbers_is_no_base(past: ModelledLog, tmp_path: Path) -> None:
+    other = make_modelled_log(3)
     other.entries[:] = [entry._replace(id=LogId(1, entry.id.index)) for entry in other.entries]
     export_peer(other.write(tmp_path / "then", 6, 17), tmp_path / "then.skv")
     for compact in (0, COMPACTED):
@@ -114,7 +114,7 @@ def test_another_past_with_the_same_numbers_is_no_base(past: Past, tmp_path: Pat
         assert (code, len(err.splitlines())) == (1, 1), err
 
 
-def test_what_is_not_committed_is_refused_unless_asked_for(past: Past, tmp_path: Path) -> None:
+def test_what_is_not_committed_is_refused_unless_asked_for(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT)
     code, rows, err = replay(directory, "--to-index", COMMIT + 1)
     assert (code, rows) == (3, []) and f"is not known to be committed, only those up to {COMMIT} are" in err
@@ -127,7 +127,7 @@ def test_what_is_not_committed_is_refused_unless_asked_for(past: Past, tmp_path:
     assert replay(directory, "--to-index", "-1")[0] == 2
 
 
-def test_a_snapshot_whose_installation_is_unfinished_is_the_state(past: Past, tmp_path: Path) -> None:
+def test_a_snapshot_whose_installation_is_unfinished_is_the_state(past: ModelledLog, tmp_path: Path) -> None:
     """The state was flipped, the log not yet reset: it ends before the state, and its entries do not follow it."""
     directory = past.write(tmp_path, past.last, 9, slot=1)
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
@@ -143,7 +143,7 @@ def test_a_snapshot_whose_installation_is_unfinished_is_the_state(past: Past, tm
     assert run("history", directory, "a")[0] == 0
 
 
-def test_keys_and_rows_as_of_then(past: Past, tmp_path: Path) -> None:
+def test_keys_and_rows_as_of_then(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT)
     index = 12
     key = next(iter(past.rows[index]))
@@ -159,9 +159,11 @@ def test_keys_and_rows_as_of_then(past: Past, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("flip", [True, False])
 @pytest.mark.parametrize("table", [ROWS, "sessions"])
-def test_a_row_that_the_log_does_not_give_is_a_finding(past: Past, tmp_path: Path, table: str, flip: bool) -> None:
+def test_a_row_that_the_log_does_not_give_is_a_finding(
+    past: ModelledLog, tmp_path: Path, table: str, flip: bool
+) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT)
-    key = change(directory, table, -1, flip)
+    key = tamper_with_row(directory, table, -1, flip)
     code, (row,), _ = replay(directory, "--to-index", "applied")
     assert code == 1 and len(row["findings"]) == 1, row["findings"]
     assert (key.hex() if table == "sessions" else "key ") in row["findings"][0]
@@ -170,7 +172,7 @@ def test_a_row_that_the_log_does_not_give_is_a_finding(past: Past, tmp_path: Pat
     assert run("replay", directory, "--to-index", COMMIT)[0] == 0  # the log alone
 
 
-def test_a_whole_state_that_is_wrong_is_found_by_its_hash(past: Past, tmp_path: Path) -> None:
+def test_a_whole_state_that_is_wrong_is_found_by_its_hash(past: ModelledLog, tmp_path: Path) -> None:
     """A state that agrees with itself, and that `verify` calls fine."""
     directory = past.write(tmp_path, APPLIED, COMMIT)
     state = LmdbEngine.open(directory / "state", TABLES, None)
@@ -182,7 +184,9 @@ def test_a_whole_state_that_is_wrong_is_found_by_its_hash(past: Past, tmp_path: 
     assert code == 1 and any("the log gives the state" in finding for finding in row["findings"])
 
 
-def test_nothing_is_left_where_the_state_was_made(past: Past, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_left_where_the_state_was_made(
+    past: ModelledLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Not even by a reader that dies of what it reads, and removes nothing itself."""
     room = tmp_path / "room"
     room.mkdir()
@@ -190,14 +194,14 @@ def test_nothing_is_left_where_the_state_was_made(past: Past, tmp_path: Path, mo
     directory = past.write(tmp_path, APPLIED, COMMIT)
     assert run("replay", directory, "--to-index", "applied")[0] == 0
 
-    dies = Start(["tests.tools.inspect.dying_reader"])
-    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.Start", lambda modules, words: dies)
+    dies = StartRequest(["tests.tools.inspect.dying_reader"])
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.StartRequest", lambda modules, words: dies)
     code, _, err = run("replay", directory, "--to-index", "applied")
     assert code == 3 and "killed the reader with SIGKILL" in err
     assert not list(room.iterdir())
 
 
-def test_a_hole_in_the_log_is_a_finding(past: Past, tmp_path: Path) -> None:
+def test_a_hole_in_the_log_is_a_finding(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT)
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     with log.write() as txn:

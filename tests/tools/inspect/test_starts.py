@@ -24,17 +24,22 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId
 from shardkv.store.stamp import Stamp
 from shardkv.tools.demos.stories import LIMITS
 from shardkv.tools.inspect.cluster.reader_client import peer_info
-from shardkv.tools.testkit.harness.crash_points import points
+from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.crash_points import kill, watching
+from shardkv.tools.testkit.sim_cluster.crash_points import kill, watching_points
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.support.disks import FIRST, SECOND, in_force, posted
-from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, Made, command, noop, note
+from tests.support.disks import FIRST, SECOND, put_current_config, put_next_config
+from tests.tools.inspect.helpers import read_in_process, run
+from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, PeerBuilder, command, journal_record, noop
 from tests.tools.inspect.small_peer import damage_record
 
-STEPS = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1), in_force(SECOND, 1)]
+STEPS = [
+    put_next_config(FIRST, 0),
+    put_current_config(FIRST, 0),
+    put_next_config(SECOND, 1),
+    put_current_config(SECOND, 1),
+]
 LOG = [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(STEPS))]
 
 
@@ -42,19 +47,23 @@ def start(directory: Path, gather=config_after) -> disks.Start:
     disk = open_disk(directory, Stamp("log", CLUSTER, 0, 0, 100), KvMachine(), NOON_MS + 999, config_after=gather)
     disk.log.close()
     disk.state.close()
-    with in_this_process():
+    with read_in_process():
         return disks.open(directory).peers[directory.name].starts()[-1]
 
 
 @pytest.mark.medium
 def test_every_command_tells_a_start_and_older_ones_are_not_recorded(tmp_path: Path) -> None:
-    journal = [note(0, "start", 1), note(0, FACTS + "[]", 1), note(1, "snapshot installed", 1)]
-    found = start(directory := Made(0, LOG, 5, gid=0, journal=journal).write(tmp_path))
+    journal = [
+        journal_record(0, "start", 1),
+        journal_record(0, FACTS + "[]", 1),
+        journal_record(1, "snapshot installed", 1),
+    ]
+    found = start(directory := PeerBuilder(0, LOG, 5, gid=0, journal=journal).write(tmp_path))
     assert found.text == (
         "after a crash, its own disk has an empty state plus 5 entries to replay: configuration 1 with change 2 "
         "unfinished; 1 later entry waits for a leader"
     )
-    with in_this_process():
+    with read_in_process():
         run(directory, "--html", tmp_path / "page.html")
         for text in (run("info", directory)[1], run("timeline", directory)[1], (tmp_path / "page.html").read_text()):
             assert found.text in text and FACTS not in text
@@ -64,7 +73,7 @@ def test_every_command_tells_a_start_and_older_ones_are_not_recorded(tmp_path: P
 
 
 def test_repairs_are_told(tmp_path: Path) -> None:
-    directory = Made(0, LOG, 5, gid=0, compact=LogId(2, 3)).write(tmp_path)
+    directory = PeerBuilder(0, LOG, 5, gid=0, compact=LogId(2, 3)).write(tmp_path)
     shutil.rmtree(directory / "state")
     damage_record(directory, "log", "entries", (6).to_bytes(8, "big"))
     found = start(directory)
@@ -73,7 +82,7 @@ def test_repairs_are_told(tmp_path: Path) -> None:
 
 
 def test_a_failure_to_gather_the_facts_stops_no_start(tmp_path: Path) -> None:
-    found = start(Made(0, LOG, 5, gid=0).write(tmp_path), lambda state, entries: 1 / 0)
+    found = start(PeerBuilder(0, LOG, 5, gid=0).write(tmp_path), lambda state, entries: 1 / 0)
     assert (found.replayed, found.configuration_num) == (5, None) and "not recorded (ZeroDivisionError" in found.text
 
 
@@ -117,7 +126,7 @@ class Crashes:
             self.cluster.group(gid).start()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.restart)
-            with watching(self.group, self.seen):
+            with watching_points(self.group, self.seen):
                 await story(self)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
@@ -174,7 +183,7 @@ async def the_rare_steps(it: Crashes) -> None:
     request, installing = it.ctrl.request_id(), trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(join)
-        with watching(it.group, cut_off):
+        with watching_points(it.group, cut_off):
             await installing.wait()
         await it.cluster.controller_client().cancel(request, deadline_s=300.0)
         world.net.heal()
@@ -209,7 +218,7 @@ def test_after_a_crash_at_each_point_a_start_tells_what_the_disk_held(tmp_path: 
             return await Crashes(world, folder, reached, **options).play(story)
 
         reached |= simulate(body, seed=1, limit_s=2000.0)
-        with in_this_process():
+        with read_in_process():
             before = {(one["name"], one["boot"] + 1): one for one in map(peer_info, sorted(folder.glob("0*/*")))}
             peers = disks.open(folder / "end").peers
             told = {(name, one.number): one for name, peer in peers.items() for one in peer.starts()[1:]}
@@ -229,4 +238,4 @@ def test_after_a_crash_at_each_point_a_start_tells_what_the_disk_held(tmp_path: 
     assert {one.clean for one, _ in starts} == {True, False}
     # These need a kvsrv, a client's write, a write without a name, or a disk that fills up.
     left = {"write", "reply", "job", "shrink", "snapshot.drop"}
-    assert {point.rpartition(".")[0] or point for point in points().keys() - reached} == left
+    assert {point.rpartition(".")[0] or point for point in crash_point_descriptions().keys() - reached} == left

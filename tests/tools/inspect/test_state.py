@@ -24,8 +24,8 @@ from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.wire.protocol import InstallChunk, Put, encode_command
 from shardkv.wire.shard_copy import encode_entries
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.modelled_peer import CLIENTS, KEYS, SHARDS, TABLES, Past, freeze, make_past
-from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, Made, command
+from tests.tools.inspect.modelled_peer import CLIENTS, KEYS, SHARDS, TABLES, ModelledLog, freeze, make_modelled_log
+from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, PeerBuilder, command
 from tests.tools.inspect.small_peer import damage_record
 
 APPLIED, COMMIT = 20, 28
@@ -33,12 +33,12 @@ MOMENTS = [(APPLIED, ()), (COMMIT, ("--through-log",))]
 
 
 @pytest.fixture(scope="module")
-def past() -> Past:
-    return make_past(1)
+def past() -> ModelledLog:
+    return make_modelled_log(1)
 
 
 @pytest.fixture(scope="module")
-def peer(past: Past, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def peer(past: ModelledLog, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return past.write(tmp_path_factory.mktemp("state"), APPLIED, COMMIT)
 
 
@@ -56,7 +56,7 @@ def in_hex(rows: dict[bytes, tuple[int, bytes]]) -> list[tuple[str, int, str]]:
 
 
 @pytest.mark.parametrize(("index", "how"), MOMENTS)
-def test_the_rows_are_those_of_the_model(past: Past, peer: Path, index: int, how: tuple[str, ...]) -> None:
+def test_the_rows_are_those_of_the_model(past: ModelledLog, peer: Path, index: int, how: tuple[str, ...]) -> None:
     head, *rows, end = asked("scan", peer, "--hex", *how)
     assert (head["at"], head["through_log"], head["stored"]) == ([2, index], bool(how), [2, APPLIED])
     assert [(row["key"], row["version"], row["value"]) for row in rows] == in_hex(past.rows[index])
@@ -65,7 +65,7 @@ def test_the_rows_are_those_of_the_model(past: Past, peer: Path, index: int, how
 
 
 @pytest.mark.parametrize(("index", "how"), MOMENTS)
-def test_a_key_is_that_of_the_model(past: Past, peer: Path, index: int, how: tuple[str, ...]) -> None:
+def test_a_key_is_that_of_the_model(past: ModelledLog, peer: Path, index: int, how: tuple[str, ...]) -> None:
     for key in (KEYS[0], KEYS[5], KEYS[6], b"never"):
         (row,) = asked("get", peer, "--hex", key.hex(), *how)
         version, value = past.rows[index].get(key, (0, None))
@@ -73,7 +73,7 @@ def test_a_key_is_that_of_the_model(past: Past, peer: Path, index: int, how: tup
         assert row["value"] == (None if value is None else value.hex())
 
 
-def test_scan_keeps_to_its_bounds_and_says_where_to_go_on(past: Past, peer: Path) -> None:
+def test_scan_keeps_to_its_bounds_and_says_where_to_go_on(past: ModelledLog, peer: Path) -> None:
     def keys(*options: object) -> list[str]:
         return [row["key"] for row in asked("scan", peer, *options)[1:-1]]
 
@@ -91,7 +91,7 @@ def test_scan_keeps_to_its_bounds_and_says_where_to_go_on(past: Past, peer: Path
     assert found == [key.hex() for key in sorted(there)]
 
 
-def test_people_see_text_and_else_hex(past: Past, peer: Path) -> None:
+def test_people_see_text_and_else_hex(past: ModelledLog, peer: Path) -> None:
     code, out, _ = run("scan", peer)
     lines = out.splitlines()
     assert (code, lines[0], lines[-1]) == (0, f"at index {APPLIED}, term 2", f"{len(past.rows[APPLIED])} rows")
@@ -109,7 +109,7 @@ def test_people_see_text_and_else_hex(past: Past, peer: Path) -> None:
     )
 
 
-def test_a_shard_that_was_given_away_is_shown_as_such(past: Past, tmp_path: Path) -> None:
+def test_a_shard_that_was_given_away_is_shown_as_such(past: ModelledLog, tmp_path: Path) -> None:
     shard = shard_of(b"a", SHARDS)
     frozen = freeze(past, shard)
     directory = frozen.write(tmp_path, APPLIED, frozen.last)
@@ -125,7 +125,7 @@ def test_a_shard_that_was_given_away_is_shown_as_such(past: Past, tmp_path: Path
 
 
 @pytest.mark.parametrize(("index", "how"), MOMENTS)
-def test_the_sessions_are_those_of_the_model(past: Past, peer: Path, index: int, how: tuple[str, ...]) -> None:
+def test_the_sessions_are_those_of_the_model(past: ModelledLog, peer: Path, index: int, how: tuple[str, ...]) -> None:
     head, *rows, end = asked("sessions", peer, *how)
     assert head["at"] == [2, index]
     found = {(row["shard"], int(row["client"], 16)): row for row in rows if "client" in row}
@@ -141,7 +141,7 @@ def test_the_sessions_are_those_of_the_model(past: Past, peer: Path, index: int,
             assert (row["sessions"], row["tick"]) == (len(here), max((k.last_tick for k in here), default=0))
 
 
-def test_sessions_of_one_client_of_one_shard_and_only_some(past: Past, peer: Path) -> None:
+def test_sessions_of_one_client_of_one_shard_and_only_some(past: ModelledLog, peer: Path) -> None:
     shard = next(shard for shard, client in past.sessions[APPLIED] if client == CLIENTS[0])
     rows = asked("sessions", peer, "--client", "0123", "--shard", shard)[1:-1]
     assert [row.get("client") for row in rows] == [None, f"{CLIENTS[0]:016x}"]
@@ -159,14 +159,14 @@ def test_what_cannot_be_a_key_or_a_client_is_a_usage_error(peer: Path) -> None:
 def test_a_log_with_more_effects_than_fit_in_memory_is_refused(peer: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored_state, "OVERLAY_BYTES_MAX", 100)
     with open_peer(peer) as opened, pytest.raises(StoreError, match="too many effects for memory"):
-        with stored_state.moment(opened, through_log=True):
+        with stored_state.open_state_view(opened, through_log=True):
             pass
 
 
 # --- history ---------------------------------------------------------------------------------------------------------
 
 
-def test_each_put_of_a_key_is_told_with_what_became_of_it(past: Past, peer: Path) -> None:
+def test_each_put_of_a_key_is_told_with_what_became_of_it(past: ModelledLog, peer: Path) -> None:
     for key in KEYS[:4]:
         head, *told, end = asked("history", peer, key.decode())
         assert (head["first"], head["last"], head["commit"]) == (1, past.last, COMMIT)
@@ -187,7 +187,7 @@ def test_retries_mismatches_and_the_uncommitted_are_told_apart(tmp_path: Path) -
     late = Entry(LogId(2, 3), EntryKind.COMMAND, encode_operations([Operation(client, 0, 1, 0, put)]), NOON_MS)
     wrong, lost = (command(index, 2, Put(b"key", b"two", 7)) for index in (4, 5))
     entries = [twice, late, wrong, lost]
-    directory = Made(0, entries, 4, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, entries, 4, gid=0).write(tmp_path)
     told = [row for row in asked("history", directory, "key") if "index" in row]
     outcomes = [(row["index"], row["outcome"]["effect"], row["outcome"]["code"], row["committed"]) for row in told]
     assert outcomes == [
@@ -205,12 +205,12 @@ def test_retries_mismatches_and_the_uncommitted_are_told_apart(tmp_path: Path) -
 def test_a_chunk_with_the_key_is_part_of_its_history(tmp_path: Path) -> None:
     shard = shard_of(b"key", 12)
     chunk = InstallChunk(shard, 1, b"", encode_entries([(b"\0key", encode_row(5, b"moved"))]))
-    directory = Made(0, [command(2, 2, chunk)], 2).write(tmp_path)
+    directory = PeerBuilder(0, [command(2, 2, chunk)], 2).write(tmp_path)
     told = [row for row in asked("history", directory, "key", "--shards", 12) if "index" in row]
     assert [(row["command"], row["outcome"]["version_after"]) for row in told] == [("installchunk", 5)]
 
 
-def test_where_the_beginning_is_compacted_only_what_is_remembered_is_told(past: Past, tmp_path: Path) -> None:
+def test_where_the_beginning_is_compacted_only_what_is_remembered_is_told(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT, compact=10)
     by = set()
     for key in KEYS[:5]:
@@ -248,7 +248,7 @@ def digests(directory: Path) -> dict[str, bytes]:
     return {str(path): sha256(path.read_bytes()).digest() for path in files}
 
 
-def test_a_running_peer_is_not_disturbed(past: Past, tmp_path: Path) -> None:
+def test_a_running_peer_is_not_disturbed(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT)
     owner = LmdbEngine.open(directory / "state", TABLES, None)
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
@@ -266,7 +266,7 @@ def test_a_running_peer_is_not_disturbed(past: Past, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("verb", VERBS, ids=names)
-def test_a_damaged_peer_is_one_line(past: Past, tmp_path: Path, verb: tuple[str, ...]) -> None:
+def test_a_damaged_peer_is_one_line(past: ModelledLog, tmp_path: Path, verb: tuple[str, ...]) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT)
     damage_record(directory, "state", "meta", b"applied")
     code, out, err = run(*on(verb, directory))

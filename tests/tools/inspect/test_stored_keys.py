@@ -16,8 +16,8 @@ from shardkv.tools.cli.inspect import size_commands
 from shardkv.tools.cli.main import cli
 from shardkv.tools.inspect.point_in_time.prefix_sizes import prefix_sizes
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
-from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.write_scenarios import played
+from tests.tools.inspect.helpers import read_in_process, run
+from tests.tools.inspect.write_scenarios import run_write_scenario
 
 pytestmark = pytest.mark.slow
 
@@ -54,10 +54,10 @@ def folder(tmp_path_factory):
         await kv.delete("img/b")
         await kv.expire("user1", 900)
 
-    played(folder / "new", story)
+    run_write_scenario(folder / "new", story)
     with shardkv.open_sync(folder / "store") as kv:
         kv.put_many(VALUES, check=True)
-    with in_this_process():
+    with read_in_process():
         for name in ("plain", "old", "new"):
             back_up(folder / f"{name}.backup", "--from", folder / name)
         yield folder

@@ -19,12 +19,12 @@ from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
-from shardkv.tools.inspect.report.shiviz import HostEvent, ordered
+from shardkv.tools.inspect.report.shiviz import HostEvent, order_with_vector_clocks
 from shardkv.tools.inspect.report.timeline_page import page
-from shardkv.tools.inspect.timeline.merge_events import events
+from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.wire.protocol import Freeze
-from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.helpers import read_in_process, run
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.inspect.small_peer import damage_record
 from tests.tools.seen import Seen
 
@@ -35,25 +35,30 @@ def cluster(folder: Path) -> list[Path]:
     """Peer 0 leads term 2 and crashes; peer 1 leads term 3 by the vote of peer 2; peer 0 comes back."""
     journals = [
         [
-            note(0, "start", 1),
-            note(100, "pre-candidate", 1),
-            note(110, "candidate", 2),
-            note(130, "leader", 2, 0),
-            note(900, "start", 2, boot=2),
-            note(950, "follow", 3, 1, boot=2),
-            note(1000, "stop", 3, boot=2),
+            journal_record(0, "start", 1),
+            journal_record(100, "pre-candidate", 1),
+            journal_record(110, "candidate", 2),
+            journal_record(130, "leader", 2, 0),
+            journal_record(900, "start", 2, boot=2),
+            journal_record(950, "follow", 3, 1, boot=2),
+            journal_record(1000, "stop", 3, boot=2),
         ],
         [
-            note(5, "start", 1),
-            note(120, "vote", 2, 0),
-            note(140, "follow", 2, 0),
-            note(500, "candidate", 3),
-            note(540, "leader", 3, 1),
-            note(1000, "stop", 3),
+            journal_record(5, "start", 1),
+            journal_record(120, "vote", 2, 0),
+            journal_record(140, "follow", 2, 0),
+            journal_record(500, "candidate", 3),
+            journal_record(540, "leader", 3, 1),
+            journal_record(1000, "stop", 3),
         ],
-        [note(6, "start", 1), note(141, "follow", 2, 0), note(520, "vote", 3, 1), note(545, "follow", 3, 1)],
+        [
+            journal_record(6, "start", 1),
+            journal_record(141, "follow", 2, 0),
+            journal_record(520, "vote", 3, 1),
+            journal_record(545, "follow", 3, 1),
+        ],
     ]
-    return [Made(peer, LOG, 8, journal=journals[peer]).write(folder) for peer in range(3)]
+    return [PeerBuilder(peer, LOG, 8, journal=journals[peer]).write(folder) for peer in range(3)]
 
 
 def told(*arguments: object, doubts: int = 0) -> list[dict[str, Any]]:
@@ -81,12 +86,18 @@ def test_a_start_without_a_stop_is_a_crash_between_two_times(tmp_path: Path) -> 
 
 def test_a_peer_that_nobody_runs_lived_until_the_youngest_entry_that_it_holds(tmp_path: Path) -> None:
     log = [noop(2, 2, 0), command(3, 2, time_ms=NOON_MS + 7000)]
-    (crash,) = [e for e in told(Made(2, log, 3, journal=[note(6, "start", 1)]).write(tmp_path)) if e["kind"] == "crash"]
+    (crash,) = [
+        e
+        for e in told(PeerBuilder(2, log, 3, journal=[journal_record(6, "start", 1)]).write(tmp_path))
+        if e["kind"] == "crash"
+    ]
     assert (crash["time_ms"], "until_ms" in crash) == (NOON_MS + 7000, False)
 
 
 def test_a_leader_whose_journal_is_lost_is_told_by_its_entry(tmp_path: Path) -> None:
-    directory = Made(2, LOG, 8, journal=[note(6, "start", 1), note(7, "stop", 1)]).write(tmp_path)
+    directory = PeerBuilder(2, LOG, 8, journal=[journal_record(6, "start", 1), journal_record(7, "stop", 1)]).write(
+        tmp_path
+    )
     leaders = [(e["peer"], e["term"], e["index"]) for e in told(directory) if e["kind"] == "leader"]
     assert leaders == [("server-1-0", 2, 2), ("server-1-1", 3, 7)]
 
@@ -94,17 +105,20 @@ def test_a_leader_whose_journal_is_lost_is_told_by_its_entry(tmp_path: Path) -> 
 def test_an_entry_that_nobody_has_committed_says_so(tmp_path: Path) -> None:
     freeze = command(10, 3, Freeze(4, 2, 7, ()))
     for peer in range(2):
-        Made(peer, LOG if peer else [*LOG, freeze], 9, journal=[note(0, "start", 1), note(1, "stop", 1)]).write(
-            tmp_path
-        )
+        PeerBuilder(
+            peer,
+            LOG if peer else [*LOG, freeze],
+            9,
+            journal=[journal_record(0, "start", 1), journal_record(1, "stop", 1)],
+        ).write(tmp_path)
     (move,) = [e for e in told(*tmp_path.iterdir()) if e["kind"] == "move"]
     assert move["text"] == "shard 4, configuration 2: frozen, for group 7 (not known to be committed)"
 
 
 @pytest.mark.parametrize("verb", ["timeline", "shiviz", "config-history"])
 def test_bad_input_is_one_line(tmp_path: Path, verb: str) -> None:
-    one = Made(0).write(tmp_path / "a")
-    other = Made(1, cluster=bytes(16)).write(tmp_path / "b")
+    one = PeerBuilder(0).write(tmp_path / "a")
+    other = PeerBuilder(1, cluster=bytes(16)).write(tmp_path / "b")
     copy = tmp_path / "c"
     shutil.copytree(one, copy)
     for directories, code in (([tmp_path / "nowhere"], 3), ([one, other], 2), ([one, copy], 2)):
@@ -130,8 +144,8 @@ def test_a_damaged_entry_is_told_and_the_rest_of_its_peer_is_shown(tmp_path: Pat
 
 def first_crash(folder: Path, *journals: list) -> disks.Event:
     for peer, journal in enumerate(journals):
-        Made(peer, LOG[:1], 2, journal=[note(0, "start", 1), *journal]).write(folder)
-    with in_this_process():
+        PeerBuilder(peer, LOG[:1], 2, journal=[journal_record(0, "start", 1), *journal]).write(folder)
+    with read_in_process():
         return next(one for one in disks.open(folder).timeline() if (one.kind, one.peer) == ("crash", "server-1-0"))
 
 
@@ -148,27 +162,29 @@ def first_crash(folder: Path, *journals: list) -> disks.Event:
 )
 def test_a_follower_dates_its_leaders_crash(tmp_path: Path, lines: list[str], since_ms: int, likely_ms: int) -> None:
     follower = [
-        note(20, "follow", 2, 0),
-        *(note(60_000, name, 2, 0) for name in lines),
-        note(60_000, "pre-candidate", 2),
+        journal_record(20, "follow", 2, 0),
+        *(journal_record(60_000, name, 2, 0) for name in lines),
+        journal_record(60_000, "pre-candidate", 2),
     ]
-    crash = first_crash(tmp_path, [note(10, "leader", 2, 0)], follower)
+    crash = first_crash(tmp_path, [journal_record(10, "leader", 2, 0)], follower)
     assert (crash.time_ms - NOON_MS, crash.likely_until_ms, crash.until_ms) == (since_ms, likely_ms, None)
     assert ("or earlier, if its followers were paused" in crash.text) == (since_ms == 55_000)
 
 
 def test_a_leader_has_outlived_the_start_of_a_peer_that_then_follows_it(tmp_path: Path) -> None:
     follower = [
-        note(30_000, "start", 2, boot=2),
-        note(40_000, "follow", 2, 0, boot=2),
-        note(50_000, "start", 2, boot=3),
+        journal_record(30_000, "start", 2, boot=2),
+        journal_record(40_000, "follow", 2, 0, boot=2),
+        journal_record(50_000, "start", 2, boot=3),
     ]
-    assert first_crash(tmp_path, [note(10, "leader", 2, 0)], follower).time_ms == NOON_MS + 30_000
+    assert first_crash(tmp_path, [journal_record(10, "leader", 2, 0)], follower).time_ms == NOON_MS + 30_000
 
 
 def test_the_steps_of_an_election_within_one_millisecond_are_in_the_order_of_their_causes(tmp_path: Path) -> None:
     first_crash(
-        tmp_path, [note(9, "vote", 2, 1), note(9, "follow", 2, 1)], [note(9, "candidate", 2), note(9, "leader", 2, 1)]
+        tmp_path,
+        [journal_record(9, "vote", 2, 1), journal_record(9, "follow", 2, 1)],
+        [journal_record(9, "candidate", 2), journal_record(9, "leader", 2, 1)],
     )
     kinds = [one["kind"] for one in told(tmp_path, doubts=2) if one["term"] == 2]
     assert kinds == ["candidate", "vote", "leader", "follow", "crash", "crash"]
@@ -179,7 +195,7 @@ def test_a_range_keeps_each_crash_that_may_lie_in_it_in_the_command_and_in_pytho
     cluster(tmp_path)
     since, until = f"{NOON_MS + 520}ms", f"{NOON_MS + 540}ms"
     expected = [("server-1-0", "crash"), ("server-1-2", "vote"), ("server-1-1", "leader")]
-    with in_this_process():
+    with read_in_process():
         out = run("timeline", tmp_path, "--json", "--since", since, "--until", until, "--group", 1)[1]
         assert [(one["peer"], one["kind"]) for one in map(json.loads, out.splitlines())] == expected
         opened = disks.open(tmp_path)
@@ -219,9 +235,18 @@ def test_the_page_shows_every_peer_and_its_log(tmp_path: Path) -> None:
 
 
 def test_the_page_follows_a_crash_to_the_end_of_its_recovery(tmp_path: Path) -> None:
-    journal = [note(0, "start", 1), note(10, "leader", 2, 0), note(900, "start", 2, boot=2)]
-    journal += [note(950, name, 3, 1, boot=2) for name in ("follow", DROPPED.format(7, 8), CAUGHT_UP.format(9), "stop")]
-    table = html(tmp_path, Made(0, LOG, 8, journal=journal).write(tmp_path)).partition("Crashes and recoveries")[2]
+    journal = [
+        journal_record(0, "start", 1),
+        journal_record(10, "leader", 2, 0),
+        journal_record(900, "start", 2, boot=2),
+    ]
+    journal += [
+        journal_record(950, name, 3, 1, boot=2)
+        for name in ("follow", DROPPED.format(7, 8), CAUGHT_UP.format(9), "stop")
+    ]
+    table = html(tmp_path, PeerBuilder(0, LOG, 8, journal=journal).write(tmp_path)).partition("Crashes and recoveries")[
+        2
+    ]
     story = "leader of term 2.*server-1-1 leads term 3.*starts.*drops entries 7 to 8.*caught up with peer 1, at entry 9"
     assert re.search(story, table.partition("</table>")[0], re.DOTALL)
     assert "never committed" not in table.partition("</table>")[0], "one peer's journal cannot know that"
@@ -229,7 +254,9 @@ def test_the_page_follows_a_crash_to_the_end_of_its_recovery(tmp_path: Path) -> 
 
 def test_what_is_on_the_disk_cannot_be_markup(tmp_path: Path) -> None:
     evil = "<script>alert(1)</script>\"'&"
-    directory = Made(0, LOG, 8, journal=[note(0, "start", 1), note(5, evil, 2)]).write(tmp_path)
+    directory = PeerBuilder(0, LOG, 8, journal=[journal_record(0, "start", 1), journal_record(5, evil, 2)]).write(
+        tmp_path
+    )
     text = html(tmp_path, directory)
     assert "<script>alert" not in text and "&lt;script&gt;alert(1)" in text
 
@@ -246,7 +273,7 @@ def test_the_page_of_a_large_log_is_small() -> None:
     traces = [PeerTrace(PeerSummary.from_row(head | {"name": f"server-1-{n}"}), journal, runs) for n in range(3)]
     shards = [1 + shard % 2 for shard in range(1000)]
     config = Configuration(1, 1, 2, "", None, None, "log", True, {}, shards)
-    text = page(traces, events(traces[:1]), [config] * 1000).html()
+    text = page(traces, timeline_events(traces[:1]), [config] * 1000).html()
     assert len(text.encode()) < 2_000_000
     cells = [
         span.text for span in Seen(text).spans if span.text.startswith("has 1 to ") or " to 1000000 of " in span.text
@@ -301,11 +328,18 @@ def test_each_host_counts_its_own_events_by_one(tmp_path: Path) -> None:
 def test_a_vote_that_was_not_needed_is_no_proof(tmp_path: Path) -> None:
     """With both others' votes recorded, either one may have come after the leadership."""
     journals = [
-        [note(0, "start", 1), note(10, "candidate", 2), note(20, "leader", 2, 0), note(90, "stop", 2)],
-        [note(0, "start", 1), note(15, "vote", 2, 0), note(90, "stop", 2)],
-        [note(0, "start", 1), note(16, "vote", 2, 0), note(90, "stop", 2)],
+        [
+            journal_record(0, "start", 1),
+            journal_record(10, "candidate", 2),
+            journal_record(20, "leader", 2, 0),
+            journal_record(90, "stop", 2),
+        ],
+        [journal_record(0, "start", 1), journal_record(15, "vote", 2, 0), journal_record(90, "stop", 2)],
+        [journal_record(0, "start", 1), journal_record(16, "vote", 2, 0), journal_record(90, "stop", 2)],
     ]
-    directories = [Made(p, LOG[:3], 3, compact=LogId(2, 3), journal=journals[p]).write(tmp_path) for p in range(3)]
+    directories = [
+        PeerBuilder(p, LOG[:3], 3, compact=LogId(2, 3), journal=journals[p]).write(tmp_path) for p in range(3)
+    ]
     found = clocks(*directories)
     leads = of(found, "server-1-0", "leads term 2")
     assert not happened_before(of(found, "server-1-1", "votes"), leads)
@@ -313,13 +347,15 @@ def test_a_vote_that_was_not_needed_is_no_proof(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("third", ["whole", "trimmed", "replaced"])
 def test_a_vote_was_needed_only_if_the_third_journal_would_show_another(tmp_path: Path, third: str) -> None:
-    leader = [note(0, "start", 1), note(10, "candidate", 2), note(20, "leader", 2, 0)]
-    Made(0, LOG[:3], 3, journal=leader).write(tmp_path)
-    Made(1, LOG[:3], 3, journal=[note(0, "start", 1), note(30, "vote", 2, 0)]).write(tmp_path)
+    leader = [journal_record(0, "start", 1), journal_record(10, "candidate", 2), journal_record(20, "leader", 2, 0)]
+    PeerBuilder(0, LOG[:3], 3, journal=leader).write(tmp_path)
+    PeerBuilder(1, LOG[:3], 3, journal=[journal_record(0, "start", 1), journal_record(30, "vote", 2, 0)]).write(
+        tmp_path
+    )
     third_disks = {
-        "whole": Made(2, LOG[:3], 3, journal=[note(0, "start", 1)]),
-        "trimmed": Made(2, LOG[:3], 3, journal=[note(50, "start", 2, boot=7)]),
-        "replaced": Made(2, LOG[:3], 3, journal=[note(50, "start", 0)], incarnation=9),
+        "whole": PeerBuilder(2, LOG[:3], 3, journal=[journal_record(0, "start", 1)]),
+        "trimmed": PeerBuilder(2, LOG[:3], 3, journal=[journal_record(50, "start", 2, boot=7)]),
+        "replaced": PeerBuilder(2, LOG[:3], 3, journal=[journal_record(50, "start", 0)], incarnation=9),
     }
     third_disks[third].write(tmp_path)
     found = clocks(*tmp_path.iterdir())
@@ -332,13 +368,13 @@ def test_a_contradiction_is_found() -> None:
     one.after.append(other)
     other.after.append(one)
     with pytest.raises(Failure, match="before itself"):
-        ordered([one, other])
+        order_with_vector_clocks([one, other])
 
 
 def test_the_order_of_a_journal_counts_and_not_its_clock(tmp_path: Path) -> None:
     """A wall clock that was set back does not turn a peer's own events round."""
-    journal = [note(500, "start", 1), note(100, "candidate", 2), note(120, "stop", 2)]
-    found = clocks(Made(0, LOG[:2], 2, journal=journal).write(tmp_path))
+    journal = [journal_record(500, "start", 1), journal_record(100, "candidate", 2), journal_record(120, "stop", 2)]
+    found = clocks(PeerBuilder(0, LOG[:2], 2, journal=journal).write(tmp_path))
     texts = [text for _, _, text in found]
     assert ["starts" in texts[0], "asks" in texts[1], "stops" in texts[2]] == [True] * 3
     assert all(happened_before(a[1], b[1]) for a, b in pairwise(found))

@@ -12,19 +12,19 @@ from shardkv.raftlog.journal_lines import COMPACTED_OFTEN, NO_MAJORITY_HEARD, PA
 from shardkv.testing import ProcessCluster
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from shardkv.wire.methods import Way
-from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.peer_builder import NOON_MS, Made, commands, noop, note
+from shardkv.wire.methods import Dispatch
+from tests.tools.inspect.helpers import read_in_process, run
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, commands, journal_record, noop
 
 
 def timeline(folder, *kinds):
-    with in_this_process():
+    with read_in_process():
         found = map(json.loads, run("timeline", folder, "--json")[1].splitlines())
     return [event for event in found if event["kind"] in kinds]
 
 
 def page(folder):
-    with in_this_process():
+    with read_in_process():
         run(folder, "--html", folder / "page.html")
     return (folder / "page.html").read_text()
 
@@ -85,10 +85,22 @@ def test_each_end_of_a_leader_is_told_with_its_cause():
 def two_leaders(folder, old_end, cause=()):
     """Peer 0 leads term 2, and its journal ends with `old_end`. Peer 1 leads term 3 from 500 ms on."""
     log = [noop(2, 2, 0), *commands(3, 4, 2), noop(5, 3, 1)]
-    old = [note(0, "start", 1), note(10, "candidate", 2), note(20, "leader", 2, 0), *old_end, note(9000, "stop", 3)]
-    new = [note(0, "start", 1), note(490, "candidate", 3), *cause, note(500, "leader", 3, 1), note(9000, "stop", 3)]
+    old = [
+        journal_record(0, "start", 1),
+        journal_record(10, "candidate", 2),
+        journal_record(20, "leader", 2, 0),
+        *old_end,
+        journal_record(9000, "stop", 3),
+    ]
+    new = [
+        journal_record(0, "start", 1),
+        journal_record(490, "candidate", 3),
+        *cause,
+        journal_record(500, "leader", 3, 1),
+        journal_record(9000, "stop", 3),
+    ]
     for peer, journal in enumerate((old, new)):
-        Made(peer, log, 5, journal=journal).write(folder)
+        PeerBuilder(peer, log, 5, journal=journal).write(folder)
     return folder
 
 
@@ -104,7 +116,10 @@ def two_leaders(folder, old_end, cause=()):
 def test_a_leader_that_outlasts_its_successors_election_is_explained_and_not_drawn_as_a_second_one(
     tmp_path, lines, cause, words
 ):
-    two_leaders(tmp_path, [*(note(3000, name, 2) for name in (*lines, "follow")), note(3000, "follow", 3, 1)])
+    two_leaders(
+        tmp_path,
+        [*(journal_record(3000, name, 2) for name in (*lines, "follow")), journal_record(3000, "follow", 3, 1)],
+    )
     (one,) = timeline(tmp_path, "deposed")
     assert (one["peer"], one["time_ms"], one["until_ms"]) == ("server-1-0", NOON_MS + 500, NOON_MS + 3000)
     assert one.get("cause") == cause
@@ -116,10 +131,17 @@ def test_a_leader_that_outlasts_its_successors_election_is_explained_and_not_dra
 @pytest.mark.parametrize(
     ("old_end", "cause"),
     [
-        ([note(400, NO_MAJORITY_HEARD, 2), note(400, "follow", 2), note(495, "vote", 3, 1)], []),
-        ([note(510, "follow", 3)], []),
-        ([note(900, "follow", 3)], [note(490, Cause.HAND_OVER, 3, 0)]),
-        ([note(3000, "start", 2, boot=2)], []),
+        (
+            [
+                journal_record(400, NO_MAJORITY_HEARD, 2),
+                journal_record(400, "follow", 2),
+                journal_record(495, "vote", 3, 1),
+            ],
+            [],
+        ),
+        ([journal_record(510, "follow", 3)], []),
+        ([journal_record(900, "follow", 3)], [journal_record(490, Cause.HAND_OVER, 3, 0)]),
+        ([journal_record(3000, "start", 2, boot=2)], []),
     ],
     ids=["stepped down, and voted", "heard of it at once", "handed over, with a clock that is ahead", "crashed"],
 )
@@ -128,13 +150,13 @@ def test_no_other_leader_counts_as_deposed(tmp_path, old_end, cause):
 
 
 def test_of_an_older_releases_elections_no_cause_is_claimed(tmp_path):
-    found = timeline(two_leaders(tmp_path, [note(400, "follow", 2)]), "leader", "candidate", "step-down")
+    found = timeline(two_leaders(tmp_path, [journal_record(400, "follow", 2)]), "leader", "candidate", "step-down")
     assert len(found) == 5 and not any("cause" in one or "cause" in one["text"] or ":" in one["text"] for one in found)
 
 
 def test_merged_compactions_say_so_and_a_line_that_cannot_be_understood_is_shown_as_it_is(tmp_path):
     names = ["start", f"{COMPACTED_OFTEN}7", f"{PAUSED}soon", "election cause: of a later release", "stop"]
-    Made(0, journal=[note(ms, name, 1) for ms, name in enumerate(names)]).write(tmp_path)
+    PeerBuilder(0, journal=[journal_record(ms, name, 1) for ms, name in enumerate(names)]).write(tmp_path)
     assert [one["text"] for one in timeline(tmp_path, "compaction", "pause", "journal")] == [
         "compacts its log up to entry 7, after more compactions not listed",
         "paused for ms: soon in term 1",
@@ -145,15 +167,15 @@ def test_merged_compactions_say_so_and_a_line_that_cannot_be_understood_is_shown
 def test_the_verdict_counts_the_crashes_that_the_timeline_lists(tmp_path):
     journals = [["start", "start", "stop", "start"], ["start", "stop", "start", "stop"], ["start", "start", "stop"]]
     for peer, names in enumerate(journals):
-        Made(peer, journal=[note(ms, name, 1) for ms, name in enumerate(names)]).write(tmp_path)
-    with in_this_process():
+        PeerBuilder(peer, journal=[journal_record(ms, name, 1) for ms, name in enumerate(names)]).write(tmp_path)
+    with read_in_process():
         assert "\nThe journals record 3 crashes: 2 of server-1-0 and 1 of server-1-2.\n" in run(tmp_path)[1]
         assert [peer["crashes"] for peer in json.loads(run(tmp_path, "--json")[1])["peers"]] == [2, 0, 1]
     assert len(timeline(tmp_path, "crash")) == 3
 
 
 def test_each_call_that_changes_the_configuration_has_words():
-    changes = {method for method, row in METHODS.items() if row.way is Way.CHANGE} | {Control.CANCEL}
+    changes = {method for method, row in METHODS.items() if row.way is Dispatch.CHANGE} | {Control.CANCEL}
     assert {method for method in CHANGES if method in set(Control)} == changes
 
 

@@ -18,7 +18,7 @@ from shardkv.tools.inspect.disk.token_names import token_name
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.releases.stored import call
-from tests.support.raft_groups import stored
+from tests.support.raft_groups import logged_commands
 from tests.support.redis_port import redis_port
 
 
@@ -87,7 +87,7 @@ def test_a_name_that_a_caller_has_not_proved_is_not_stored(tmp_path):
         await cluster.controller_client().init({1: cluster._servers(1)})
         await cluster.client().put("key", b"value")
         group = cluster.group(1)
-        return decode_operations(stored(group.peers[await group.wait_leader()])[-1][1])[0].token
+        return decode_operations(logged_commands(group.peers[await group.wait_leader()])[-1][1])[0].token
 
     assert token_name(simulate(main), tmp_path) == "a caller without a token"
 

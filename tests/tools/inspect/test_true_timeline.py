@@ -10,10 +10,10 @@ from shardkv import disks
 from shardkv.tools.inspect.incidents import collect, outages
 from shardkv.tools.inspect.report.timeline_page import page
 from shardkv.tools.inspect.timeline import merge_events
-from shardkv.tools.inspect.timeline.crash_times import Evidence
+from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.helpers import in_this_process
+from tests.tools.inspect.helpers import read_in_process
 from tests.tools.inspect.true_history import OUTAGES, SAMPLE_S, History
 
 pytestmark = pytest.mark.virtual
@@ -25,10 +25,10 @@ IN_CI = (0, 2, 3, 4)
 
 
 def compare(history):
-    with in_this_process():
+    with read_in_process():
         opened = disks.open(history.folder)
         found = opened.timeline(gid=0)
-        traces, old = opened._traces()
+        traces, old = opened._read_traces()
         incidents = judge([history.folder]).incidents
     check_outages(history, [one for one in incidents if one.kind == "outage"])
     check_joint_ends(history, [one for one in incidents if one.kind == "ended-together"])
@@ -41,7 +41,7 @@ def compare(history):
     assert not [event for event in found if event.kind in ("clock", "journal", "error")]
     check_configurations(history, found)
     check_order(history, found)
-    check_chart(history, page(traces, merge_events.events(traces, old), [], old=old).blocks[0])
+    check_chart(history, page(traces, merge_events.timeline_events(traces, old), [], old=old).blocks[0])
 
 
 def check_outages(history, listed):
@@ -172,9 +172,14 @@ def test_the_comparison_finds_invented_and_missed_outages(tmp_path, monkeypatch)
     history.play(1, monkeypatch, faults=("stop", *OUTAGES))
     compare(history)
     for module, name, bug, complaint in (
-        (collect, "shutdowns", lambda groups: [], "a shutdown is an incident"),
+        (collect, "cluster_shutdowns", lambda groups: [], "a shutdown is an incident"),
         (outages, "LONG_MS", 60_000, "an outage is missed"),
-        (outages, "_resignation", lambda term, _: outages._Onset(term.lines[0].time_ms), "an outage is invented"),
+        (
+            outages,
+            "_leader_step_down",
+            lambda term, _: outages._OutageStart(term.lines[0].time_ms),
+            "an outage is invented",
+        ),
     ):
         with monkeypatch.context() as patch, pytest.raises(AssertionError, match=complaint):
             patch.setattr(module, name, bug)
@@ -190,9 +195,9 @@ def test_the_comparison_fails_without_the_old_journals_or_without_the_evidence_o
     history.play(0, monkeypatch, faults=("restart", "replace"))
     compare(history)
     with monkeypatch.context() as patch:
-        patch.setattr(merge_events, "_histories", apart)
+        patch.setattr(merge_events, "_disks_by_raft_group", apart)
         with pytest.raises(AssertionError, match="an election is listed twice"):
             compare(history)
-    monkeypatch.setattr(Evidence, "_read_journal", lambda self, disk: None)
+    monkeypatch.setattr(CrashEvidence, "_read_journal", lambda self, disk: None)
     with pytest.raises(AssertionError, match="a crash is listed too early"):
         compare(history)

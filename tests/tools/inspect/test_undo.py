@@ -29,8 +29,8 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
 from shardkv.tools.testkit.sim_cluster.world import WALL_MS
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.write_scenarios import listed, played, side_of_a_fork
+from tests.tools.inspect.helpers import read_in_process, run
+from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, write_fork_side
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +61,7 @@ class Undone(NamedTuple):
 
 
 def said(*arguments: object, code: int = 0) -> str:
-    with in_this_process():
+    with read_in_process():
         found, out, error = run("undo", *arguments)
     assert found == code, out + error
     return out if code < 2 else error
@@ -75,7 +75,7 @@ def undone(*arguments: object, code: int = 0) -> Undone:
 
 
 def names(folder: Path) -> list[str]:
-    return [one["run"] for one in listed(folder)[0]]
+    return [one["run"] for one in listed_runs(folder)[0]]
 
 
 async def show_life(cluster) -> None:
@@ -149,7 +149,7 @@ def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, seed
         world.net.conditions = RELIABLE
         await show_life(cluster)
         write_directories(cluster._raft_groups(), folder := tmp_path / "paused")
-        runs = listed(folder)[0]
+        runs = listed_runs(folder)[0]
         found = undone(folder, *(one["run"] for one in reversed(runs) if one["client"] != runs[0]["client"]))
         assert found.values == model.restorable() != {}
         assert found.keys.keys() == {key for key, changes in model.changes.items() if any(bad for bad, _ in changes)}
@@ -158,7 +158,7 @@ def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, seed
         last = {key: changes[-1][1] for key, changes in model.changes.items() if changes[-1][1]}
         assert {row.key.decode(): row.value async for row in app.scan()} == last | model.restorable()
 
-    played(tmp_path / "end", story, seed=seed)
+    run_write_scenario(tmp_path / "end", story, seed=seed)
 
 
 def played_steps(folder: Path, *steps) -> Path:
@@ -171,7 +171,7 @@ def played_steps(folder: Path, *steps) -> Path:
             await step(cluster.client())
         await show_life(cluster)
 
-    return played(folder, story)
+    return run_write_scenario(folder, story)
 
 
 @pytest.fixture(scope="module")
@@ -232,7 +232,7 @@ def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> Non
         await show_life(cluster)
         await trio.sleep(3)
 
-    folder = played(tmp_path / "new", story, replicas=3)
+    folder = run_write_scenario(tmp_path / "new", story, replicas=3)
     delete = names(folder)[-1]
     for peer in (1, 2):
         shutil.rmtree(folder / f"server-1-{peer}")
@@ -248,7 +248,7 @@ def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> Non
 
 def test_the_printed_command_keeps_the_prefix_of_its_list(tmp_path) -> None:
     folder = played_steps(tmp_path / "it's", lambda kv: kv.delete_many([ODD, *KEYS]))
-    said(*shlex.split(listed(folder, "--prefix", "ff", "--hex")[0][-1]["undo"])[3:])
+    said(*shlex.split(listed_runs(folder, "--prefix", "ff", "--hex")[0][-1]["undo"])[3:])
     assert parse_row(FILE.read_text().strip()) == (ODD, b"good", None)
 
 
@@ -308,7 +308,7 @@ def moved(tmp_path_factory) -> Path:
         await trio.sleep(3)
         await show_life(cluster)
 
-    return played(tmp_path_factory.mktemp("moved"), story)
+    return run_write_scenario(tmp_path_factory.mktemp("moved"), story)
 
 
 def test_the_moves_of_a_shard_order_its_writes_whatever_the_clocks_say(moved) -> None:
@@ -330,7 +330,7 @@ def test_only_proven_values_are_saved_and_they_replace_no_earlier_file(moved, lo
 
 
 def test_a_fork_is_refused(tmp_path) -> None:
-    ours, theirs = (side_of_a_fork(tmp_path, key, compacts=False, later_puts=4) for key in ("other", "order"))
+    ours, theirs = (write_fork_side(tmp_path, key, compacts=False, later_puts=4) for key in ("other", "order"))
     runs = names(ours)
     shutil.rmtree(ours / "server-2-1")
     shutil.copytree(theirs / "server-2-1", ours / "server-2-1")

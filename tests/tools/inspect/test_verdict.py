@@ -17,22 +17,22 @@ from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.storage import LOG_TABLES, append_entries
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.checks.replica_check import cross_check
-from shardkv.tools.inspect.checks.replica_group import Group
-from shardkv.tools.inspect.cluster.collect_facts import survey
+from shardkv.tools.inspect.checks.replica_check import compare_replicas
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.reader_client import ask
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire.protocol import Put
-from tests.support.disks import LOG, faults, own_log, set_hard, start, write
+from tests.support.disks import LOG, fault_findings, set_hard_state, start_event, write_event_log, write_peers
 from tests.tools.inspect.helpers import browser_data, run
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.seen import Seen
 
 # --- rollback --------------------------------------------------------------------------------------------------------
 
 
 def test_a_committed_entry_on_one_disk_of_three_is_a_loss_for_all_three_commands(tmp_path: Path) -> None:
-    write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG[:4], 4))
+    write_peers(tmp_path, PeerBuilder(0, LOG, 9), PeerBuilder(1, LOG[:3], 4), PeerBuilder(2, LOG[:4], 4))
     code, out, _ = run(tmp_path)
     assert code == 1 and "committed entries 6 to 9 are not on a majority" in out
     assert "Do not start server-1-1 and server-1-2 together" in out
@@ -43,13 +43,13 @@ def test_a_committed_entry_on_one_disk_of_three_is_a_loss_for_all_three_commands
 
 @pytest.mark.parametrize("stopped", [True, False])
 def test_peers_that_never_stopped_may_have_been_copied_while_they_ran(tmp_path: Path, stopped: bool) -> None:
-    journal = [note(0, "start", 1), *[note(900, "stop", 2)] * stopped]
-    write(tmp_path, Made(0, LOG, 9), *(Made(peer, LOG[:3], 4, journal=journal) for peer in (1, 2)))
+    journal = [journal_record(0, "start", 1), *[journal_record(900, "stop", 2)] * stopped]
+    write_peers(tmp_path, PeerBuilder(0, LOG, 9), *(PeerBuilder(peer, LOG[:3], 4, journal=journal) for peer in (1, 2)))
     assert ("copies of running peers" in judge([tmp_path]).findings[0].cause) != stopped
 
 
 def test_peers_that_have_forked_are_not_to_be_started_in_turn(tmp_path: Path) -> None:
-    write(tmp_path, Made(0, LOG, 9), *(Made(peer, [noop(2, 2, 1)], 2) for peer in (1, 2)))
+    write_peers(tmp_path, PeerBuilder(0, LOG, 9), *(PeerBuilder(peer, [noop(2, 2, 1)], 2) for peer in (1, 2)))
     forked, lost = judge([tmp_path]).findings[:2]
     assert (forked.kind, lost.kind, lost.advice) == ("forked", "rolled-back", forked.advice)
     assert f"`shardkv inspect diff --group 1 {tmp_path}`" in forked.advice
@@ -61,59 +61,59 @@ def test_peers_that_have_forked_are_not_to_be_started_in_turn(tmp_path: Path) ->
 def test_a_second_copy_of_each_peer_is_compared_too(tmp_path: Path, forked: bool) -> None:
     ours = [*LOG[:3], command(5, 2, Put(b"key", b"other")) if forked else LOG[3]]
     for name, log in (("a", ours), ("b", LOG)):
-        write(tmp_path / name, *(Made(peer, log, len(log) + 1) for peer in range(3)))
+        write_peers(tmp_path / name, *(PeerBuilder(peer, log, len(log) + 1) for peer in range(3)))
     code, out, _ = run(tmp_path / "a", tmp_path / "b")
     assert (code, "is the newer one" in out, "shardkv inspect lost" in out) == (1, not forked, forked)
-    assert ("forked" in dict(faults(tmp_path / "a", tmp_path / "b"))) == forked
+    assert ("forked" in dict(fault_findings(tmp_path / "a", tmp_path / "b"))) == forked
     assert f"{tmp_path / 'a'} was taken for the cluster" in run("lost", tmp_path)[1]
     assert "was taken for" not in run("lost", tmp_path / "a", tmp_path / "b")[1]
 
 
 def test_the_advice_starts_the_copy_that_it_means(tmp_path: Path) -> None:
-    write(tmp_path / "a", *(Made(peer, LOG[:3], 4) for peer in range(3)))
-    (kept,) = write(tmp_path / "keep", Made(0, LOG, 9))
+    write_peers(tmp_path / "a", *(PeerBuilder(peer, LOG[:3], 4) for peer in range(3)))
+    (kept,) = write_peers(tmp_path / "keep", PeerBuilder(0, LOG, 9))
     (found,) = (one for one in judge([tmp_path / "a", kept]).findings if one.kind == "rolled-back")
     assert f"See that {kept} is the directory server-1-0 " in found.advice and "Start server-1-0 and" in found.advice
 
 
 def test_a_peer_that_knows_its_loss_is_no_suspect(tmp_path: Path) -> None:
-    peers = write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG[:4], 4))
-    set_hard(peers[1], mode=Mode.RECOVERING, recover_to=LogId(2, 9), highest=LogId(2, 9))
-    assert faults(tmp_path) == []
-    set_hard(peers[1], recover_to=LogId(2, 7), highest=LogId(2, 7))
-    assert faults(tmp_path) == [("rolled-back", ("server-1-2",))]
+    peers = write_peers(tmp_path, PeerBuilder(0, LOG, 9), PeerBuilder(1, LOG[:3], 4), PeerBuilder(2, LOG[:4], 4))
+    set_hard_state(peers[1], mode=Mode.RECOVERING, recover_to=LogId(2, 9), highest=LogId(2, 9))
+    assert fault_findings(tmp_path) == []
+    set_hard_state(peers[1], recover_to=LogId(2, 7), highest=LogId(2, 7))
+    assert fault_findings(tmp_path) == [("rolled-back", ("server-1-2",))]
 
 
 def test_the_only_witness_counts_although_its_state_is_gone(tmp_path: Path) -> None:
-    peers = write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG[:4], 4))
+    peers = write_peers(tmp_path, PeerBuilder(0, LOG, 9), PeerBuilder(1, LOG[:3], 4), PeerBuilder(2, LOG[:4], 4))
     shutil.rmtree(peers[0] / "state")
-    assert faults(tmp_path) == [("missing", ("server-1-0",)), ("rolled-back", ("server-1-1", "server-1-2"))]
+    assert fault_findings(tmp_path) == [("missing", ("server-1-0",)), ("rolled-back", ("server-1-1", "server-1-2"))]
 
 
 def test_a_peer_in_an_earlier_term_than_it_has_led_went_back(tmp_path: Path) -> None:
-    write(tmp_path, Made(0), Made(1, LOG, 9), Made(2, LOG, 9))
-    assert faults(tmp_path) == [("rolled-back", ("server-1-0",))]
+    write_peers(tmp_path, PeerBuilder(0), PeerBuilder(1, LOG, 9), PeerBuilder(2, LOG, 9))
+    assert fault_findings(tmp_path) == [("rolled-back", ("server-1-0",))]
     assert "Do not start server-1-0" in run(tmp_path)[1]
 
 
 def test_a_leader_that_no_majority_remembers_shows_a_lost_vote(tmp_path: Path) -> None:
-    write(tmp_path, Made(0, LOG), Made(1), Made(2))
-    assert faults(tmp_path) == [("rolled-back", ("server-1-1", "server-1-2"))]
+    write_peers(tmp_path, PeerBuilder(0, LOG), PeerBuilder(1), PeerBuilder(2))
+    assert fault_findings(tmp_path) == [("rolled-back", ("server-1-1", "server-1-2"))]
 
 
 def test_an_entry_of_a_later_term_beside_a_committed_one_is_no_fault_after_figure_8(tmp_path: Path) -> None:
     """Entry 2:2 was committed by the leader of term 4. The leader of term 3 never had it."""
     kept = [noop(2, 2, 0), noop(3, 4, 0)]
-    peers = write(tmp_path, Made(0, kept, 3), Made(1, kept, 2), Made(2, [noop(2, 3, 2)]))
-    assert faults(tmp_path) == [] and run("diff", tmp_path)[0] == 0
+    peers = write_peers(tmp_path, PeerBuilder(0, kept, 3), PeerBuilder(1, kept, 2), PeerBuilder(2, [noop(2, 3, 2)]))
+    assert fault_findings(tmp_path) == [] and run("diff", tmp_path)[0] == 0
     shutil.rmtree(peers[2])
-    Made(2, [noop(2, 5, 2)]).write(tmp_path)
-    assert "forked" in dict(faults(tmp_path)) and run("diff", tmp_path)[0] == 1
+    PeerBuilder(2, [noop(2, 5, 2)]).write(tmp_path)
+    assert "forked" in dict(fault_findings(tmp_path)) and run("diff", tmp_path)[0] == 1
 
 
 @pytest.mark.parametrize("catches_up", [True, False])
 def test_running_peers_that_were_read_early_are_read_again(tmp_path: Path, catches_up: bool) -> None:
-    peers = write(tmp_path, Made(1, LOG[:3], 4), Made(2, LOG[:3], 4), Made(0, LOG, 9))
+    peers = write_peers(tmp_path, PeerBuilder(1, LOG[:3], 4), PeerBuilder(2, LOG[:3], 4), PeerBuilder(0, LOG, 9))
     with ExitStack() as stack:
         logs = [stack.enter_context(closing(LmdbEngine.open(peer / "log", LOG_TABLES, None))) for peer in peers]
 
@@ -129,17 +129,17 @@ def test_running_peers_that_were_read_early_are_read_again(tmp_path: Path, catch
 def test_entries_are_compared_across_the_parts_of_their_digests(tmp_path: Path) -> None:
     log = [noop(2, 2, 0), *commands(3, 9000, 2)]
     other = [*log[:8500], command(8502, 2, time_ms=1), *log[8501:]]
-    write(tmp_path, Made(0, log, 9), Made(1, other, 9, compact=LogId(2, 5)))
+    write_peers(tmp_path, PeerBuilder(0, log, 9), PeerBuilder(1, other, 9, compact=LogId(2, 5)))
     assert "entry 8502 at " in judge([tmp_path / "server-1-0", tmp_path / "server-1-1"]).findings[0].text
 
 
 def test_the_last_release_gets_the_answer_that_it_asks_for(tmp_path: Path) -> None:
-    *_, answer = ask("verify", Made(0, LOG, 7).write(tmp_path), compared=True)
+    *_, answer = ask("verify", PeerBuilder(0, LOG, 7).write(tmp_path), compared=True)
     assert (answer["first"], len(answer["digests"]), answer["findings"]) == (1, 7 * 16, [])
 
 
 def test_no_peer_is_to_be_replaced_by_a_group_without_a_majority(tmp_path: Path) -> None:
-    write(tmp_path, Made(0), Made(1, LOG, 9), Made(2, LOG, 9))
+    write_peers(tmp_path, PeerBuilder(0), PeerBuilder(1, LOG, 9), PeerBuilder(2, LOG, 9))
     assert "peer replace server-1-0" in run(tmp_path)[1]
     shutil.rmtree(tmp_path / "server-1-1")
     (back,) = (found for found in judge([tmp_path]).findings if found.kind == "rolled-back")
@@ -159,10 +159,10 @@ def test_no_peer_is_to_be_replaced_by_a_group_without_a_majority(tmp_path: Path)
     ],
 )
 def test_a_group_that_ran_on_old_copies_stays_a_loss(tmp_path: Path, again: Any, apart_ms: int, lost: bool) -> None:
-    for n, peer in enumerate(write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3)))):
+    for n, peer in enumerate(write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9) for peer in range(3)))):
         stop = {"time": NOON_MS + 10 + n * apart_ms, "event": "stopped"}
-        own_log(tmp_path, peer.name, start(0, 3), stop, start(20 + n * apart_ms, **again))
-    assert faults(tmp_path) == [("rolled-back", ("server-1-0", "server-1-1", "server-1-2"))] * lost
+        write_event_log(tmp_path, peer.name, start_event(0, 3), stop, start_event(20 + n * apart_ms, **again))
+    assert fault_findings(tmp_path) == [("rolled-back", ("server-1-0", "server-1-1", "server-1-2"))] * lost
     assert run("diff", tmp_path)[0] == lost
     doubt = "not known: which writes group 1 has lost: all its peers were started on old copies"
     assert (doubt in run("lost", tmp_path)[1]) == lost
@@ -171,8 +171,10 @@ def test_a_group_that_ran_on_old_copies_stays_a_loss(tmp_path: Path, again: Any,
 
 @pytest.mark.parametrize("old", [1, 2])
 def test_a_majority_that_ran_on_old_copies_is_not_called_fine(tmp_path: Path, old: int) -> None:
-    for peer in write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3)))[:old]:
-        own_log(tmp_path, peer.name, start(0, 3), {"time": NOON_MS + 10, "event": "stopped"}, start(20, boot=3))
+    for peer in write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9) for peer in range(3)))[:old]:
+        write_event_log(
+            tmp_path, peer.name, start_event(0, 3), {"time": NOON_MS + 10, "event": "stopped"}, start_event(20, boot=3)
+        )
     found = [one.severity for one in judge([tmp_path]).findings if one.kind == "went-back"]
     assert found == (["unchecked", "note", "note"] if old == 2 else ["note"])
 
@@ -193,10 +195,12 @@ def test_a_majority_that_ran_on_old_copies_is_not_called_fine(tmp_path: Path, ol
 def test_a_new_disk_whose_first_start_is_not_in_the_log_is_no_old_copy(
     tmp_path: Path, first_ms: int | None, last: list[int], is_old: bool | None
 ) -> None:
-    journal = [] if first_ms is None else [note(first_ms, "start", 0)]
-    for peer in write(tmp_path, *(Made(peer, LOG, 9, journal=journal) for peer in range(3))):
+    journal = [] if first_ms is None else [journal_record(first_ms, "start", 0)]
+    for peer in write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9, journal=journal) for peer in range(3))):
         stop = {"time": NOON_MS + 10, "event": "stopped"}
-        own_log(tmp_path, peer.name, start(0, 4) | {"last": [2, 5]}, stop, start(20, 2) | {"last": last})
+        write_event_log(
+            tmp_path, peer.name, start_event(0, 4) | {"last": [2, 5]}, stop, start_event(20, 2) | {"last": last}
+        )
     may_be_old = is_old is not False
     for words in ((), ("lost",)):
         told = " ".join(run(*words, tmp_path)[1].split())
@@ -209,21 +213,30 @@ def test_an_earlier_doubt_does_not_weaken_what_the_logs_prove(tmp_path: Path, pe
     def stop(ms):
         return {"time": NOON_MS + ms, "event": "stopped"}
 
-    for n, peer in enumerate(write(tmp_path, *(Made(peer, LOG, 9, journal=[]) for peer in range(3)))[:peers]):
-        doubtful = [start(-900, 7) | {"last": [2, 1]}, stop(-800)] * (n == 0)
-        own_log(
-            tmp_path, peer.name, *doubtful, start(0, 4) | {"last": [2, 5]}, stop(10), start(20, 2) | {"last": [2, 5]}
+    for n, peer in enumerate(
+        write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9, journal=[]) for peer in range(3)))[:peers]
+    ):
+        doubtful = [start_event(-900, 7) | {"last": [2, 1]}, stop(-800)] * (n == 0)
+        write_event_log(
+            tmp_path,
+            peer.name,
+            *doubtful,
+            start_event(0, 4) | {"last": [2, 5]},
+            stop(10),
+            start_event(20, 2) | {"last": [2, 5]},
         )
     assert f"{words} were started on old copies: " in " ".join(run(tmp_path)[1].split())
 
 
 @pytest.mark.parametrize(("first_ms", "is_old"), [(-5, True), (15, False)])
 def test_a_new_disk_with_no_start_in_the_log_has_not_gone_back(tmp_path: Path, first_ms: int, is_old: bool) -> None:
-    peer, *_ = write(tmp_path, *(Made(peer, LOG, 9, journal=[note(first_ms, "start", 0)]) for peer in range(3)))
+    peer, *_ = write_peers(
+        tmp_path, *(PeerBuilder(peer, LOG, 9, journal=[journal_record(first_ms, "start", 0)]) for peer in range(3))
+    )
     with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
         txn.put("meta", b"boot", dumps(1))
-    own_log(tmp_path, peer.name, start(0, 4))
-    assert faults(tmp_path) == [("rolled-back", (peer.name,))] * is_old
+    write_event_log(tmp_path, peer.name, start_event(0, 4))
+    assert fault_findings(tmp_path) == [("rolled-back", (peer.name,))] * is_old
 
 
 # --- states ----------------------------------------------------------------------------------------------------------
@@ -231,14 +244,14 @@ def test_a_new_disk_with_no_start_in_the_log_has_not_gone_back(tmp_path: Path, f
 
 @pytest.mark.process
 def test_the_peer_whose_state_differs_from_a_majority_has_diverged(cluster: Path) -> None:
-    disks = survey(sorted(cluster.glob("server-1-?")))
+    disks = read_disk_facts(sorted(cluster.glob("server-1-?")))
 
     def diverged(*states: tuple[int, str]) -> list[tuple[str, tuple[str, ...]]]:
         told = [
             replace(disk, facts=replace(disk.facts, applied=LogId(2, index), state_hash=state_hash))
             for disk, (index, state_hash) in zip(disks, states, strict=True)
         ]
-        return [(found.kind, found.suspects) for found in cross_check(Group(1, told))]
+        return [(found.kind, found.suspects) for found in compare_replicas(ReplicaGroup(1, told))]
 
     assert diverged((5, "aa"), (5, "aa"), (6, "bb")) == []
     assert diverged((5, "aa"), (5, "bb"), (5, "aa")) == [("diverged", ("server-1-1",))]
@@ -248,23 +261,23 @@ def test_the_peer_whose_state_differs_from_a_majority_has_diverged(cluster: Path
 @pytest.mark.medium
 @pytest.mark.parametrize("how", ["emptied", "deleted", "cut"])
 def test_compacted_entries_are_lost_with_the_last_state(tmp_path: Path, how: str) -> None:
-    peers = write(tmp_path, *(Made(peer, LOG, 9, compact=LogId(2, 8)) for peer in range(3)))
+    peers = write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9, compact=LogId(2, 8)) for peer in range(3)))
     for peer in peers:
-        assert "no-state" not in dict(faults(tmp_path))
+        assert "no-state" not in dict(fault_findings(tmp_path))
         if how == "cut":
             (peer / "state" / "data.mdb").write_bytes(b"")
             continue
         shutil.rmtree(peer / "state")
         if how == "emptied":
-            shutil.move(Made(peers.index(peer)).write(tmp_path / "new") / "state", peer)
-    assert dict(faults(tmp_path))["no-state"] == tuple(peer.name for peer in peers)
+            shutil.move(PeerBuilder(peers.index(peer)).write(tmp_path / "new") / "state", peer)
+    assert dict(fault_findings(tmp_path))["no-state"] == tuple(peer.name for peer in peers)
     assert "makes a new state" not in run(tmp_path)[1]
 
 
 def test_whole_logs_make_up_for_all_states(tmp_path: Path) -> None:
-    for peer in write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3))):
+    for peer in write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9) for peer in range(3))):
         shutil.rmtree(peer / "state")
-    assert "no-state" not in dict(faults(tmp_path)) and "makes a new state" in run(tmp_path)[1]
+    assert "no-state" not in dict(fault_findings(tmp_path)) and "makes a new state" in run(tmp_path)[1]
 
 
 # --- members, halves and the peers' own logs -------------------------------------------------------------------------
@@ -306,9 +319,9 @@ def test_a_machine_of_a_larger_cluster_has_lost_nobody(cluster: Path) -> None:
 
 @pytest.mark.process
 def test_a_disk_that_knows_fewer_starts_than_the_peers_own_log_went_back(cluster: Path) -> None:
-    later_ms = survey([cluster / "server-1-1"])[0].facts.journal[-1].time_ms + 1
-    own_log(cluster, "server-1-1", {"time": later_ms, "event": "recovered", "boot": 7, "term": 2})
-    assert faults(cluster) == [("rolled-back", ("server-1-1",))]
+    later_ms = read_disk_facts([cluster / "server-1-1"])[0].facts.journal[-1].time_ms + 1
+    write_event_log(cluster, "server-1-1", {"time": later_ms, "event": "recovered", "boot": 7, "term": 2})
+    assert fault_findings(cluster) == [("rolled-back", ("server-1-1",))]
     assert run("diff", "--group", 1, cluster)[0] == 1
     with chdir(cluster / "server-1-1"):
         code, out, _ = run(".")
@@ -328,34 +341,34 @@ def test_a_log_of_events_that_cannot_be_read_is_not_fine(cluster: Path) -> None:
 @pytest.mark.process
 def test_a_renamed_directory_is_misplaced_until_a_link_has_its_name(cluster: Path) -> None:
     (cluster / "server-1-1").rename(cluster / "disk")
-    assert faults(cluster) == [("misplaced", ("disk",))]
+    assert fault_findings(cluster) == [("misplaced", ("disk",))]
     (cluster / "server-1-1").symlink_to("disk")
     assert judge([cluster, cluster / "logs" / ".." / "server-1-0"]).result == "fine"
     shutil.rmtree(cluster / "server-1-2")
     (cluster / "server-1-2").symlink_to("disk")
-    assert faults(cluster) == [("copy", ("server-1-2",))]
+    assert fault_findings(cluster) == [("copy", ("server-1-2",))]
 
 
 def test_of_two_copies_the_newer_one_is_kept(tmp_path: Path) -> None:
-    Made(1, LOG, 9).write(tmp_path).rename(tmp_path / "kept")
-    write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG, 9))
+    PeerBuilder(1, LOG, 9).write(tmp_path).rename(tmp_path / "kept")
+    write_peers(tmp_path, PeerBuilder(0, LOG, 9), PeerBuilder(1, LOG[:3], 4), PeerBuilder(2, LOG, 9))
     assert f"Move server-1-1 elsewhere, and kept to {tmp_path / 'server-1-1'}." in run(tmp_path)[1]
     (tmp_path / "server-1-1").rename(tmp_path / "old")
-    assert faults(tmp_path) == [("copy", ("old",))]
+    assert fault_findings(tmp_path) == [("copy", ("old",))]
     (tmp_path / "kept").rename(tmp_path / "server-1-1")
     assert "Move old elsewhere." in run(tmp_path)[1]
 
 
 def test_a_peer_is_not_to_be_moved_to_the_place_of_its_backup(tmp_path: Path) -> None:
-    write(tmp_path / "data", *(Made(peer, LOG, 9) for peer in range(3)))
-    backup = Made(1, LOG[:3], 4).write(tmp_path / "copies")
+    write_peers(tmp_path / "data", *(PeerBuilder(peer, LOG, 9) for peer in range(3)))
+    backup = PeerBuilder(1, LOG[:3], 4).write(tmp_path / "copies")
     (copy,) = (found for found in judge([tmp_path / "data", backup]).findings if found.kind == "copy")
     assert f"to {backup}" not in copy.advice and f"keep {backup} out of" in copy.advice
 
 
 @pytest.mark.parametrize("where", ["data/old", "copies/old"])
 def test_a_damaged_copy_is_no_reason_to_restore_a_backup(tmp_path: Path, where: str) -> None:
-    peers = write(tmp_path / "data", *(Made(peer, LOG, 9) for peer in range(3)))
+    peers = write_peers(tmp_path / "data", *(PeerBuilder(peer, LOG, 9) for peer in range(3)))
     shutil.copytree(peers[0], tmp_path / where)
     (tmp_path / where / "log" / "data.mdb").write_bytes(b"")
     (damaged,) = (found for found in judge([tmp_path / "data", tmp_path / where]).findings if found.kind == "damaged")
@@ -363,7 +376,7 @@ def test_a_damaged_copy_is_no_reason_to_restore_a_backup(tmp_path: Path, where: 
 
 
 def test_who_gives_the_whole_cluster_is_not_sent_to_it(tmp_path: Path) -> None:
-    peers = write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3)))
+    peers = write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9) for peer in range(3)))
     for peer, words in zip(peers, ("peer replace", "no majority", "No peer of its group can be read"), strict=True):
         (peer / "log" / "data.mdb").write_bytes(b"")
         out = run(tmp_path)[1]
@@ -372,11 +385,14 @@ def test_who_gives_the_whole_cluster_is_not_sent_to_it(tmp_path: Path) -> None:
 
 
 def test_a_lost_or_old_half_is_named(tmp_path: Path) -> None:
-    new, old = Made(0, LOG, 9, compact=LogId(2, 8)).write(tmp_path), Made(0, LOG[:2], 2).write(tmp_path / "old")
+    new, old = (
+        PeerBuilder(0, LOG, 9, compact=LogId(2, 8)).write(tmp_path),
+        PeerBuilder(0, LOG[:2], 2).write(tmp_path / "old"),
+    )
     shutil.rmtree(new / "log")
-    assert "log/ is missing" in run("info", new, "--json")[1] and faults(new) == [("missing", ("server-1-0",))]
+    assert "log/ is missing" in run("info", new, "--json")[1] and fault_findings(new) == [("missing", ("server-1-0",))]
     shutil.copytree(old / "log", new / "log")
-    assert "log/ is older than state/" in run("verify", new)[1] and faults(new) == [("mixed", ("server-1-0",))]
+    assert "log/ is older than state/" in run("verify", new)[1] and fault_findings(new) == [("mixed", ("server-1-0",))]
 
 
 @pytest.mark.parametrize(
@@ -387,15 +403,15 @@ def test_a_lost_or_old_half_is_named(tmp_path: Path) -> None:
     ],
 )
 def test_why_a_peer_died_comes_from_its_own_log(tmp_path: Path, end: list[Any]) -> None:
-    peer = Made(0, LOG, 9, journal=[note(0, "start", 1)]).write(tmp_path)
+    peer = PeerBuilder(0, LOG, 9, journal=[journal_record(0, "start", 1)]).write(tmp_path)
     start = [{"event": "imported"}, {"event": "recovered", "boot": 0}]
-    own_log(tmp_path, peer.name, *start, *end)
+    write_event_log(tmp_path, peer.name, *start, *end)
     code, out, _ = run(peer)
     assert code == 1 and "the disk is on fire" in out
     (crash,) = (line for line in run("timeline", peer)[1].splitlines() if "crash" in line or "error" in line)
     assert "the disk is on fire" in crash
-    own_log(tmp_path, peer.name, *start, *end, *start)
-    assert faults(peer) == []
+    write_event_log(tmp_path, peer.name, *start, *end, *start)
+    assert fault_findings(peer) == []
 
 
 # --- the command -----------------------------------------------------------------------------------------------------
@@ -425,7 +441,7 @@ def test_a_folder_is_no_kvsrv_and_has_no_group(tmp_path: Path) -> None:
 
 def test_a_word_is_a_command_before_it_is_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    shutil.copytree(Made(0, LOG, 9).write(tmp_path), "log")
+    shutil.copytree(PeerBuilder(0, LOG, 9).write(tmp_path), "log")
     assert [run(*words)[0] for words in (["log"], ["./log"], ["server-1-0"], ["--json", "server-1-0"])] == [2, 0, 0, 0]
     code, _, err = run("verfy", "server-1-0")
     assert code == 2 and "No such command 'verfy'" in err and "'verify'" in err
@@ -435,7 +451,12 @@ def test_a_word_is_a_command_before_it_is_a_directory(tmp_path: Path, monkeypatc
 
 def test_the_page_begins_with_the_verdict_and_has_every_entry_as_text(tmp_path: Path) -> None:
     evil = command(10, 2, Put(b"</script><b>", b"value"))
-    write(tmp_path, Made(0, [*LOG, evil], 10), Made(1, LOG, 9, journal=[note(0, "start", 1)]), Made(2, LOG, 9))
+    write_peers(
+        tmp_path,
+        PeerBuilder(0, [*LOG, evil], 10),
+        PeerBuilder(1, LOG, 9, journal=[journal_record(0, "start", 1)]),
+        PeerBuilder(2, LOG, 9),
+    )
     shutil.copytree(tmp_path / "server-1-0", tmp_path / "<i>copy")
     assert run(tmp_path, "--html", tmp_path / "page.html")[0] == 1
     html = (tmp_path / "page.html").read_text()

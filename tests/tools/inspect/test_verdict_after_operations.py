@@ -11,18 +11,18 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.tools.inspect.lost_writes.search import lost_writes
-from shardkv.tools.inspect.report.verdict_text import headline, lines
-from shardkv.tools.inspect.text.formatting import named
+from shardkv.tools.inspect.report.verdict_text import headline, verdict_lines
+from shardkv.tools.inspect.text.formatting import format_numbered
 from shardkv.tools.inspect.verdict.run_checks import judge
-from tests.tools.inspect.simulated_operator import OPERATIONS, Truth, operate
+from tests.tools.inspect.simulated_operator import OPERATIONS, GroundTruth, run_operator_case
 
 pytestmark = pytest.mark.virtual
 
 
-def check(folder: Path, truth: Truth) -> Counter[str]:
+def check(folder: Path, truth: GroundTruth) -> Counter[str]:
     """Returns the kinds that were found."""
     verdict, lost = judge([folder]), lost_writes([folder])
-    told = "\n".join([str(truth.told), *lines(verdict), *lost.limits])
+    told = "\n".join([str(truth.told), *verdict_lines(verdict), *lost.limits])
     kinds = {one.kind: one for one in reversed(verdict.findings)}
     faults = {one.kind for one in verdict.findings if one.severity != "note"}
     assert sorted(peer.place for peer in verdict.peers) == sorted(map(str, truth.places)), told
@@ -33,12 +33,12 @@ def check(folder: Path, truth: Truth) -> Counter[str]:
         assert kinds["unfinished"].severity == "fault" and f"`shardkv {truth.waits} " in kinds["unfinished"].advice, (
             told
         )
-        unserved = named("shard", truth.unserved) if truth.unserved else "no shard"
+        unserved = format_numbered("shard", truth.unserved) if truth.unserved else "no shard"
         assert f"{unserved} can" in headline(verdict).lower(), told
     elif not truth.gone and "unfinished-change" not in kinds:
         assert not kinds.keys() & {"unfinished", "not-served"}, told
     assert lost.limits or not truth.unserved, told
-    expected = truth.listed()
+    expected = truth.expected_lost_writes()
     assert sorted((one.key, one.value or b"") for one in lost.writes) == sorted((k, v or b"") for k, v in expected), (
         told
     )
@@ -59,18 +59,18 @@ def check(folder: Path, truth: Truth) -> Counter[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [16, 20, 50, 157])
 def test_a_few_operations(seed: int, tmp_path: Path) -> None:
-    check(tmp_path / "case", operate(seed, tmp_path / "case"))
+    check(tmp_path / "case", run_operator_case(seed, tmp_path / "case"))
 
 
 @pytest.mark.slow
 def test_operations_on_compacted_logs(tmp_path: Path) -> None:
     script = "exchange", "accept_loss", "move", "recover"
-    assert "lost writes" in check(tmp_path / "case", operate(5, tmp_path / "case", script, compacted=True))
+    assert "lost writes" in check(tmp_path / "case", run_operator_case(5, tmp_path / "case", script, compacted=True))
 
 
 @pytest.mark.slow
 def test_an_accepted_loss_is_told_after_a_later_change_and_a_compaction(tmp_path: Path, monkeypatch) -> None:
-    assert "accepted-loss" in check(tmp_path / "case", operate(213, tmp_path / "case", compacted=True))
+    assert "accepted-loss" in check(tmp_path / "case", run_operator_case(213, tmp_path / "case", compacted=True))
     unread = SimpleNamespace(writes=[], limits=["the keys cannot be read over the network"])
     monkeypatch.setattr("shardkv.tools.inspect.lost_writes.search.lost_writes", lambda paths: unread)
     assert "no loss" not in headline(judge([tmp_path / "case"]))
@@ -78,14 +78,16 @@ def test_an_accepted_loss_is_told_after_a_later_change_and_a_compaction(tmp_path
 
 @pytest.mark.slow
 def test_a_learner_is_told_after_a_crash_right_behind_its_addition(tmp_path: Path) -> None:
-    assert "learner" in check(tmp_path / "case", operate(97, tmp_path / "case"))
+    assert "learner" in check(tmp_path / "case", run_operator_case(97, tmp_path / "case"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 7])
 def test_a_controller_that_was_removed_before_a_renewal_is_no_loss(seed: int, tmp_path: Path) -> None:
     """With these seeds its incarnation is greater than that of a new controller."""
-    check(tmp_path / "case", operate(seed, tmp_path / "case", ("rebuild", "exchange_a_controller", "rebuild")))
+    check(
+        tmp_path / "case", run_operator_case(seed, tmp_path / "case", ("rebuild", "exchange_a_controller", "rebuild"))
+    )
 
 
 @pytest.mark.system
@@ -97,7 +99,7 @@ def test_three_hundred_operations(tmp_path: Path, compacted: bool) -> None:
     for seed in range(300):
         folder = tmp_path / str(seed) / "case"
         folder.parent.mkdir()
-        seen += check(folder, operate(seed, folder, compacted=compacted))
+        seen += check(folder, run_operator_case(seed, folder, compacted=compacted))
         shutil.rmtree(folder.parent)
     print(sorted(seen.items()))  # noqa: T201
     assert {

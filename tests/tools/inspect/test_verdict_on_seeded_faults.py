@@ -8,38 +8,40 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.inspect.report.verdict_text import lines
+from shardkv.tools.inspect.report.verdict_text import verdict_lines
 from shardkv.tools.inspect.verdict.run_checks import judge
-from tests.tools.inspect.directory_faults import Case, gid_of
+from tests.tools.inspect.directory_faults import FaultCase, gid_of
 from tests.tools.inspect.helpers import commitment_of
-from tests.tools.inspect.recorded_cluster import GROUPS, Play, play
+from tests.tools.inspect.recorded_cluster import GROUPS, Recording, record_cluster
 
 
-def check_crashes(plays: list[Play]) -> Counter[str]:
+def check_crashes(plays: list[Recording]) -> Counter[str]:
     notes: Counter[str] = Counter()
     for moment in (moment for one in plays for moment in one.moments):
         verdict = judge([moment.folder])
-        assert verdict.result == "fine", "\n".join([str(moment.folder), *lines(verdict)])
+        assert verdict.result == "fine", "\n".join([str(moment.folder), *verdict_lines(verdict)])
         assert moment.done <= verdict.configuration <= moment.begun
         notes.update(found.kind for found in verdict.findings)
     return notes
 
 
-def check_cases(plays: list[Play], seeds: range, folder: Path) -> Counter[str]:
+def check_cases(plays: list[Recording], seeds: range, folder: Path) -> Counter[str]:
     seen: Counter[str] = Counter()
     failures = []
     for seed in seeds:
-        case = Case(seed, plays)
+        case = FaultCase(seed, plays)
         case.write(folder / "case")
         verdict = judge([folder / "case"])
-        loss, wrong = case.proved()
+        loss, wrong = case.provable_faults()
         suspects = set(verdict.suspects)
         innocent = {name for name in suspects if gid_of(name) not in map(gid_of, case.touched)}
         minority = case.with_manifest or 2 * len(case.touched) < len(
             case.names
         )  # else nothing says which cluster is meant
         if (loss and verdict.result == "fine") or wrong - suspects or (minority and innocent):
-            failures.append("\n".join([f"seed {seed}: {case.told}, wrong are {sorted(wrong)}", *lines(verdict)]))
+            failures.append(
+                "\n".join([f"seed {seed}: {case.told}, wrong are {sorted(wrong)}", *verdict_lines(verdict)])
+            )
         seen.update({found.kind for found in verdict.findings if found.severity == "fault"})
         seen.update([f"{'a' if loss else 'no'} proved loss, {verdict.result}"])
         shutil.rmtree(folder / "case")
@@ -47,7 +49,7 @@ def check_cases(plays: list[Play], seeds: range, folder: Path) -> Counter[str]:
     return seen
 
 
-def check_commitment(one: Play) -> None:
+def check_commitment(one: Recording) -> None:
     """What is called committed is so for ever, and what is called lost never comes back."""
     for gid in GROUPS:
         final = {}
@@ -62,7 +64,7 @@ def check_commitment(one: Play) -> None:
             peers = {name: peer for name, peer in moment.peers.items() if gid_of(name) == gid}
             known = commitment_of([moment.folder / name for name in peers], one.cluster.hex(), gid)
             for index, term in {at for peer in peers.values() for at in peer.terms.items() if at[0] in final}:
-                assert known.of((term, index)) != ("no" if final[index] == term else "yes"), (
+                assert known.commit_status((term, index)) != ("no" if final[index] == term else "yes"), (
                     moment.folder,
                     gid,
                     term,
@@ -72,7 +74,7 @@ def check_commitment(one: Play) -> None:
 
 @pytest.mark.medium
 def test_a_few_mishaps(tmp_path: Path) -> None:
-    plays = [play(seed, tmp_path / str(seed), rounds=2) for seed in (0, 1)]
+    plays = [record_cluster(seed, tmp_path / str(seed), rounds=2) for seed in (0, 1)]
     check_crashes(plays[1:])
     assert check_cases(plays, range(16), tmp_path)["a proved loss, faulty"] >= 8
 
@@ -81,7 +83,7 @@ def test_a_few_mishaps(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_five_hundred_mishaps(tmp_path: Path) -> None:
-    plays = [play(seed, tmp_path / str(seed), rounds=6) for seed in range(6)]
+    plays = [record_cluster(seed, tmp_path / str(seed), rounds=6) for seed in range(6)]
     assert {"behind", "recovering", "unfinished-change"} <= set(check_crashes(plays))
     check_commitment(plays[0])
     seen = check_cases(plays, range(500), tmp_path)

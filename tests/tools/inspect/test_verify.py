@@ -17,8 +17,8 @@ from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.verdict.run_checks import findings
 from tests.measure.long_log import make_long_log
 from tests.support.systems import LMDB_PAGE_BYTES
-from tests.tools.inspect.helpers import change
-from tests.tools.inspect.modelled_peer import make_past
+from tests.tools.inspect.helpers import tamper_with_row
+from tests.tools.inspect.modelled_peer import make_modelled_log
 from tests.tools.inspect.small_peer import damage_record, make_peer
 
 PAGE = LMDB_PAGE_BYTES
@@ -64,10 +64,10 @@ def test_the_pages_of_a_running_peer_are_looked_at_on_an_online_copy(tmp_path: P
 @pytest.mark.parametrize("flip", [True, False])
 @pytest.mark.parametrize("table", [ROWS, "sessions"])
 def test_rows_and_sessions_are_held_against_their_counts(tmp_path: Path, table: str, flip: bool) -> None:
-    past = make_past(3)
+    past = make_modelled_log(3)
     directory = past.write(tmp_path, 20, 25)
     assert not findings([directory])
-    change(directory, table, -1, flip)
+    tamper_with_row(directory, table, -1, flip)
     assert findings([directory])
 
 

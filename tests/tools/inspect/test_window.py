@@ -16,8 +16,8 @@ from shardkv.peer import past_format
 from shardkv.peer.past import SPARE_BYTES, PastKeeper
 from shardkv.store.segments import DiskFiles, MemoryFiles
 from shardkv.tools.demos.stories import LIMITS
-from shardkv.tools.inspect.disk.peer_directory import NotThere, open_peer
-from shardkv.tools.inspect.disk.stored_state import Moment, rows
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_peer
+from shardkv.tools.inspect.disk.stored_state import StateView, scan_rows
 from shardkv.tools.inspect.disk.undo_window import open_window
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
@@ -30,7 +30,7 @@ SMALL = replace(LIMITS, log_bytes=1500, keep_bytes=300, behind_bytes=0, flush_by
 
 
 def contents(machine, txn) -> tuple:
-    return machine.state_hash(txn), list(rows(Moment("", False, None, None, False, txn, machine), in_hex=True))
+    return machine.state_hash(txn), list(scan_rows(StateView("", False, None, None, False, txn, machine), in_hex=True))
 
 
 def play(
@@ -76,10 +76,10 @@ def check(directory: Path, states: dict[int, tuple], every: int = 1) -> int:
         assert [entry.index for entry in window.entries(first + 1, last)] == list(range(first + 1, last + 1))
         for index in list(states)[::every]:
             if index < first:
-                with pytest.raises(NotThere, match=f"as of {first}$"), window.player_at(index):
+                with pytest.raises(NothingToRead, match=f"as of {first}$"), window.replayer_at(index):
                     pass
             else:
-                with window.player_at(index) as player:
+                with window.replayer_at(index) as player:
                     assert contents(player.machine, player.view) == states[index]
         return first
 
@@ -138,7 +138,7 @@ def test_damage_anywhere_only_shortens_the_window(whole, tmp_path):
 
 def test_a_last_frame_whose_length_is_too_large_counts_if_its_checksum_is_right():
     good = past_format.frame(past_format.Kind.END, b"")
-    assert list(past_format._frames(good[:2] + b"\4" + good[3:])) == list(past_format._frames(good)) != []
+    assert list(past_format._parse_frames(good[:2] + b"\4" + good[3:])) == list(past_format._parse_frames(good)) != []
 
 
 def test_corruption_is_told_from_a_write_in_progress():
@@ -170,8 +170,10 @@ def test_a_missing_piece_is_noticed_although_it_only_removed_garbage(tmp_path, m
     """Without it, the shard that has left would come back with the right state hash, but without some rows."""
     directory, states = play(tmp_path, many=2400)
     assert check(directory, states, every=20) == 0
-    pieces = past_format._pieces
-    monkeypatch.setattr(past_format, "_pieces", lambda data: (p for p in pieces(data) if p.before.at != p.after.at))
+    pieces = past_format._parse_flushes
+    monkeypatch.setattr(
+        past_format, "_parse_flushes", lambda data: (p for p in pieces(data) if p.before.at != p.after.at)
+    )
     assert check(directory, states, every=20) > 0
 
 

@@ -13,12 +13,12 @@ from shardkv.peer.past import FRAME_BYTES, _read_frame
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.undo_window import open_window
-from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.tools.inspect.helpers import in_this_process
+from tests.tools.inspect.helpers import read_in_process
 from tests.tools.inspect.point_in_time_sweep import SMALL
 
 pytestmark = pytest.mark.virtual
@@ -77,12 +77,12 @@ def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped, then):
     for name, has_gap in (("server-1-0", False), ("server-2-0", skipped)):
         with open_peer(tmp_path / name) as peer, open_window(peer) as window:
             assert (window.first.index > 0) == has_gap
-    with in_this_process():
+    with read_in_process():
         with pytest.raises(disks.DiskError, match="the earliest time") as refused:
-            disks.cluster_state(tmp_path, at=iso(min(states) - 86_400_000))
+            disks.cluster_state(tmp_path, at=format_iso_time(min(states) - 86_400_000))
         assert parse_time(str(refused.value).split()[-1]) < min(states)
         for at, expected in list(states.items())[::3]:
-            found = disks.cluster_state(tmp_path, at=iso(at)).values
+            found = disks.cluster_state(tmp_path, at=format_iso_time(at)).values
             assert {key: value for key, (value, _) in found.items()} == expected
 
 

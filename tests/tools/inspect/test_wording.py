@@ -17,15 +17,15 @@ from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.tools.cli.inspect.peer_commands import KINDS
-from shardkv.tools.inspect.disk.entry_text import Narrator, outcome_words
+from shardkv.tools.inspect.disk.entry_text import EntryFormatter, format_outcome
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.queries.state_at_index import Target, replayed
-from shardkv.tools.inspect.text.log_table import fitted
+from shardkv.tools.inspect.queries.state_at_index import ReplayTarget, open_replayed_state
+from shardkv.tools.inspect.text.log_table import fit_to_width
 from shardkv.wire import protocol as p
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, encode_entries
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.modelled_peer import Past, make_past
-from tests.tools.inspect.peer_builder import NOON_MS, Made, command
+from tests.tools.inspect.modelled_peer import ModelledLog, make_modelled_log
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command
 from tests.tools.inspect.small_peer import damage_record
 
 ONE = ShardConfig(1, (1, 2, 1, 2), {1: ("a",), 2: ("b",)})
@@ -35,12 +35,12 @@ EVIL = "\x1b[2J\n\u202e[bold]"
 
 
 @pytest.fixture(scope="module")
-def past() -> Past:
-    return make_past(1)
+def past() -> ModelledLog:
+    return make_modelled_log(1)
 
 
 @pytest.fixture(scope="module")
-def peer(past: Past, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def peer(past: ModelledLog, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return past.write(tmp_path_factory.mktemp("words"), 20, 28)
 
 
@@ -67,7 +67,9 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
         "change 2: request ab failed: no": p.Put(b"request/ab", records.pack_outcome(ChangeOutcome(2, "no")), 0),
         "put next = damaged": p.Put(b"next", b"damaged"),
     }
-    directory = Made(0, [command(2 + n, 2, one) for n, one in enumerate(steps.values())], 9, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, [command(2 + n, 2, one) for n, one in enumerate(steps.values())], 9, gid=0).write(
+        tmp_path
+    )
     shown = [line.split(None, 3)[3] for line in lines("log", directory, "--from", 2)]
     assert shown == list(steps)
     assert lines("log", directory, "--from", 6, "--to", 6)[0].endswith("change 2: shard 3 may now be installed")
@@ -114,7 +116,7 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
     ],
 )
 def test_a_command_in_words_begins_with_a_kind(one: p.Command, text: str) -> None:
-    assert Narrator().lines(command(2, 2, one)) == [text]
+    assert EntryFormatter().lines(command(2, 2, one)) == [text]
     assert text.split()[0].rstrip(":") in KINDS
 
 
@@ -124,7 +126,7 @@ def test_no_text_on_a_disk_commands_the_terminal(tmp_path: Path) -> None:
         p.Put(b"request/ab", records.pack_outcome(ChangeOutcome(2, EVIL))),
         p.Put(b"addresses/1", records.pack_addresses({EVIL: EVIL}, b"")),
     ]
-    directory = Made(0, [command(2, 2, *evil)], 2, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, [command(2, 2, *evil)], 2, gid=0).write(tmp_path)
     assert len(lines("log", directory, "--from", 2)) == len(evil)
     for verb, *rest in (["log", "--outcomes"], ["scan", "--through-log"], ["history", "request/ab"], ["history", EVIL]):
         code, out, _ = run(verb, directory, *rest)
@@ -132,17 +134,19 @@ def test_no_text_on_a_disk_commands_the_terminal(tmp_path: Path) -> None:
 
 
 def test_a_line_fits_a_terminal_and_keeps_its_outcome() -> None:
-    line = fitted(f"     7    2 08:00:00.323 put k = {'漢' * 60}\t-> done, version 1  shard 2  [27077d#1]", 90)
+    line = fit_to_width(f"     7    2 08:00:00.323 put k = {'漢' * 60}\t-> done, version 1  shard 2  [27077d#1]", 90)
     words, outcome = line.split("\n")
     assert (
         cell_len(words) == 90 and words.endswith("...") and outcome == " " * words.index("put") + "-> done, version 1"
     )
-    assert fitted("x" * 70 + "\t-> refused: no such key  [27077d#1]", 80) == "x" * 70 + "\n  -> refused: no such key"
-    assert fitted("x" * 70 + "\tby the operator  shard 2  [27077d#1]", 80) == "x" * 70
-    assert fitted("x" * 70 + "\t-> done  by token shop", 80, fold=True).endswith("  -> done  by token shop")
-    assert fitted("short\t[1#1]", 80) == "short  [1#1]"
+    assert (
+        fit_to_width("x" * 70 + "\t-> refused: no such key  [27077d#1]", 80) == "x" * 70 + "\n  -> refused: no such key"
+    )
+    assert fit_to_width("x" * 70 + "\tby the operator  shard 2  [27077d#1]", 80) == "x" * 70
+    assert fit_to_width("x" * 70 + "\t-> done  by token shop", 80, fold=True).endswith("  -> done  by token shop")
+    assert fit_to_width("short\t[1#1]", 80) == "short  [1#1]"
     for long in ("x" * 99 + "\t" + "y" * 99, "-- " + "y" * 99):
-        assert max(map(len, fitted(long, 60).split("\n"))) == 60 and fitted(long, 60).count("y") == 99
+        assert max(map(len, fit_to_width(long, 60).split("\n"))) == 60 and fit_to_width(long, 60).count("y") == 99
 
 
 def test_what_the_log_shows_is_taken_as_a_filter(peer: Path) -> None:
@@ -183,19 +187,19 @@ def test_the_outcome_of_a_transaction_says_what_it_has_written(tmp_path: Path) -
         (p.Transact((), (missing, missing)), "done, but inner check 2 failed"),
         (p.Transact((p.Check(b"k", 0),), (), (put,)), "check failed, else done"),
     ]
-    directory = Made(0, [command(2 + n, 2, one) for n, (one, _) in enumerate(steps)], 8, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, [command(2 + n, 2, one) for n, (one, _) in enumerate(steps)], 8, gid=0).write(tmp_path)
     assert [line.split("-> ")[1] for line in lines("log", directory, "--outcomes", "--from", 2)] == [
         t for _, t in steps
     ]
     remembered = {"effect": None, "code": "OK", "fields": [[False, 1]]}
-    assert outcome_words(steps[-1][0], remembered) == "check failed, else done"
+    assert format_outcome(steps[-1][0], remembered) == "check failed, else done"
     assert "of the kind transact" in run("log", directory, "--kind", "delete")[1]
 
 
 def test_a_scan_takes_keys_as_it_shows_them_and_shows_when_they_expire(tmp_path: Path) -> None:
     puts = [p.Put(key, b"v") for key in (b"0xfe", b"a", b"\xfe", b"\xff")]
     brief = p.Transact((), (p.SetStep(b"\xff\xff", b"v", 60_000),))
-    directory = Made(0, [command(2, 2, *puts, brief, time_ms=NOON_MS)], 2, gid=0).write(tmp_path)
+    directory = PeerBuilder(0, [command(2, 2, *puts, brief, time_ms=NOON_MS)], 2, gid=0).write(tmp_path)
 
     def keys(*bounds: str) -> list[str]:
         return [line.split()[0] for line in run("scan", directory, "--through-log", *bounds)[1].splitlines()[1:-1]]
@@ -207,7 +211,7 @@ def test_a_scan_takes_keys_as_it_shows_them_and_shows_when_they_expire(tmp_path:
         assert run(verb, directory, *rest, "--through-log")[1].count("expires at 2023-11-14 22:14:20.000") == 1
 
 
-def test_reading_goes_on_past_damaged_entries(past: Past, tmp_path: Path) -> None:
+def test_reading_goes_on_past_damaged_entries(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, 20, 28)
     for index in (1, 9, 10, past.last):
         damage_record(directory, "log", "entries", index.to_bytes(8, "big"))
@@ -220,7 +224,7 @@ def test_reading_goes_on_past_damaged_entries(past: Past, tmp_path: Path) -> Non
     assert code == 1 and "-- not known: entries 9..10 cannot be read" in out
 
 
-def test_a_scan_goes_on_past_a_damaged_row(past: Past, tmp_path: Path) -> None:
+def test_a_scan_goes_on_past_a_damaged_row(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, 20, 28)
     with open_peer(directory) as opened, opened.view() as view:
         key, _ = next(view.meta.scan("rows@0"))
@@ -229,7 +233,7 @@ def test_a_scan_goes_on_past_a_damaged_row(past: Past, tmp_path: Path) -> None:
     assert code == 1 and f"{len(past.rows[20]) - 1} rows" in out and "1 damaged record left out" in err
 
 
-def test_the_number_of_shards_is_never_guessed(past: Past, tmp_path: Path) -> None:
+def test_the_number_of_shards_is_never_guessed(past: ModelledLog, tmp_path: Path) -> None:
     directory = past.write(tmp_path, 2, 28)
     assert not any("  shard " in line for line in lines("log", directory))
     assert json.loads(run("get", directory, "a", "--json")[1])["shard"] is None
@@ -249,5 +253,8 @@ def test_replay_counts_the_long_replies_once(tmp_path: Path, monkeypatch: pytest
     entries = [command(2, 2, p.Put(b"k", bytes(2000))), Entry(LogId(2, 3), EntryKind.COMMAND, reads, NOON_MS)]
     counts, count = [], sessions._long_replies
     monkeypatch.setattr(sessions, "_long_replies", lambda *arguments: counts.append(1) or count(*arguments))
-    with open_peer(Made(0, entries, 3, gid=0).write(tmp_path)) as opened, replayed(opened, Target("3")) as (_, row):
+    with (
+        open_peer(PeerBuilder(0, entries, 3, gid=0).write(tmp_path)) as opened,
+        open_replayed_state(opened, ReplayTarget("3")) as (_, row),
+    ):
         assert row["sessions"] == 49 and len(counts) <= 1

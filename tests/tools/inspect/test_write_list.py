@@ -19,16 +19,16 @@ from shardkv.testing import ProcessCluster
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.disk import spilling_window
-from shardkv.tools.inspect.disk.stored_state import Player
+from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.inspect.history import key_in_cluster
-from shardkv.tools.inspect.history.key_on_peer import Question
-from shardkv.tools.inspect.history.recent_writes import write_list
+from shardkv.tools.inspect.history.key_on_peer import KeyQuery
+from shardkv.tools.inspect.history.recent_writes import list_recent_writes
 from shardkv.tools.inspect.messages import progress
 from shardkv.tools.inspect.queries import write_counts
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
-from tests.tools.inspect.helpers import in_this_process, run
-from tests.tools.inspect.write_scenarios import listed, played, side_of_a_fork, text
+from tests.tools.inspect.helpers import read_in_process, run
+from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text, write_fork_side
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def saved(command: str) -> dict[str, str]:
     """What a printed command saves. A real shell splits it into words."""
     line = command.removesuffix(" > before.part && mv before.part before.jsonl")
     words = subprocess.run(["sh", "-c", f"printf '%s\\0' {line}"], capture_output=True, text=True, check=True).stdout
-    with in_this_process():
+    with read_in_process():
         code, out, said = run(*words.split("\0")[2:-1])
     assert code == 0, said
     return {row.get("key"): row["value"] for row in map(json.loads, out.splitlines())}
@@ -95,12 +95,12 @@ def test_the_counts_of_random_accidents_add_up_to_the_writes_that_were_made(tmp_
         for folder in "ab":
             made[folder, "left"] = len([row async for row in cluster.client().scan(prefix=f"{folder}/")])
 
-    played(tmp_path, story, replicas=3, seed=seed)
-    with in_this_process():
+    run_write_scenario(tmp_path, story, replicas=3, seed=seed)
+    with read_in_process():
         assert '"duplicate"' in run("log", tmp_path, "--outcomes", "--json")[1]
-    assert all(listed(tmp_path / f"server-1-{peer}")[1]["complete"][0]["after_ms"] for peer in (0, 1))
+    assert all(listed_runs(tmp_path / f"server-1-{peer}")[1]["complete"][0]["after_ms"] for peer in (0, 1))
     for folders, options in (("ab", ()), ("a", ("--prefix", "a/"))):
-        runs, end = listed(tmp_path, *options)
+        runs, end = listed_runs(tmp_path, *options)
         written, removed, left = (sum(made[one, what] for one in folders) for what in ("written", "removed", "left"))
         assert totals(runs) == [left + removed, written - left - removed, removed], end
         assert end == {"complete": [{"gid": gid, "after_ms": 0} for gid in (1, 2)], "limits": [], "damaged": False}
@@ -132,11 +132,11 @@ def accidents(tmp_path_factory) -> Path:
             await trio.sleep(1)
             await step(cluster.client())
 
-    return played(tmp_path_factory.mktemp("accidents"), story)
+    return run_write_scenario(tmp_path_factory.mktemp("accidents"), story)
 
 
 def test_the_command_of_the_first_run_saves_the_whole_prefix_from_before_all_runs(accidents) -> None:
-    runs, _ = listed(accidents, "--prefix", "user/")
+    runs, _ = listed_runs(accidents, "--prefix", "user/")
     found = [(one["kind"], *(one[name] for name in COUNTS)) for one in runs]
     assert found == [("load", 30, 0, 0), ("load", 1, 10, 0), ("delete", 0, 0, 10), ("delete", 0, 0, 10)]
     assert saved(runs[1]["command"]) == dict.fromkeys(USERS, "good")
@@ -156,26 +156,26 @@ def test_a_key_names_the_neighbouring_runs_and_leads_to_the_list(accidents) -> N
 
 
 def test_a_command_saves_its_own_keys_whatever_they_look_like(accidents) -> None:
-    *_, one_key, odd, _ = listed(accidents)[0]
+    *_, one_key, odd, _ = listed_runs(accidents)[0]
     assert saved(one_key["command"]) == {"other": "good"}
     assert saved(odd["command"]) == {ODD + "1": "good", ODD + "2": "good"}
     assert all(line.isprintable() for line in text(accidents).split("\n"))
 
 
 def test_a_write_to_an_expired_key_creates_it(accidents) -> None:
-    assert totals(listed(accidents, "--prefix", "brief")[0]) == [2, 0, 0]
+    assert totals(listed_runs(accidents, "--prefix", "brief")[0]) == [2, 0, 0]
 
 
 def test_the_list_says_what_it_lacks(accidents, tmp_path) -> None:
     folder = shutil.copytree(accidents, tmp_path / "copy")
-    first = listed(folder)[0][0]
+    first = listed_runs(folder)[0][0]
     shutil.rmtree(folder / "server-1-0" / "past")
-    runs, end = listed(folder)
+    runs, end = listed_runs(folder)
     assert end["complete"][0]["after_ms"] >= first["first_ms"] and end["complete"][1]["after_ms"] == 0
     assert not any(one["whole"] for one in runs)
     assert "group 1: the list is complete only after" in text(folder)
     shutil.rmtree(folder / "server-1-0")
-    assert listed(folder)[1]["complete"][0] == {"gid": 1, "after_ms": None}
+    assert listed_runs(folder)[1]["complete"][0] == {"gid": 1, "after_ms": None}
     assert "group 1: the list is NOT complete" in text(folder)
 
 
@@ -187,10 +187,10 @@ def test_a_run_is_not_whole_without_a_group_that_had_shards_at_its_time(tmp_path
         await trio.sleep(11)
         await cluster.client().put("later", b"good")
 
-    played(tmp_path, story)
-    assert [one["whole"] for one in listed(tmp_path)[0]] == [True, True, True]
+    run_write_scenario(tmp_path, story)
+    assert [one["whole"] for one in listed_runs(tmp_path)[0]] == [True, True, True]
     shutil.rmtree(tmp_path / "server-2-0")
-    runs, end = listed(tmp_path)
+    runs, end = listed_runs(tmp_path)
     assert [one["whole"] for one in runs] == [False, False, True] and "group 2" in end["limits"][-1]
     key = text(tmp_path).split(" keys: ")[1].split()[0]  # one that group 1 has had all the time
     assert "it may have begun earlier" in text(tmp_path, key)
@@ -203,12 +203,12 @@ def test_a_run_in_another_range_is_no_neighbour(tmp_path) -> None:
             await cluster.client().put_many(dict.fromkeys(keys, b"new"), check=True)
         await cluster.client().delete_many(USERS, check=True)
 
-    shown = text(played(tmp_path, story), USERS[0])
+    shown = text(run_write_scenario(tmp_path, story), USERS[0])
     assert "overwrote 2 keys: a to z" in shown and "a to b" not in shown
 
 
 def mass_writes(folder: Path, key: str) -> list[dict]:
-    return listed(folder, key)[1]["mass_writes"]
+    return listed_runs(folder, key)[1]["mass_writes"]
 
 
 def test_no_mass_write_is_whole_without_controllers_that_know_all_groups(tmp_path) -> None:
@@ -224,14 +224,14 @@ def test_no_mass_write_is_whole_without_controllers_that_know_all_groups(tmp_pat
         found = (one for key in USERS[:4] for one in mass_writes(folder, key) if one["kind"] == "delete")
         return {(one["keys"] == len(USERS), one["whole"]) for one in found}
 
-    folder = played(tmp_path / "new", story)
+    folder = run_write_scenario(tmp_path / "new", story)
     assert deleted() == {(True, True)}
     for name in ("server-0-0", "server-3-0"):
         shutil.rmtree(folder / name)
     assert deleted() == {(False, False)}
     shutil.copytree(tmp_path / "old" / "server-0-0", folder / "server-0-0")
     assert deleted() == {(False, False)}
-    assert "do not know change 2" in listed(folder)[1]["limits"][-1]
+    assert "do not know change 2" in listed_runs(folder)[1]["limits"][-1]
 
 
 def test_a_key_replays_the_runs_only_if_it_may_be_part_of_a_mass_write(tmp_path, monkeypatch) -> None:
@@ -242,8 +242,8 @@ def test_a_key_replays_the_runs_only_if_it_may_be_part_of_a_mass_write(tmp_path,
         await cluster.client().put_many(dict.fromkeys(loaded, b"good"), check=True)
         await cluster.client().put("user/single", b"good", ttl=100)
 
-    played(tmp_path, story)
-    assert listed(tmp_path, lonely)[0][-1]["command"] == "put"
+    run_write_scenario(tmp_path, story)
+    assert listed_runs(tmp_path, lonely)[0][-1]["command"] == "put"
     assert [one["keys"] for one in mass_writes(tmp_path, lonely)] == [len(loaded)]
     monkeypatch.delattr(write_counts, "write_counts")
     assert text(tmp_path, "user/single").endswith(f"shardkv inspect history {tmp_path} --prefix user/\n")
@@ -258,23 +258,23 @@ def test_a_prefix_skips_the_entries_between_its_writes(tmp_path, monkeypatch) ->
                 await kv.put("{a}/busy", b"")
             await trio.sleep(5)  # for a flush
 
-    played(tmp_path, story)
-    replayed, go_to = [], Player.go_to
-    monkeypatch.setattr(Player, "go_to", lambda player, entry: replayed.append(entry) or go_to(player, entry))
+    run_write_scenario(tmp_path, story)
+    replayed, go_to = [], Replayer.begin_entry
+    monkeypatch.setattr(Replayer, "begin_entry", lambda player, entry: replayed.append(entry) or go_to(player, entry))
     monkeypatch.setattr(spilling_window, "MEMORY_BYTES", 0)
-    assert totals(listed(tmp_path, "--prefix", "{a}/rare")[0]) == [1, 2, 0]
+    assert totals(listed_runs(tmp_path, "--prefix", "{a}/rare")[0]) == [1, 2, 0]
     assert not [entry for entry in replayed if b"busy" in entry.data]
 
 
 def test_a_filter_selects_whole_runs(accidents) -> None:
-    runs, end = listed(accidents)
+    runs, end = listed_runs(accidents)
     long = next(one for one in runs[2:] if one["first_ms"] < one["last_ms"])
     at = runs.index(long)
-    assert listed(accidents, "--since", f"{long['last_ms']}ms") == (runs[at:], end)
-    assert listed(accidents, "--since", f"{long['last_ms'] + 1}ms")[0] == runs[at + 1 :]
-    assert listed(accidents, "--until", f"{long['first_ms']}ms")[0] == runs[: at + 1]
+    assert listed_runs(accidents, "--since", f"{long['last_ms']}ms") == (runs[at:], end)
+    assert listed_runs(accidents, "--since", f"{long['last_ms'] + 1}ms")[0] == runs[at + 1 :]
+    assert listed_runs(accidents, "--until", f"{long['first_ms']}ms")[0] == runs[: at + 1]
     assert f"not shown: {len(runs) - at} runs" in text(accidents, "--until", f"{long['first_ms'] - 1}ms")
-    of_groups = [listed(accidents, "--group", gid)[0] for gid in (1, 2)]
+    of_groups = [listed_runs(accidents, "--group", gid)[0] for gid in (1, 2)]
     assert of_groups == [[one for one in runs if gid in one["groups"]] for gid in (1, 2)] != [runs, runs]
 
 
@@ -282,11 +282,11 @@ def test_a_filter_selects_whole_runs(accidents) -> None:
 def test_the_progress_of_a_replay_only_grows(accidents, monkeypatch, key: bytes | None) -> None:
     monkeypatch.setattr(progress, "REPORT_ENTRIES", 1)
     shares = []
-    with in_this_process():
+    with read_in_process():
         if key is None:
-            write_list(accidents, b"", None, lambda done, total: shares.append(done / total))
+            list_recent_writes(accidents, b"", None, lambda done, total: shares.append(done / total))
         else:
-            key_in_cluster.key_history(accidents, Question(key), lambda done, total: shares.append(done / total))
+            key_in_cluster.key_history(accidents, KeyQuery(key), lambda done, total: shares.append(done / total))
     assert shares == sorted(shares) and len(set(shares)) > 10 and shares[-1] == 1
 
 
@@ -323,8 +323,8 @@ def test_a_running_peer_lists_its_writes_over_the_network(tmp_path) -> None:
 
 
 def test_the_history_of_a_key_names_a_fork_whose_other_side_has_compacted_a_write_to_it(tmp_path: Path) -> None:
-    ours = side_of_a_fork(tmp_path, "other", compacts=False, later_puts=10)
-    theirs = side_of_a_fork(tmp_path, "order", compacts=True, later_puts=10)
+    ours = write_fork_side(tmp_path, "other", compacts=False, later_puts=10)
+    theirs = write_fork_side(tmp_path, "order", compacts=True, later_puts=10)
     shutil.rmtree(ours / "server-2-1")
     shutil.copytree(theirs / "server-2-1", ours / "server-2-1", ignore=shutil.ignore_patterns("past"))
     assert "have committed different" in text(ours, "order")
@@ -332,7 +332,7 @@ def test_the_history_of_a_key_names_a_fork_whose_other_side_has_compacted_a_writ
 
 def test_the_history_of_a_key_has_both_sides_of_a_fork_in_the_recent_past(tmp_path: Path) -> None:
     neighbour = next(key for key in map(str, range(99)) if shard_of(key.encode(), 4) == shard_of(b"order", 4))
-    ours, theirs = (side_of_a_fork(tmp_path, key, compacts=True, later_puts=0) for key in (neighbour, "order"))
+    ours, theirs = (write_fork_side(tmp_path, key, compacts=True, later_puts=0) for key in (neighbour, "order"))
     shutil.rmtree(ours / "server-2-1")
     shutil.copytree(theirs / "server-2-1", ours / "server-2-1")
     assert "put order = lost" in text(ours, "order")
@@ -355,9 +355,9 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
                 raise reader_client.Unreadable(place, "the connection was lost", 3)
 
     failed = []
-    folder = played(tmp_path, story, replicas=3)
+    folder = run_write_scenario(tmp_path, story, replicas=3)
     monkeypatch.setattr("shardkv.tools.inspect.history.write_runs.ask", ask)
-    runs, _ = listed(folder)
+    runs, _ = listed_runs(folder)
     assert failed and totals(runs) == [10, 0, 0]
 
 
@@ -370,8 +370,8 @@ def test_the_text_offers_the_exact_undo_in_place_of_a_command_that_saves_the_who
         for key in ("apple", "berry"):
             await kv.delete(key)
 
-    folder = played(tmp_path, story)
-    runs, _ = listed(folder)
+    folder = run_write_scenario(tmp_path, story)
+    runs, _ = listed_runs(folder)
     assert set(saved(runs[-1]["command"])) == {"apple", "berry", "zoo"}
     for shown in (text(folder), text(folder, "apple")):
         assert runs[-1]["undo"] in shown.splitlines() and "before.jsonl" not in shown

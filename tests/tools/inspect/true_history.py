@@ -13,9 +13,9 @@ from shardkv.raftlog.state import Leader
 from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
-from shardkv.tools.testkit.sim_cluster.invariants import Watch, WatchedCore
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor, MonitoredCore
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from shardkv.tools.testkit.world.base.current import for_real
+from shardkv.tools.testkit.world.base.current import unpatched
 
 FAULTS = ("restart", "stop", "pause", "cut_off", "kill_unseen", "blackout", "replace", "remove", "kill_successor")
 OUTAGES = ("kill_two", "stop_two", "pause_two", "split", "shut_down")
@@ -23,7 +23,7 @@ SAMPLE_S = 0.1
 
 
 @dataclass
-class Fact:
+class TrueEvent:
     """`key` tells it from others of its kind in one run. It is `saved` when the peer's log was written after it."""
 
     kind: str
@@ -34,14 +34,14 @@ class Fact:
 
 
 @dataclass
-class Run:
+class ControllerRun:
     """A controller from a start to its end. `disk` is the directory that has its journal in the end, if any has."""
 
     peer: str
     disk: str | None
     boot: int
     committed_before: int
-    facts: list[Fact]
+    facts: list[TrueEvent]
     log: dict[int, int] = field(default_factory=dict)
     reached: dict[int, int] = field(default_factory=dict)
     """When its log first ended at each index with an entry of the present term."""
@@ -56,7 +56,7 @@ class History:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.runs: dict[WatchedCore, Run] = {}
+        self.runs: dict[MonitoredCore, ControllerRun] = {}
         self.changes: dict[int, tuple[int, int]] = {}
         """By the number of a configuration: when it was asked for, and when the answer came."""
         self.committed_terms: set[int] = set()
@@ -72,42 +72,42 @@ class History:
     def play(self, seed: int, monkeypatch, faults: tuple[str, ...] = ()) -> None:
         """Play five random faults and an outage, or else these `faults`, which strike the leader and lose no disk."""
         self.chosen = faults
-        start = WatchedCore.__init__
+        start = MonitoredCore.__init__
 
         def look(core):
-            self._look(core)
+            self._observe_core(core)
 
         def start_and_look(core, *args):
             start(core, *args)
             look(core)
 
         with monkeypatch.context() as patch:
-            patch.setattr(WatchedCore, "__init__", start_and_look)
-            patch.setattr(WatchedCore, "_look", look)
-            simulate(self._body, seed=seed, tcp=True)
+            patch.setattr(MonitoredCore, "__init__", start_and_look)
+            patch.setattr(MonitoredCore, "_check_step", look)
+            simulate(self._run_scenario, seed=seed, tcp=True)
 
     # --- the record ----------------------------------------------------------------------------------------------------
 
     def _now_ms(self) -> int:
         return self.world._wall_ms("")
 
-    def _look(self, core: WatchedCore) -> None:
+    def _observe_core(self, core: MonitoredCore) -> None:
         if core._gid:
             return
         state, now_ms = core.state, self._now_ms()
         if core not in self.runs:
             name, committed = f"server-0-{state.me}", max((one.state.commit for one in self.runs), default=0)
-            self.runs[core] = Run(name, name, state.boot, committed, [Fact("start", now_ms)])
+            self.runs[core] = ControllerRun(name, name, state.boot, committed, [TrueEvent("start", now_ms)])
         run = self.runs[core]
         if isinstance(state.role, Leader) and all(fact.key != state.term for fact in run.facts):
-            run.facts.append(Fact("leader", now_ms, state.term, False, state.role.term_start))
+            run.facts.append(TrueEvent("leader", now_ms, state.term, False, state.role.term_start))
         if run.log.get(state.log.last.index) != state.log.last.term:
             log = {
                 index: state.log.term_at(index) for index in range(state.log.base.index + 1, state.log.last.index + 1)
             }
             gone = [index for index, term in run.log.items() if log.get(index, term) != term]
             if gone:
-                run.facts.append(Fact("truncation", now_ms, (gone[0], max(run.log)), False, gone[0]))
+                run.facts.append(TrueEvent("truncation", now_ms, (gone[0], max(run.log)), False, gone[0]))
             run.log = log
         if state.log.last.term == state.term:
             run.reached.setdefault(state.log.last.index, now_ms)
@@ -138,13 +138,13 @@ class History:
                     self.outages.append([self._now_ms(), inf])
             await trio.sleep(SAMPLE_S)
 
-    def _run_of(self, name: str) -> Run:
+    def _run_of(self, name: str) -> ControllerRun:
         return [run for run in self.runs.values() if run.peer == name][-1]
 
     # --- the faults ----------------------------------------------------------------------------------------------------
 
-    async def _body(self, world) -> None:
-        self.world, self.rng, world._watch = world, world.rng("history"), Watch(invariants=False)
+    async def _run_scenario(self, world) -> None:
+        self.world, self.rng, world._watch = world, world.rng("history"), InvariantMonitor(invariants=False)
         self.cluster = await start_cluster(world, groups=2, replicas=1, shards=2)
         self.control = self.cluster.controller_client()
         world._nursery.start_soon(self._watch_service)
@@ -158,15 +158,15 @@ class History:
         await self._idle()
         for name in self.cluster.addresses(0):
             await self._kill(name)
-        with for_real():
+        with unpatched():
             write_directories(self.cluster._raft_groups(), self.folder)
 
     async def _idle(self) -> None:
         await trio.sleep(self.rng.uniform(3, 8))
 
-    async def _kill(self, name: str) -> Run:
+    async def _kill(self, name: str) -> ControllerRun:
         run = self._run_of(name)
-        run.facts.append(Fact("crash", self._now_ms()))
+        run.facts.append(TrueEvent("crash", self._now_ms()))
         await self.cluster.kill(name)
         return run
 
@@ -229,7 +229,7 @@ class History:
         await self._idle()
         await self.cluster.start(name)
 
-    def _two(self, name: str) -> list[str]:
+    def _pick_two(self, name: str) -> list[str]:
         """This peer and another one, or the two others."""
         others = [other for other in self.cluster.addresses(0) if other != name]
         return self.rng.choice([others, [name, others[0]]])
@@ -240,7 +240,7 @@ class History:
         await self._idle()
 
     async def _kill_two(self, name: str) -> None:
-        for one in (two := self._two(name)):
+        for one in (two := self._pick_two(name)):
             await self._kill(one)
         await self._long_outage()
         for one in two:
@@ -249,17 +249,17 @@ class History:
     async def _stop_cleanly(self, name: str) -> None:
         await self.cluster.stop(name)
         if name in self.cluster.addresses(0):
-            self._run_of(name).facts.append(Fact("stop", self._now_ms()))
+            self._run_of(name).facts.append(TrueEvent("stop", self._now_ms()))
 
     async def _stop_two(self, name: str) -> None:
-        for one in (two := self._two(name)):
+        for one in (two := self._pick_two(name)):
             await self._stop_cleanly(one)
         await self._long_outage()
         for one in two:
             await self.cluster.start(one)
 
     async def _pause_two(self, name: str) -> None:
-        for one in (two := self._two(name)):
+        for one in (two := self._pick_two(name)):
             self.cluster.pause(one)
         self._silent.update(two)
         await self._long_outage()
@@ -267,7 +267,7 @@ class History:
             self.cluster.resume(one)
 
     async def _split(self, name: str) -> None:
-        for one in (two := self._two(name)):
+        for one in (two := self._pick_two(name)):
             self.cluster.isolate(one)
         self._silent.update(two)
         await self._long_outage()
@@ -324,5 +324,5 @@ class History:
             group, peer = self.cluster._find(name)
             alone = copy(group)
             alone.names = {peer: name}
-            with for_real():
+            with unpatched():
                 write_directories([alone], self.folder)[0].rename(self.folder / directory)

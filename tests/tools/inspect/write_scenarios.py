@@ -1,4 +1,4 @@
-"""The disks that a story of writes leaves on a simulated cluster, and their list of runs."""
+"""The disks that a scenario of writes leaves on a simulated cluster, and their list of runs."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import trio
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.tools.inspect.helpers import in_this_process, run
+from tests.tools.inspect.helpers import read_in_process, run
 
 
-def played(folder: Path, story, *, replicas: int = 1, seed: int = 1) -> Path:
+def run_write_scenario(folder: Path, story, *, replicas: int = 1, seed: int = 1) -> Path:
     """Run `story(world, cluster)` on two groups, and write their directories."""
 
     async def body(world) -> None:
@@ -29,8 +29,8 @@ def played(folder: Path, story, *, replicas: int = 1, seed: int = 1) -> Path:
     return folder
 
 
-def listed(*arguments: object) -> tuple[list[dict], dict]:
-    with in_this_process():
+def listed_runs(*arguments: object) -> tuple[list[dict], dict]:
+    with read_in_process():
         code, out, said = run("history", *arguments, "--json")
     assert code == 0, said
     *runs, end = map(json.loads, out.splitlines())
@@ -38,11 +38,11 @@ def listed(*arguments: object) -> tuple[list[dict], dict]:
 
 
 def text(*arguments: object) -> str:
-    with in_this_process():
+    with read_in_process():
         return run("history", *arguments)[1]
 
 
-def side_of_a_fork(folder: Path, key: str, *, compacts: bool, later_puts: int) -> Path:
+def write_fork_side(folder: Path, key: str, *, compacts: bool, later_puts: int) -> Path:
     """Put "order", which is in group 2, and then the key."""
 
     async def story(world, cluster) -> None:
@@ -56,4 +56,4 @@ def side_of_a_fork(folder: Path, key: str, *, compacts: bool, later_puts: int) -
         for number in range(later_puts):
             await kv.put(f"k{number}", key.encode())
 
-    return played(folder / key, story, replicas=2)
+    return run_write_scenario(folder / key, story, replicas=2)

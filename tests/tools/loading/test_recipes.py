@@ -14,7 +14,7 @@ import redis
 import shardkv
 from shardkv.tools.cluster.processes import free_ports
 from tests.shardkv.served import Cluster
-from tests.support.pages import ROOT, SAVED, Shell, blocks, typed
+from tests.support.pages import ROOT, SAVED, Shell, code_blocks, typed_commands
 from tests.support.waiting import until
 
 PAGE = (ROOT / "docs/guide/recipes.md").read_text(encoding="utf-8")
@@ -29,7 +29,7 @@ def needs(*programs):
 def follow(title, folder, port=0):
     for name, text in SAVED.findall(SECTIONS[title]):
         (folder / name).write_text(text)
-    lines = [re.sub(r"(?<=127\.0\.0\.1:)\d+", str(port), line) for line in typed(SECTIONS[title])]
+    lines = [re.sub(r"(?<=127\.0\.0\.1:)\d+", str(port), line) for line in typed_commands(SECTIONS[title])]
     return "".join(Shell(folder).run(f"set -o pipefail; {line}") for line in lines)
 
 
@@ -50,7 +50,7 @@ def server(line, folder, port):
 @pytest.mark.medium
 def test_the_programs_print_what_their_comments_say(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    programs, cluster = blocks(SAVED.sub("", PAGE), "python"), Cluster(shards=12)
+    programs, cluster = code_blocks(SAVED.sub("", PAGE), "python"), Cluster(shards=12)
     try:
         for program in programs:
             for opening in ('open_sync("shop")', f'connect_sync("{cluster.address}")'):
@@ -69,7 +69,7 @@ def test_json_lines(tmp_path):
     with shardkv.open_sync(tmp_path / "shop") as kv:
         assert [row.key for row in kv.scan()] == [b"member/1", b"member/1234567890123456789"]
         kv.put("member/0", b"\xff")
-    dump = typed(SECTIONS["Load and dump JSON Lines"])[-1]
+    dump = typed_commands(SECTIONS["Load and dump JSON Lines"])[-1]
     assert "not text: member/0" in Shell(tmp_path).run(f"! {{ {dump}; }} 2>&1")
 
 

@@ -24,7 +24,7 @@ class Line:
         self.near, source = trio.testing.memory_stream_one_way_pair()
         target, self.far = trio.testing.memory_stream_one_way_pair()
         handshake = Handshake()
-        handshake.look_at(answer)
+        handshake.observe_server_frame(answer)
         self.flow = Flow(self.link, source, target, handshake)
         self._deframer = Deframer()
         self._read: list[bytes] = []

@@ -13,7 +13,7 @@ from pytest_trio.plugin import TrioFixture
 
 from shardkv import disks
 from shardkv.tools.pytest_plugin.real_and_sim import _order_fixtures
-from tests.support.inner_pytest import failure_reports, installed, run_pytest, suite
+from tests.support.inner_pytest import failure_reports, run_pytest, run_test_file, use_installed_tools
 from tests.support.pages import ROOT, SAVED
 
 pytestmark = pytest.mark.slow
@@ -94,7 +94,7 @@ async def test_second(world):
 
 @pytest.mark.long  # mypy checks it in `make types`
 def test_pyright_accepts_the_example_and_knows_its_types(tmp_path, monkeypatch):
-    installed("pyright", monkeypatch)
+    use_installed_tools("pyright", monkeypatch)
     text = EXAMPLE.read_text() + "        await cluster.kill(0)\n"
     (tmp_path / "program.py").write_text(text)
     (tmp_path / "shardkv").symlink_to(ROOT / "shardkv")
@@ -150,7 +150,7 @@ def test_late(request): request.getfixturevalue("shardkv_both")
 
 @pytest.mark.process
 def test_a_failure_shows_the_cluster_and_a_mistake_is_a_failure(tmp_path):
-    found = failure_reports(said := suite(tmp_path, HEAD + FAILING, others=True))
+    found = failure_reports(said := run_test_file(tmp_path, HEAD + FAILING, others=True))
     assert re.search("7 failed, 1 passed, .*6 errors", said) and "comes too late" in found["test_late"], said
     for half in ("real", "sim"):
         report = found[f"test_fails[{half}]"]
@@ -193,7 +193,7 @@ async def test_swept(cluster, a, b, c):
 
 
 def test_seeds_and_sweeps_multiply_the_simulated_half_and_repeat_with_several_fixtures(tmp_path):
-    said = suite(tmp_path, HEAD + SWEPT, "--sim-seeds", "2", "--sim-twice", "-k", "sim-seed", others=True)
+    said = run_test_file(tmp_path, HEAD + SWEPT, "--sim-seeds", "2", "--sim-twice", "-k", "sim-seed", others=True)
     assert "2 passed, 1 deselected" in said and "[sim-seed=2]: 3 of " in said, said
 
 
@@ -233,7 +233,7 @@ async def test_waits(world):
 
 
 def test_the_older_fixtures_warn(tmp_path):
-    said = suite(tmp_path, HEAD + OLDER, "-W", "always", others=True)
+    said = run_test_file(tmp_path, HEAD + OLDER, "-W", "always", others=True)
     assert "2 failed, 2 passed" in said, said
     assert re.search(r"::test_sim\n.*::test_world\n.*has changed a copy of the disk of server-1-0", said), said
     assert said.count("has reached the isolated server-0-0") == 2, said

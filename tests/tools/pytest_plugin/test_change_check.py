@@ -26,7 +26,7 @@ async def move_a_shard(cluster):
 @pytest.mark.parametrize(
     ("bug", "words"),
     [
-        ((Cleaner, "_cleanup_of", no_tasks), r"gives shard \d to group 2, .* frozen at group 1 \(keys: 1\)"),
+        ((Cleaner, "_tasks_for_change", no_tasks), r"gives shard \d to group 2, .* frozen at group 1 \(keys: 1\)"),
         ((Records, "create", no_outcome), "configuration 2 came into force, but its request .* has no outcome"),
     ],
 )
@@ -49,7 +49,7 @@ def test_an_older_copy_is_a_remark(shardkv_sim, monkeypatch):
             pass
         assert "frozen at group 1" in cluster._faults.remarks[0]
 
-    monkeypatch.setattr(Cleaner, "_cleanup_of", no_tasks)
+    monkeypatch.setattr(Cleaner, "_tasks_for_change", no_tasks)
     shardkv_sim(body)
 
 

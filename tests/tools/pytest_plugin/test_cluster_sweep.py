@@ -13,8 +13,8 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.testing import SimCluster, Simulation, SimWorld, settle, start_cluster, start_group
-from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, Run
-from shardkv.tools.testkit.world.sweeps.sweep import Ending
+from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 from tests.tools.installed import Install
 
 
@@ -27,10 +27,10 @@ def swept(sweep: PointSweep, body: Callable[[SimCluster], Awaitable[None]]) -> d
         await body(cluster)
         return [peer.node.status().boot for _, peer in sorted(cluster.group(1).peers.items())]
 
-    def test(run: Run) -> Ending:
+    def test(run: PointSweepRun) -> RunOutcome:
         with run.watching():
             starts[str(run.crash)] = Simulation(1, 60)(main)
-        return Ending()
+        return RunOutcome()
 
     sweep.run(test)
     return starts
@@ -81,10 +81,10 @@ def test_a_group_without_a_cluster_is_swept() -> None:
         await settle(group := start_group(world, KvMachine, 1))
         starts.append(group.peers[0].node.status().boot)
 
-    def test(run: Run) -> Ending:
+    def test(run: PointSweepRun) -> RunOutcome:
         with run.watching():
             Simulation(1, 60)(main)
-        return Ending()
+        return RunOutcome()
 
     starts: list[int] = []
     PointSweep([1], ["save.*"], most=2).run(test)

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.support.inner_pytest import run_pytest
-from tests.support.pages import ROOT, SAVED, blocks
+from tests.support.pages import ROOT, SAVED, code_blocks
 from tests.support.samples import assert_is_excerpt
 
 PAGE = (ROOT / "docs/testing/controllers.md").read_text(encoding="utf-8")
@@ -19,7 +19,7 @@ def without_trace(report):
 @pytest.mark.slow
 def test_the_sample_failure_is_real(tmp_path):
     (tmp_path / "test_lost.py").write_text(dict(SAVED.findall(PAGE))["test_lost.py"])
-    (sample,) = [block for block in blocks(PAGE, "text") if "AssertionError" in block]
+    (sample,) = [block for block in code_blocks(PAGE, "text") if "AssertionError" in block]
     done = run_pytest(
         tmp_path, "test_lost.py", "-k", "[sim", "--tb=short", f"--basetemp={tmp_path / 'runs'}", others=True
     )

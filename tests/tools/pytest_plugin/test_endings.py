@@ -15,9 +15,9 @@ import trio
 
 from shardkv import Client
 from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
-from shardkv.tools.testkit.harness.disk_verdict import disk_faults
+from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
 from shardkv.tools.testkit.harness.watchdog import kill_peers, peers_in
-from tests.support.inner_pytest import failure_reports, suite
+from tests.support.inner_pytest import failure_reports, run_test_file
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
 HEAD = f"import pytest, signal, trio\nONE = {ONE}\n"
@@ -91,7 +91,7 @@ async def test_swept(shardkv_both):
 @pytest.mark.slow
 @pytest.mark.parametrize("half", [pytest.param("real", marks=pytest.mark.process), "sim"])
 def test_faults_on_the_disks_are_told_unless_the_test_has_ordered_them(tmp_path, half):
-    said = suite(tmp_path, HEAD + HARMED, "-k", f"[{half}", others=True)
+    said = run_test_file(tmp_path, HEAD + HARMED, "-k", f"[{half}", others=True)
     fault = "the disks have a fault (missing): server-1-0"
     assert "1 failed, 3 passed" in said and fault in failure_reports(said)[f"test_unordered[{half}-False]"], said
     assert f"test_unordered[{half}-True]: {fault}" in said and "test_ordered" not in said, said
@@ -103,7 +103,7 @@ def test_disks_that_cannot_be_judged_are_a_remark():
         warnings.warn("nearly full", stacklevel=1)
         raise OSError("full")
 
-    assert disk_faults(no_space, []) == ["the disks could not be judged: OSError('full')"]
+    assert unexpected_disk_findings(no_space, []) == ["the disks could not be judged: OSError('full')"]
 
 
 OTHER_FIXTURES = """
@@ -122,7 +122,7 @@ async def test_real(shardkv_cluster):
 @pytest.mark.slow
 @pytest.mark.process
 def test_the_other_fixtures_show_their_remarks_too(tmp_path):
-    said = suite(tmp_path, HEAD + OTHER_FIXTURES, "-o", "trio_mode=true", others=True)
+    said = run_test_file(tmp_path, HEAD + OTHER_FIXTURES, "-o", "trio_mode=true", others=True)
     assert re.findall(r"::test_(\w+): .* only after its block", said) == ["real", "sim", "world"], said
 
 
@@ -147,7 +147,9 @@ def folder(tmp_path):
 @pytest.mark.process
 def test_a_timeout_ends_the_peers_and_its_report_shows_them(tmp_path, folder):
     # Other styles parse source code, which fails on CPython 3.11 if the broken loop's tasks are collected meanwhile.
-    said = suite(tmp_path, HEAD + TIMEOUT, "-k", "[real", "-Wdefault", "--tb=native", "--basetemp=temp", others=True)
+    said = run_test_file(
+        tmp_path, HEAD + TIMEOUT, "-k", "[real", "-Wdefault", "--tb=native", "--basetemp=temp", others=True
+    )
     assert "did not start" not in said and re.search(r"server-1-0: .*, term \d", said), said
     assert [peer.is_running() for peer in peers_in(folder)] == [False, False]
 
@@ -163,7 +165,7 @@ async def test_it(shardkv_both):
 @pytest.mark.slow
 @pytest.mark.process
 def test_running_and_paused_peers_end_when_pytest_is_killed(tmp_path, folder):
-    said = suite(tmp_path, HEAD + KILLED, "-k", "[real", "--basetemp=temp", others=True)
+    said = run_test_file(tmp_path, HEAD + KILLED, "-k", "[real", "--basetemp=temp", others=True)
     assert "passed" not in said and "failed" not in said, said
     assert [trio.run(peer.wait_ended, 30) for peer in peers_in(folder)] == [True, True]
 

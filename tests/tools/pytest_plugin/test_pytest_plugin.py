@@ -33,9 +33,9 @@ from shardkv.testing import (
 from shardkv.tools.cluster.processes import is_locked
 from shardkv.tools.pytest_plugin import fixtures
 from shardkv.tools.pytest_plugin.items import without_seed
-from shardkv.tools.pytest_plugin.options import seed_range
+from shardkv.tools.pytest_plugin.options import parse_seed_range
 from shardkv.tools.testkit.sim_cluster.faults import FAULTS
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from tests.reference.pages import api_source
 from tests.tools.installed import CHECKOUT, Install
 
@@ -218,11 +218,11 @@ def test_simulated_tests_run_on_an_executor(installed: Install, tmp_path: Path) 
 
 
 def test_ranges_of_seeds() -> None:
-    assert list(seed_range("3")) == [1, 2, 3]
-    assert list(seed_range("10-11")) == [10, 11]
+    assert list(parse_seed_range("3")) == [1, 2, 3]
+    assert list(parse_seed_range("10-11")) == [10, 11]
     for wrong in ("0", "x", "3-2", "-1", ""):
         with pytest.raises(Exception, match="seeds"):
-            seed_range(wrong)
+            parse_seed_range(wrong)
 
 
 @pytest.mark.parametrize(
@@ -345,7 +345,7 @@ def test_a_cluster_gets_faults_settles_and_is_checked() -> None:
                 assert await cluster.client().put("k", b"%d" % number) == number
         await settle(cluster)
         check_peers(cluster)
-        assert isinstance(world._watch, Watch) and world._watch.steps > 0 and world._story
+        assert isinstance(world._watch, InvariantMonitor) and world._watch.steps > 0 and world._story
         return "done"
 
     assert Simulation(1, 60.0)(body) == "done"

@@ -12,7 +12,7 @@ from shardkv.ctrler.records import Records
 from shardkv.ctrler.service import ControllerService
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.harness import workload
-from shardkv.tools.testkit.harness.shard_mover import Move
+from shardkv.tools.testkit.harness.shard_mover import MoveRequest
 
 SMALL = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 2}
 pytestmark = pytest.mark.slow
@@ -81,7 +81,7 @@ async def test_a_repeated_request_that_makes_a_second_change_fails(world, monkey
 )
 def test_replies_must_agree_with_the_history(replies, owners, expected):
     recorded = [ShardConfig(num, (gid,), {1: ("a",), 2: ("b",)}) for num, gid in owners.items()]
-    assert Move(b"r", 0, 2, 0, **replies).contradiction(recorded).partition(", but")[0] == expected
+    assert MoveRequest(b"r", 0, 2, 0, **replies).contradiction(recorded).partition(", but")[0] == expected
 
 
 async def test_a_workload_that_could_check_no_change_fails(world):

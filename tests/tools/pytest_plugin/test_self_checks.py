@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from shardkv.testing import ClusterError, start_cluster
-from tests.support.inner_pytest import failure_reports, suite
+from tests.support.inner_pytest import failure_reports, run_test_file
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 2}
 HALVES = pytest.mark.parametrize("half", [pytest.param("real", marks=pytest.mark.process), "sim"])
@@ -27,7 +27,9 @@ def run(tmp_path, monkeypatch, half):
         (tmp_path / "site").mkdir()
         (tmp_path / "site/sitecustomize.py").write_text(bug)
         monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
-        return suite(tmp_path, f"import os, pytest, signal, trio\nONE = {ONE}\n{tests}", "-k", f"[{half}", others=True)
+        return run_test_file(
+            tmp_path, f"import os, pytest, signal, trio\nONE = {ONE}\n{tests}", "-k", f"[{half}", others=True
+        )
 
     return planted
 

@@ -9,8 +9,8 @@ from shardkv.raftlog import features
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.simulate import run as swarm
-from shardkv.tools.simulate.parameters import draw
-from shardkv.tools.simulate.phases.members import MemberChanges
+from shardkv.tools.simulate.parameters import draw_parameters
+from shardkv.tools.simulate.phases.members import MembershipPhase
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
@@ -23,24 +23,24 @@ DISK = DiskConditions(commit_s=(0.09, 0.1), announce_s=(0.001, 0.002))
 
 def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float:
     """How long it takes, in a group whose log has an entry for each put."""
-    shape = replace(draw(1), groups=1, replicas=1, shards=1, rows=0, clients=0, disk=DISK, raft=raft)
+    shape = replace(draw_parameters(1), groups=1, replicas=1, shards=1, rows=0, clients=0, disk=DISK, raft=raft)
     shape = replace(shape, limits=NodeLimits(batch_operations=1), upgrade=False, forming=False, wrong_addresses=False)
-    monkeypatch.setattr(swarm, "draw", lambda seed: shape)
+    monkeypatch.setattr(swarm, "draw_parameters", lambda seed: shape)
     monkeypatch.setattr(swarm, "CONVERGE_S", LIMIT_S)
     monkeypatch.setattr(swarm, "COMMITS", 0)
 
     async def body(world: SimWorld) -> float:
-        run = swarm.Run(world, swarm.Outcome(1), invariants=False)
-        await run._begin()
+        run = swarm.SeedRun(world, swarm.SeedOutcome(1), invariants=False)
+        await run._start_cluster_and_clients()
         kv = run.cluster.client(own_controller=True)
         for _ in range(PUTS):
             await kv.put("k", b"")
         group = run.cluster._groups[1]
         assert group.peers[0].level.committed() >= features.MEMBER_CHANGES
-        operator = MemberChanges(run.nemesis, group, [], world.rng("members"))
-        operator._calm()
+        operator = MembershipPhase(run.nemesis, group, [], world.rng("members"))
+        operator._end_faults()
         world._disk_conditions, began = new_disk, world.now()
-        await run._in_time("a peer is added", operator._add_voter)
+        await run._run_with_deadline("a peer is added", operator._add_voter)
         return world.now() - began
 
     return simulate(body)

@@ -8,9 +8,9 @@ import pytest
 from shardkv.raftlog import leadership
 from shardkv.raftlog.net import tcp_server
 from shardkv.store.engine import CannotOpen
-from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.gray_failures import ProgressBroken
-from shardkv.tools.simulate.phases.peer_recovery import DRILLS, comebacks_of, play_comeback
+from shardkv.tools.simulate.phases.peer_recovery import DRILLS, choose_recovery_drills, run_recovery_drill
 from shardkv.tools.testkit.sim_cluster import hardware
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
@@ -20,17 +20,17 @@ HEALING, REPLACEMENT, DELETION = DRILLS
 
 
 def play(what, seed=4):  # which draws three peers: of five, a third peer would take over
-    simulate(partial(play_comeback, what=what), seed=seed, tcp=what != HEALING, limit_s=120)
+    simulate(partial(run_recovery_drill, what=what), seed=seed, tcp=what != HEALING, limit_s=120)
 
 
 def no_commit_when_a_peer_counts_again(monkeypatch):
-    heard = leadership._heard
+    heard = leadership._record_reply
 
     def silently(state, leader, progress, context, counts, now):
         progress.counts = counts
         heard(state, leader, progress, context, counts, now)
 
-    monkeypatch.setattr(leadership, "_heard", silently)
+    monkeypatch.setattr(leadership, "_record_reply", silently)
 
 
 def no_requests_from_the_old_disk(monkeypatch):
@@ -41,7 +41,7 @@ def no_requests_from_the_old_disk(monkeypatch):
 @pytest.mark.parametrize("what", DRILLS)
 def test_a_group_gets_through_each_drill_and_many_seeds_have_it(what):
     play(what)
-    assert sum(what in comebacks_of(replace(draw(seed), tcp=True)) for seed in range(100)) >= 30
+    assert sum(what in choose_recovery_drills(replace(draw_parameters(seed), tcp=True)) for seed in range(100)) >= 30
 
 
 @pytest.mark.slow

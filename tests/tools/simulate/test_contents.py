@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.machine import Operation
-from shardkv.tools.simulate.ledger import wrong_contents
+from shardkv.tools.simulate.ledger import state_inconsistencies
 from shardkv.wire.protocol import Delete, Put, encode_command
 from tests.shardkv.boxes import Box, install_empty
 
@@ -25,7 +25,7 @@ def filled() -> Box:
 
 def found(box: Box) -> list[str]:
     with box.engine.read() as txn:
-        return list(wrong_contents(box.machine, txn))
+        return list(state_inconsistencies(box.machine, txn))
 
 
 def test_a_replica_that_holds_what_it_should_is_fine() -> None:

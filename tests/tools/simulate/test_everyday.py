@@ -5,16 +5,16 @@ from itertools import count
 
 import pytest
 
-from shardkv.machine.expiry import Debt
-from shardkv.peer.lock_queues import _Waiter
-from shardkv.tools.simulate.parameters import draw
+from shardkv.machine.expiry import ExpiryDebt
+from shardkv.peer.lock_queues import _LockWaiter
+from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.expiry_and_lock_load import (
     BUSY_LOCK,
     LOADS,
     MASS_EXPIRY,
     LoadBroken,
-    loads_of,
-    play_load,
+    choose_loads,
+    run_load,
 )
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.methods import METHODS
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
 def play(what: str, seeds: int) -> None:
     for seed in range(seeds):
-        simulate(partial(play_load, what=what, hosts=count(1)), seed=seed, limit_s=60)
+        simulate(partial(run_load, what=what, hosts=count(1)), seed=seed, limit_s=60)
 
 
 def fails(what: str, text: str) -> None:
@@ -35,12 +35,12 @@ def fails(what: str, text: str) -> None:
 
 @pytest.mark.parametrize("what", LOADS)
 def test_seeds_draw_each_load_and_it_passes(what: str) -> None:
-    assert sum(what in loads_of(draw(seed)) for seed in range(200)) >= 5
+    assert sum(what in choose_loads(draw_parameters(seed)) for seed in range(200)) >= 5
     play(what, 3)
 
 
 def test_it_notices_writers_that_outrun_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Debt, "take", lambda debt, term: 0)
+    monkeypatch.setattr(ExpiryDebt, "take", lambda debt, term: 0)
     fails(MASS_EXPIRY, "still stored")
 
 
@@ -50,5 +50,5 @@ def test_it_notices_a_lock_without_a_queue(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_it_notices_a_queue_that_waits_for_each_dead_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_Waiter, "is_present", lambda waiter, now: True)
+    monkeypatch.setattr(_LockWaiter, "is_present", lambda waiter, now: True)
     fails(BUSY_LOCK, "unused")

@@ -12,13 +12,13 @@ from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.keepalive import Silence
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.snapshot import SnapshotReceiver
-from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.gray_failures import (
     ANYWHERE,
     OVER_TCP,
     ProgressBroken,
-    half_working_of,
-    play_half_working,
+    choose_gray_failures,
+    run_gray_failure,
 )
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
@@ -29,7 +29,7 @@ NARROW, SILENT = OVER_TCP
 
 
 def play(what: str, seed: int = 1) -> None:
-    simulate(partial(play_half_working, what=what), seed=seed, tcp=what in OVER_TCP, limit_s=60)
+    simulate(partial(run_gray_failure, what=what), seed=seed, tcp=what in OVER_TCP, limit_s=60)
 
 
 @pytest.mark.medium
@@ -37,7 +37,7 @@ def play(what: str, seed: int = 1) -> None:
 @pytest.mark.parametrize("what", ANYWHERE | OVER_TCP)
 def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: str) -> None:
     play(what)
-    assert sum(what in half_working_of(replace(draw(seed), tcp=True)) for seed in range(100)) >= 10
+    assert sum(what in choose_gray_failures(replace(draw_parameters(seed), tcp=True)) for seed in range(100)) >= 10
 
 
 @pytest.mark.medium
@@ -45,10 +45,10 @@ def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: s
 @pytest.mark.parametrize(
     ("what", "owner", "name", "instead", "found"),
     [
-        (NARROW, Node, "_moving", lambda node, peer: None, "no end of writes"),
+        (NARROW, Node, "_on_partial_message", lambda node, peer: None, "no end of writes"),
         (SILENT, Silence, "heard", property(lambda silence: True, lambda silence, heard: None), "went silent"),
-        (SPACE, leadership, "_needs_a_short_voter", lambda state, leader: False, "a put was accepted"),
-        (STATE, Node, "_pass_on", lambda node, now: None, "has not handed over"),
+        (SPACE, leadership, "_quorum_lacks_space", lambda state, leader: False, "a put was accepted"),
+        (STATE, Node, "_hand_over_to_next_voter", lambda node, now: None, "has not handed over"),
     ],
     ids=["narrow", "silent", "space", "state"],
 )
@@ -64,13 +64,13 @@ def test_a_drill_notices_a_broken_rule(
 
 @pytest.mark.slow
 def test_it_notices_a_first_chunk_that_is_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    take = SnapshotReceiver._take
+    take = SnapshotReceiver._accept_chunk
 
     def ask_again(receiver: SnapshotReceiver, sender: int, chunk: SnapshotChunk) -> None:
-        monkeypatch.setattr(SnapshotReceiver, "_take", take)
+        monkeypatch.setattr(SnapshotReceiver, "_accept_chunk", take)
         receiver.host.reply(sender, chunk.snapshot, 0)
 
-    monkeypatch.setattr(SnapshotReceiver, "_take", ask_again)
+    monkeypatch.setattr(SnapshotReceiver, "_accept_chunk", ask_again)
     with pytest.RaisesGroup(
         pytest.RaisesExc(ProgressBroken, match="bytes went from"), flatten_subgroups=True, allow_unwrapped=True
     ):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raftlog.node import Node
-from shardkv.tools.simulate.parameters import draw
-from shardkv.tools.simulate.phases.lost_leader import FailoverBroken, LostLeader
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.simulate.parameters import draw_parameters
+from shardkv.tools.simulate.phases.lost_leader import FailoverBroken, LostLeaderPhase
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.campaigns import CAMPAIGN
 
@@ -16,12 +16,12 @@ pytestmark = pytest.mark.virtual
 
 def play(seed: int, *, tcp: bool = False, mixed: bool = False) -> dict[str, int]:
     async def body(world: SimWorld) -> dict[str, int]:
-        world._watch, world._turns_at_once = Watch(), shape.turns_at_once
-        for _, step in LostLeader(world, shape.raft, world.rng("lost leader"), mixed).steps():
+        world._watch, world._turns_at_once = InvariantMonitor(), shape.turns_at_once
+        for _, step in LostLeaderPhase(world, shape.raft, world.rng("lost leader"), mixed).steps():
             await step()
         return world._watch.marks
 
-    shape = draw(seed)
+    shape = draw_parameters(seed)
     return simulate(body, seed=seed, disk=shape.disk, tcp=tcp, limit_s=300 if mixed else 100)
 
 
@@ -51,7 +51,7 @@ def test_a_leader_that_nobody_can_dial_may_hold_its_followers_with_heartbeats_fo
 
 
 def test_it_notices_peers_that_wait_for_the_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Node, "_unreachable", lambda node, peer: None)
+    monkeypatch.setattr(Node, "_on_unreachable", lambda node, peer: None)
     with pytest.RaisesGroup(pytest.RaisesExc(FailoverBroken, match="no election began"), flatten_subgroups=True):
         for seed in range(20):
             play(seed)

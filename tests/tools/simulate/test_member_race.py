@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from shardkv.tools.simulate.parameters import draw
+from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.member_race import MemberRace
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from tests.support.campaigns import CAMPAIGN
@@ -22,7 +22,7 @@ def play(seed: int) -> tuple[float, list[int]]:
             await step()
         return world.now(), list(race._disks)
 
-    return simulate(body, seed=seed, disk=draw(seed).disk, tcp=True, limit_s=160)
+    return simulate(body, seed=seed, disk=draw_parameters(seed).disk, tcp=True, limit_s=160)
 
 
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 100), marks=CAMPAIGN)])

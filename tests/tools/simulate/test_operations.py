@@ -10,9 +10,9 @@ import trio
 
 from shardkv.tools.recovery.recovery import EMPTY, NoMember, Recovery
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.parameters import draw
-from shardkv.tools.simulate.phases.counter_clients import Counter, WriteLost
-from shardkv.tools.simulate.phases.operator_procedures import OperationBroken, Operations
+from shardkv.tools.simulate.parameters import draw_parameters
+from shardkv.tools.simulate.phases.counter_clients import CheckedCounter, WriteLost
+from shardkv.tools.simulate.phases.operator_procedures import OperationBroken, ProceduresPhase
 from shardkv.tools.simulate.run import CONVERGE_S
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -24,8 +24,8 @@ def play_operations(seed):
     """Returns what has happened."""
 
     async def body(world):
-        nemesis = Nemesis(world, SimCluster(world), draw(seed), [], [])
-        for what, step in Operations(nemesis, world.rng("operations")).steps():
+        nemesis = Nemesis(world, SimCluster(world), draw_parameters(seed), [], [])
+        for what, step in ProceduresPhase(nemesis, world.rng("operations")).steps():
             world.note(what)
             with trio.move_on_after(CONVERGE_S) as limit:
                 await step()
@@ -55,18 +55,18 @@ async def test_a_recovery_may_be_refused_only_for_the_group_that_has_just_left(r
             raise NoMember(refused)
 
     monkeypatch.setattr(Recovery, "plan", plan)
-    operations = object.__new__(Operations)
+    operations = object.__new__(ProceduresPhase)
     operations._site = SimpleNamespace(
-        lost={2, 3}, living=lambda: [1], control=lambda: SimpleNamespace(routing=routing)
+        lost={2, 3}, live_gids=lambda: [1], controller_client=lambda: SimpleNamespace(routing=routing)
     )
     operations._rng, operations._world = Random(0), SimpleNamespace(_wall_ms=lambda host: 0)
     operations._copies = dict.fromkeys((2, 3), EMPTY)
     if refused == 2:
-        await operations._recover()
+        await operations._recover_lost_groups()
         assert plans == [[2, 3], [3]]
     else:
         with pytest.raises(OperationBroken, match="group 3 is no member"):
-            await operations._recover()
+            await operations._recover_lost_groups()
 
 
 class OneAnswer:
@@ -79,6 +79,6 @@ class OneAnswer:
 
 @pytest.mark.parametrize(("value", "version"), [(b"4", 9), (b"7", 11), (b"6", 10)])
 async def test_a_counter_that_falls_was_never_sent_or_repeats_a_version_is_found(value, version):
-    assert await Counter("k", 5, 10, sent=6).read(OneAnswer(b"6", 1000)) == (6, 1000)
+    assert await CheckedCounter("k", 5, 10, sent=6).read(OneAnswer(b"6", 1000)) == (6, 1000)
     with pytest.raises(WriteLost):
-        await Counter("k", 5, 10, sent=6).read(OneAnswer(value, version))
+        await CheckedCounter("k", 5, 10, sent=6).read(OneAnswer(value, version))

@@ -12,8 +12,8 @@ from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotSpace
 from shardkv.raftlog.snapshot import SnapshotReceiver
 from shardkv.raftlog.state import CoreState, Progress, SendMode
-from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
-from shardkv.tools.simulate.phases.catch_up import Returning
+from shardkv.tools.simulate.ledger import Ledger, RecordingMachine
+from shardkv.tools.simulate.phases.catch_up import CatchUpPhase
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -43,7 +43,7 @@ def come_back(*, small_disk: bool, passing_bytes: int = 0) -> dict[str, int]:
         if passing_bytes:
             await client.delete("passing")
         with trio.fail_after(10):
-            await Returning(world, group, late, small_disk=small_disk).run()
+            await CatchUpPhase(world, group, late, small_disk=small_disk).run()
         return group.peers[leader].node.core.state.marks | group.peers[late].node.core.state.marks
 
     found: dict[str, int] = simulate(body, seed=1)
@@ -67,7 +67,7 @@ def test_the_ledger_does_not_see_a_write_that_only_the_returning_peer_has() -> N
     ledger = Ledger(exactly_once=True, strict=True)
 
     async def body(world: SimWorld) -> None:
-        cluster = SimCluster(world, shards=1, machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger))
+        cluster = SimCluster(world, shards=1, machine_of=lambda shards, gid: RecordingMachine(shards, gid, ledger))
         await cluster._set_up(cluster._controller().controller)
         group = cluster.group(1)
         leader = await group.wait_leader()
@@ -80,7 +80,7 @@ def test_the_ledger_does_not_see_a_write_that_only_the_returning_peer_has() -> N
         await group.wait_leader()
         await trio.sleep(2.0)  # a new leader lets nobody drop its state
         with trio.fail_after(5):
-            await Returning(world, group, leader, small_disk=True).run()
+            await CatchUpPhase(world, group, leader, small_disk=True).run()
 
     simulate(body)
     assert not ledger.versions
@@ -93,7 +93,7 @@ def test_without_the_log_on_the_disk_it_never_catches_up(monkeypatch: pytest.Mon
         progress.inflight.clear()
         state.snapshot_wanted.append(peer)
 
-    monkeypatch.setattr(leadership, "_send_older", send_older)
+    monkeypatch.setattr(leadership, "_request_old_entries", send_older)
     with pytest.raises(BaseExceptionGroup) as found:
         come_back(small_disk=False)
     assert found.group_contains(trio.TooSlowError)

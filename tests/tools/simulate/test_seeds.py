@@ -25,15 +25,24 @@ from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord
 from shardkv.tools.cli.main import cli
-from shardkv.tools.simulate.campaign import campaign, trace_elsewhere
+from shardkv.tools.simulate.campaign import campaign, trace_in_subprocess
 from shardkv.tools.simulate.faults import FAULTS, draw_faults
 from shardkv.tools.simulate.ledger import Ledger, LedgerBroken
-from shardkv.tools.simulate.nemesis import Fault, cut_off
-from shardkv.tools.simulate.parameters import draw
-from shardkv.tools.simulate.phases.drills import Scene
+from shardkv.tools.simulate.nemesis import SimFault, describe_cuts
+from shardkv.tools.simulate.parameters import draw_parameters
+from shardkv.tools.simulate.phases.drills import DrillContext
 from shardkv.tools.simulate.phases.order import PHASES, Phase
-from shardkv.tools.simulate.run import OPERATIONS, SAFETY_S, NoConvergence, Outcome, Run, follows, judge, play
-from shardkv.tools.simulate.timeline import Story
+from shardkv.tools.simulate.run import (
+    OPERATIONS,
+    SAFETY_S,
+    NoConvergence,
+    SeedOutcome,
+    SeedRun,
+    is_valid_successor,
+    record_failure,
+    run_seed,
+)
+from shardkv.tools.simulate.timeline import SeedTimeline
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
@@ -57,10 +66,10 @@ def whole(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.medium
 def test_the_faults_end_when_a_world_has_had_its_events(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(world: SimWorld) -> None:
-        run = Run(world, Outcome(world.seed), invariants=True)
-        await run._begin()
+        run = SeedRun(world, SeedOutcome(world.seed), invariants=True)
+        await run._start_cluster_and_clients()
         began, before = world.now(), world._trace.count
-        await run._safety()
+        await run._run_safety_phase()
         assert world.now() - began < SAFETY_S and world._trace.count - before >= 300
 
     monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", 300)
@@ -69,22 +78,22 @@ def test_the_faults_end_when_a_world_has_had_its_events(monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 def test_a_seed_passes_and_plays_the_same_in_another_process_with_another_hash_seed() -> None:
-    outcome = play(18)
+    outcome = run_seed(18)
     assert outcome.verdict == "passed", f"{outcome.text}\n{outcome.shape}"
     assert outcome.virtual_s >= SAFETY_S and outcome.operations >= OPERATIONS and outcome.steps > 1000
-    assert outcome.trace == trace_elsewhere(18, hash_seed=123)
+    assert outcome.trace == trace_in_subprocess(18, hash_seed=123)
 
 
 @pytest.mark.slow
 def test_a_run_ends_after_the_phase_that_is_named_and_is_still_judged(monkeypatch: pytest.MonkeyPatch) -> None:
     played: list[str] = []
 
-    async def note(run: Run, phases: Sequence[Phase]) -> None:
+    async def note(run: SeedRun, phases: Sequence[Phase]) -> None:
         played.extend(phase.__name__ for phase in phases)
 
     monkeypatch.setattr("shardkv.tools.simulate.parameters.EVENTS", 300)
-    monkeypatch.setattr(Run, "_last_phases", note)
-    monkeypatch.setattr(Run, "_check_end", lambda run: played.append("judged"))
+    monkeypatch.setattr(SeedRun, "_run_last_phases", note)
+    monkeypatch.setattr(SeedRun, "_check_end", lambda run: played.append("judged"))
     every = [phase.__name__ for phase in PHASES]
     for until, expected in {
         "liveness": ["judged"],
@@ -92,15 +101,15 @@ def test_a_run_ends_after_the_phase_that_is_named_and_is_still_judged(monkeypatc
         None: [*every, "judged", "_operations"],
     }.items():
         played.clear()
-        assert (play(QUICK[0], until=until).verdict, played) == ("passed", expected)
+        assert (run_seed(QUICK[0], until=until).verdict, played) == ("passed", expected)
     with pytest.raises(ValueError, match="cannot end after 'drills'; choose one of liveness, drill, "):
-        play(QUICK[0], until="drills")
+        run_seed(QUICK[0], until="drills")
 
 
 @pytest.mark.slow
 def test_a_seed_passes_with_our_tcp_code() -> None:
-    assert draw(229).tcp
-    outcome = play(229)
+    assert draw_parameters(229).tcp
+    outcome = run_seed(229)
     assert (outcome.verdict, outcome.text) == ("passed", "")
     assert outcome.marks["world: our TCP code"] == 1
 
@@ -108,34 +117,34 @@ def test_a_seed_passes_with_our_tcp_code() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("whole")
 def test_the_operator_cancels_a_late_change_that_holds_up_the_upgrade() -> None:
-    assert draw(172413).upgrade
-    outcome = play(172413, until="liveness")
+    assert draw_parameters(172413).upgrade
+    outcome = run_seed(172413, until="liveness")
     assert (outcome.verdict, outcome.text) == ("passed", "")
 
 
 @pytest.mark.medium
 def test_a_seed_whose_virtual_time_stands_still_ends_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.simulate.run.CPU_MAX_S", 0.3)
-    outcome = play(3)
+    outcome = run_seed(3)
     assert (outcome.verdict, outcome.text) == ("no convergence", "NoConvergence: no end after 0.3 s of CPU time")
     assert signal.getitimer(signal.ITIMER_PROF) == (0.0, 0.0)
 
 
 @pytest.mark.slow
 def test_seeds_draw_every_fault_and_every_kind_of_cluster() -> None:
-    shapes = [draw(seed) for seed in range(300)]
+    shapes = [draw_parameters(seed) for seed in range(300)]
     seeds_with = Counter(fault.name for seed in range(300) for fault in draw_faults(seed))
     assert set(seeds_with) == set(FAULTS) and max(seeds_with.values()) < 300
     assert {s.store for s in shapes} == {"kvsrv", "kvraft"} and {s.service for s in shapes} == {True, False}
     assert {s.replicas for s in shapes} == {1, 2, 3, 4, 5} and {s.sessions for s in shapes} == {True, False}
     assert sum(s.tcp for s in shapes) >= len(shapes) / 4
-    assert draw(17) == draw(17)
+    assert draw_parameters(17) == draw_parameters(17)
 
 
 @pytest.mark.medium
 def test_another_kind_of_fault_changes_nothing_in_worlds_that_do_not_have_it(monkeypatch: pytest.MonkeyPatch) -> None:
     before = {seed: draw_faults(seed) for seed in range(50)}
-    monkeypatch.setitem(FAULTS, "new", Fault("new", 9.0, FAULTS["pause"].act))
+    monkeypatch.setitem(FAULTS, "new", SimFault("new", 9.0, FAULTS["pause"].act))
     after = {seed: draw_faults(seed) for seed in range(50)}
     assert [fault for fault in after[0] if fault.name != "new"] == before[0]
     assert 0 < sum(before[seed] == after[seed] for seed in range(50)) < 50
@@ -143,7 +152,7 @@ def test_another_kind_of_fault_changes_nothing_in_worlds_that_do_not_have_it(mon
 
 @pytest.mark.slow
 def test_a_campaign_adds_up_and_compares() -> None:
-    told: list[Outcome] = []
+    told: list[SeedOutcome] = []
     report = campaign(iter(QUICK), jobs=2, compare_every=2, told=told.append)
     assert (report.seeds, report.passed, report.compared, report.differing) == (2, 2, 1, [])
     assert report.operations == sum(outcome.operations for outcome in told) > 2 * OPERATIONS
@@ -162,7 +171,7 @@ def test_a_campaign_takes_any_executor_and_leaves_it_open() -> None:
 @pytest.mark.long
 def test_seeds_play_the_same_on_two_workers_of_dask() -> None:
     distributed = pytest.importorskip("distributed")
-    told: list[Outcome] = []
+    told: list[SeedOutcome] = []
     with distributed.LocalCluster(
         n_workers=2, threads_per_worker=1, dashboard_address=None, host="127.0.0.1"
     ) as machines:
@@ -170,7 +179,7 @@ def test_seeds_play_the_same_on_two_workers_of_dask() -> None:
             campaign(iter(range(4)), jobs=2, executor=executor, compare_every=0, told=told.append)
             pids = set(client.run(os.getpid).values())
     assert len(pids) == 2 and os.getpid() not in pids
-    assert {outcome.seed: outcome.trace for outcome in told} == {seed: play(seed).trace for seed in range(4)}
+    assert {outcome.seed: outcome.trace for outcome in told} == {seed: run_seed(seed).trace for seed in range(4)}
 
 
 def test_an_endless_campaign_stops_at_its_time() -> None:
@@ -182,34 +191,38 @@ def test_an_endless_campaign_stops_at_its_time() -> None:
 
 def test_the_ledger_notices_a_second_effect_two_owners_and_two_states() -> None:
     ledger = Ledger(exactly_once=True, strict=True)
-    ledger.wrote(1, LogId(2, 5), b"k", b"v", 1)
-    ledger.wrote(1, LogId(2, 5), b"k", b"v", 1)  # another replica
+    ledger.record_write(1, LogId(2, 5), b"k", b"v", 1)
+    ledger.record_write(1, LogId(2, 5), b"k", b"v", 1)  # another replica
     with pytest.raises(LedgerBroken, match="took effect again"):
-        ledger.wrote(1, LogId(2, 9), b"k", b"v", 2)
+        ledger.record_write(1, LogId(2, 9), b"k", b"v", 2)
     with pytest.raises(LedgerBroken, match="version 1 and 3"):
-        ledger.wrote(1, LogId(2, 5), b"k", b"v", 3)
-    ledger.applied(1, LogId(2, 6), 1, lambda: {0, 1})
-    ledger.applied(1, LogId(2, 7), 1, lambda: {0})
-    ledger.applied(1, LogId(2, 7), 2, lambda: {0, 1})  # a replica that comes later says nothing new
-    ledger.applied(2, LogId(2, 3), 3, lambda: {1})
+        ledger.record_write(1, LogId(2, 5), b"k", b"v", 3)
+    ledger.record_ownership(1, LogId(2, 6), 1, lambda: {0, 1})
+    ledger.record_ownership(1, LogId(2, 7), 1, lambda: {0})
+    ledger.record_ownership(1, LogId(2, 7), 2, lambda: {0, 1})  # a replica that comes later says nothing new
+    ledger.record_ownership(2, LogId(2, 3), 3, lambda: {1})
     with pytest.raises(LedgerBroken, match=r"shard 0 is served by groups \[1, 2\]"):
-        ledger.applied(2, LogId(2, 4), 3, lambda: {0, 1})
-    ledger.hashed(1, LogId(2, 7), b"a")
+        ledger.record_ownership(2, LogId(2, 4), 3, lambda: {0, 1})
+    ledger.check_state_hash(1, LogId(2, 7), b"a")
     with pytest.raises(LedgerBroken, match="different states"):
-        ledger.hashed(1, LogId(2, 7), b"b")
+        ledger.check_state_hash(1, LogId(2, 7), b"b")
 
 
 def test_with_the_invariants_off_the_ledger_is_silent() -> None:
     ledger = Ledger(exactly_once=True, strict=False)
-    ledger.hashed(1, LogId(2, 7), b"a")
-    ledger.hashed(1, LogId(2, 7), b"b")
+    ledger.check_state_hash(1, LogId(2, 7), b"a")
+    ledger.check_state_hash(1, LogId(2, 7), b"b")
 
 
 def test_one_join_leave_or_move_makes_the_next_configuration() -> None:
     one = ShardConfig.initial(4).join({1: ["a"]})
     two = one.join({2: ["b"]})
-    assert follows(one, two) and follows(two, two.leave([1])) and follows(two, two.move(0, 1))
-    assert not follows(one, two.move(3, 1).move(2, 1)) and not follows(two, one)
+    assert (
+        is_valid_successor(one, two)
+        and is_valid_successor(two, two.leave([1]))
+        and is_valid_successor(two, two.move(0, 1))
+    )
+    assert not is_valid_successor(one, two.move(3, 1).move(2, 1)) and not is_valid_successor(two, one)
 
 
 @pytest.mark.parametrize(
@@ -222,8 +235,8 @@ def test_one_join_leave_or_move_makes_the_next_configuration() -> None:
     ],
 )
 def test_the_verdict_on_what_a_run_ends_with(error: BaseException, verdict: str) -> None:
-    outcome = Outcome(1)
-    judge(outcome, error)
+    outcome = SeedOutcome(1)
+    record_failure(outcome, error)
     assert outcome.verdict == verdict and outcome.text
 
 
@@ -233,16 +246,16 @@ def test_the_verdict_on_what_a_run_ends_with(error: BaseException, verdict: str)
 @pytest.mark.slow
 def test_the_picture_has_a_lane_per_peer_and_the_events_their_times() -> None:
     lines: list[str] = []
-    runs: list[Run] = []
-    story = Story(on_line=lines.append)
+    runs: list[SeedRun] = []
+    story = SeedTimeline(on_line=lines.append)
 
-    def attach(run: Run) -> None:
+    def attach(run: SeedRun) -> None:
         runs.append(run)
         story.attach(run)
 
-    outcome = play(5, story=attach, until="liveness")
+    outcome = run_seed(5, story=attach, until="liveness")
     page = Seen(story.html(outcome))
-    shape = draw(5)
+    shape = draw_parameters(5)
     assert {f"server-1-{peer}" for peer in range(shape.replicas)} | {"c0", "c1"} <= set(page.lanes)
     assert {name.removeprefix("fault: ") for name in outcome.marks if name.startswith("fault: ")} <= set(page.lanes)
     assert any(span.text.startswith("leads in term ") for span in page.spans) and "a put" in page.words
@@ -254,7 +267,7 @@ def test_the_picture_has_a_lane_per_peer_and_the_events_their_times() -> None:
 
 
 def test_whom_a_cut_peer_does_not_reach() -> None:
-    assert cut_off({("server-1-0", "client-1"), ("client-1", "server-1-0"), ("server-1-0", "server-1-1")}) == [
+    assert describe_cuts({("server-1-0", "client-1"), ("client-1", "server-1-0"), ("server-1-0", "server-1-1")}) == [
         ("server-1-0", "cut off from client-1, server-1-1; not reached by client-1"),
         ("server-1-1", "not reached by server-1-0"),
     ]
@@ -318,7 +331,7 @@ async def test_the_operator_repeats_a_cancel_that_was_refused(autojump_clock: tr
                 raise Refused("the leader is short of space")
 
     cluster = SimpleNamespace(_controller=lambda: SimpleNamespace(controller=ShortOfSpace()))
-    await Run._operator(SimpleNamespace(cluster=cluster, nemesis=SimpleNamespace(gone={1})))
+    await SeedRun._cancel_stuck_changes(SimpleNamespace(cluster=cluster, nemesis=SimpleNamespace(gone={1})))
     assert asked == [Cancel.YES, Cancel.YES, Cancel.ACCEPT_LOSS, Cancel.ACCEPT_LOSS]
 
 
@@ -330,7 +343,7 @@ def test_a_drill_moves_no_shard_to_a_group_that_a_dead_controller_has_begun_to_r
         await cluster._set_up(controller)
         cluster.group(2).start()
         await controller.join({2: cluster._servers(2)})
-        scene = Scene(cluster, controller, Ledger(exactly_once=True, strict=True), [1, 2], world.rng("drill"))
+        scene = DrillContext(cluster, controller, Ledger(exactly_once=True, strict=True), [1, 2], world.rng("drill"))
         _, target = await scene.prepare_move()
         cluster.group(target).pause()
         with trio.move_on_after(1.0):
@@ -344,14 +357,14 @@ def test_a_drill_moves_no_shard_to_a_group_that_a_dead_controller_has_begun_to_r
 
 @pytest.mark.slow
 def test_the_time_for_a_rebuild_counts_from_the_loss_of_the_controllers() -> None:
-    outcome = play(970010, until="rebuild")  # the live copy before that loss takes 41 s
+    outcome = run_seed(970010, until="rebuild")  # the live copy before that loss takes 41 s
     assert outcome.verdict == "passed", outcome.text
     assert any(mark.endswith("the controllers are rebuilt in the middle of a move") for mark in outcome.marks)
 
 
 @pytest.mark.slow
 def test_a_drill_copies_a_shard_of_many_records_twice_on_slow_disks() -> None:
-    outcome = play(950110, until="drill")
+    outcome = run_seed(950110, until="drill")
     assert outcome.verdict == "passed", outcome.text
     assert any(mark.endswith("a shard is copied with wrong pages") for mark in outcome.marks)
 
@@ -363,8 +376,8 @@ SLOW_DISKS = 140043
 @pytest.mark.slow
 def test_the_disk_of_a_paused_peer_is_repaired_before_the_peer_goes_on() -> None:
     async def body(world: SimWorld) -> None:
-        run = Run(world, Outcome(world.seed), invariants=True)
-        await run._begin()
+        run = SeedRun(world, SeedOutcome(world.seed), invariants=True)
+        await run._start_cluster_and_clients()
         await trio.sleep(1.0)
         group = run.cluster.group(1)
         for peer in group.peers.values():
@@ -379,14 +392,14 @@ def test_the_disk_of_a_paused_peer_is_repaired_before_the_peer_goes_on() -> None
 
 @pytest.mark.slow
 def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def lose_a_majority(run: Run) -> None:
+    async def lose_a_majority(run: SeedRun) -> None:
         for peer in (1, 2):
             run.cluster.group(1).crash(peer)
 
-    monkeypatch.setattr(Run, "_safety", lose_a_majority)
-    monkeypatch.setattr(Run, "_keep_a_quorum", lambda run, group, rng: None)
+    monkeypatch.setattr(SeedRun, "_run_safety_phase", lose_a_majority)
+    monkeypatch.setattr(SeedRun, "_keep_a_quorum", lambda run, group, rng: None)
     monkeypatch.setattr("shardkv.tools.simulate.run.CONVERGE_S", 3.0)
-    outcome = play(SLOW_DISKS)
+    outcome = run_seed(SLOW_DISKS)
     assert (outcome.verdict, outcome.check) == ("no convergence", "NoConvergence")
     assert "not so that every group has a leader; group 1 has no leader, and 1 of 3 peers run" in outcome.text
 
@@ -394,4 +407,4 @@ def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: py
 @pytest.mark.medium
 def test_a_run_whose_virtual_time_is_over_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.simulate.run.VIRTUAL_MAX_S", 2.0)
-    assert play(QUICK[0]).text.startswith("NoConvergence: at 2 virtual s it is not so that the first phase is over")
+    assert run_seed(QUICK[0]).text.startswith("NoConvergence: at 2 virtual s it is not so that the first phase is over")

@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from shardkv.tools.simulate.phases.two_operators import GROUPS, RECOVERIES, drill_of
+from shardkv.tools.simulate.phases.two_operators import GROUPS, RECOVERIES, choose_operator_drill
 from tests.mutants.operator_bugs import OPERATORS
-from tests.tools.simulate.operator_drills import play_alone
+from tests.tools.simulate.operator_drills import run_in_new_world
 
 pytestmark = pytest.mark.virtual
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.virtual
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("what", [RECOVERIES, GROUPS])
 def test_each_success_has_its_effect(what, seed):
-    play_alone(what, seed, tcp=seed == 3)
+    run_in_new_world(what, seed, tcp=seed == 3)
 
 
 @pytest.mark.slow
@@ -32,13 +32,13 @@ def test_a_planted_bug_is_found_in_the_first_seeds(bug, what, words):
 from tests.mutants.operator_bugs import OPERATORS
 from tests.mutants.planting import plant
 plant(OPERATORS[{bug}])
-from tests.tools.simulate.operator_drills import play_alone
+from tests.tools.simulate.operator_drills import run_in_new_world
 for seed in range(5):
-    play_alone({what!r}, seed)
+    run_in_new_world({what!r}, seed)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert any("FalseReport: " in line and words in line for line in done.stderr.splitlines()), done.stderr
 
 
 def test_the_first_seeds_have_both_drills():
-    assert {RECOVERIES, GROUPS} <= set(map(drill_of, range(5)))
+    assert {RECOVERIES, GROUPS} <= set(map(choose_operator_drill, range(5)))

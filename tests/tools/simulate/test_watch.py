@@ -10,7 +10,7 @@ from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import index_key
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.protocol import Put, encode_command
 
@@ -22,7 +22,7 @@ def test_an_entry_that_counts_as_durable_is_on_the_disk(lost: int | None) -> Non
     """The last one or any other; a promise names only one of them."""
 
     async def body(world: SimWorld) -> None:
-        watch = world._watch = Watch()
+        watch = world._watch = InvariantMonitor()
         group = SimGroup(world, 0, 3, KvMachine)
         group.start()
         node = group.peers[await group.wait_leader()].node

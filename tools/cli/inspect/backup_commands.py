@@ -10,14 +10,14 @@ import click
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.frames import BadFile
-from shardkv.tools.cli.common import put_out
-from shardkv.tools.cli.inspect.commands import show
+from shardkv.tools.cli.common import print_json
+from shardkv.tools.cli.inspect.commands import print_rows
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, warn
 from shardkv.tools.common.json_rows import text_fields
-from shardkv.tools.inspect.messages.time_query import KeyRange, iso
+from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.point_in_time.backup_diff import Change, KeyChange, compare_backups
 from shardkv.tools.inspect.point_in_time.cluster_state import KeyAt, cluster_at
-from shardkv.tools.inspect.text.formatting import Row, counted, named, quoted, safe
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_numbered, pluralize, quote_bytes
 
 
 def backup_info(file: Path, as_json: bool) -> int:
@@ -41,7 +41,7 @@ def backup_info(file: Path, as_json: bool) -> int:
         "file_bytes": totals.file_bytes,
         "tokens": [grant.name for grant in header.tokens],
     }
-    show([found], as_json, _info_text)
+    print_rows([found], as_json, _info_text)
     return 0
 
 
@@ -49,18 +49,18 @@ def _info_text(found: Row) -> str:
     source = f"cluster {found['cluster']}" if found["cluster"] else "an embedded store"
     lines = [
         f"{found['backup']} is a backup of {source}, as of {utc_text(found['began_ms'])}",
-        f"  {counted(found['keys'], 'key')} in {counted(found['shard_count'], 'shard')}",
+        f"  {pluralize(found['keys'], 'key')} in {pluralize(found['shard_count'], 'shard')}",
         f"  the file has {found['file_bytes']:,} bytes, and is intact",
     ]
     if found["cluster"]:
-        groups = f"{counted(found['groups'], 'group')} of up to {counted(found['replicas'], 'peer')}"
+        groups = f"{pluralize(found['groups'], 'group')} of up to {pluralize(found['replicas'], 'peer')}"
         lines.append(
-            f"  configuration {found['configuration_num']}: {counted(found['controllers'], 'controller')}, {groups}"
+            f"  configuration {found['configuration_num']}: {pluralize(found['controllers'], 'controller')}, {groups}"
         )
         lines.append(f"  access tokens: {', '.join(found['tokens']) or 'none'}")
     if found["missing_shards"]:
-        lines.append(f"  INCOMPLETE: it was made without {named('shard', found['missing_shards'])}")
-    return "\n".join(map(safe, lines))
+        lines.append(f"  INCOMPLETE: it was made without {format_numbered('shard', found['missing_shards'])}")
+    return "\n".join(map(escape_unprintable, lines))
 
 
 def diff_backups(first: Path, second: Path, as_json: bool) -> int:
@@ -69,7 +69,7 @@ def diff_backups(first: Path, second: Path, as_json: bool) -> int:
     differs = False
     with cluster_at([first], None, KeyRange()) as old, cluster_at([second], None, KeyRange()) as new:
         if not as_json:
-            click.echo(safe(f"-- from {first} ({old.header.begun}) to {second} ({new.header.begun})"))
+            click.echo(escape_unprintable(f"-- from {first} ({old.header.begun}) to {second} ({new.header.begun})"))
         for found in compare_backups(old, new):
             counts[found.change] += 1
             if found.change not in ("same", "not_compared"):
@@ -77,13 +77,13 @@ def diff_backups(first: Path, second: Path, as_json: bool) -> int:
                 _show_change(found, as_json)
     limits = [f"{file}: {limit}" for file, backup in ((first, old), (second, new)) for limit in backup.limits]
     if as_json:
-        put_out({**counts, "limits": limits})
+        print_json({**counts, "limits": limits})
     else:
         words = {"expiry": "with another expiry", "not_compared": "not compared"}
         amounts = ", ".join(f"{count:,} {words.get(change, change)}" for change, count in counts.items() if count)
         click.echo(f"-- keys: {amounts or 'none'}. Versions and access tokens are not compared")
         for limit in limits:
-            click.echo(safe(f"-- not known: {limit}"))
+            click.echo(escape_unprintable(f"-- not known: {limit}"))
     if differs:
         return NEGATIVE
     return UNREACHABLE if limits else 0
@@ -92,17 +92,17 @@ def diff_backups(first: Path, second: Path, as_json: bool) -> int:
 def _show_change(found: KeyChange, as_json: bool) -> None:
     key, change, old, new = found
     if as_json:
-        put_out({**text_fields("key", key), "change": change, "before": _side(old), "after": _side(new)})
+        print_json({**text_fields("key", key), "change": change, "before": _value_json(old), "after": _value_json(new)})
     else:
-        sides = " -> ".join(_side_text(row) for row in (old, new) if row)
-        click.echo(f"{change:<8} {quoted(key, len(key))}  {sides}")
+        sides = " -> ".join(_value_text(row) for row in (old, new) if row)
+        click.echo(f"{change:<8} {quote_bytes(key, len(key))}  {sides}")
 
 
-def _side(row: KeyAt | None) -> Row | None:
+def _value_json(row: KeyAt | None) -> Row | None:
     if row is None:
         return None
     return {**text_fields("value", row.value), "version": row.version, "expires_ms": row.expires_ms or None}
 
 
-def _side_text(row: KeyAt) -> str:
-    return quoted(row.value) + (f" (expires at {iso(row.expires_ms)})" if row.expires_ms else "")
+def _value_text(row: KeyAt) -> str:
+    return quote_bytes(row.value) + (f" (expires at {format_iso_time(row.expires_ms)})" if row.expires_ms else "")

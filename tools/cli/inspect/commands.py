@@ -1,7 +1,7 @@
 """The command `shardkv inspect`: the table of its commands, and the arguments and options that several of them have.
 
 The commands are in the other modules of this folder. Each of them asks another
-process about the disk (`reader`) and prints the answer. To add a command, write it there and give it a line in
+process about the disk (`reader_client`) and prints the answer. To add a command, write it there and give it a line in
 `SECTIONS`.
 """
 
@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.errors import Unavailable
-from shardkv.tools.cli.common import Commands, known_peers, put_out, with_cluster
+from shardkv.tools.cli.common import LazyGroup, known_peers, print_json, with_cluster
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
-    from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+    from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 
 SECTIONS = {
     "What happened": {
@@ -63,7 +63,7 @@ SECTIONS = {
 """What `shardkv inspect --help` lists, see `cli.common.Sections`."""
 
 
-class _Inspect(Commands):
+class _InspectGroup(LazyGroup):
     """Without a command it gives the verdict."""
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -95,7 +95,7 @@ class _Inspect(Commands):
 
 @click.group(
     name="inspect",
-    cls=_Inspect,
+    cls=_InspectGroup,
     package="shardkv.tools.cli.inspect",
     sections=SECTIONS,
     subcommand_metavar="DIR | COMMAND [ARGS]...",
@@ -127,11 +127,11 @@ REDACT = click.option(
 )
 
 
-def show(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
+def print_rows(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
     """Print an answer, as JSON or as the text of each object."""
     for row in rows:
         if as_json:
-            put_out(row)
+            print_json(row)
         else:
             click.echo(text(row))
 
@@ -149,7 +149,7 @@ def key_hex(key: str, in_hex: bool) -> str:
     return found.hex()
 
 
-def paths(command: Callable[..., None]) -> Callable[..., None]:
+def path_arguments(command: Callable[..., None]) -> Callable[..., None]:
     """The arguments DIR... and the option --connect. `command` gets a list, `directories`: the paths as they were given,
     and the addresses of the running peers."""
 
@@ -163,7 +163,7 @@ def paths(command: Callable[..., None]) -> Callable[..., None]:
     def with_paths(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
         if not directories and connect is None:
             raise click.UsageError("Missing argument 'DIR...': directories or addresses of peers, or --connect")
-        running, complete = ([], True) if connect is None else with_cluster(known_peers(None, connect), _addresses)
+        running, complete = ([], True) if connect is None else with_cluster(known_peers(None, connect), _peer_addresses)
         try:
             command(directories=[*directories, *running], **rest)
         except SystemExit as end:
@@ -175,20 +175,20 @@ def paths(command: Callable[..., None]) -> Callable[..., None]:
     return with_paths
 
 
-def places(command: Callable[..., None]) -> Callable[..., None]:
-    """As `paths`, but the directory of a cluster becomes those of its peers. What is left out is named on stderr."""
+def peer_arguments(command: Callable[..., None]) -> Callable[..., None]:
+    """As `path_arguments`, but the directory of a cluster becomes those of its peers. What is left out is named on stderr."""
 
-    @paths
+    @path_arguments
     @wraps(command)
     def with_places(directories: list[Path], **rest: Any) -> None:
-        command(directories=peer_places(directories), **rest)
+        command(directories=expand_to_peers(directories), **rest)
 
     return with_places
 
 
-def peer_places(given: list[Path], *, reads_old: bool = False) -> list[Path]:
-    """See `places`. `reads_old`: the caller reads the disks of removed and replaced peers itself."""
-    scope = scope_of(given)
+def expand_to_peers(given: list[Path], *, reads_old: bool = False) -> list[Path]:
+    """See `peer_arguments`. `reads_old`: the caller reads the disks of removed and replaced peers itself."""
+    scope = discover_peers(given)
     for path in scope.lost:
         warn(f"{path} is missing or empty: this answer is without it")
     warn_of_unread([*(() if reads_old else scope.aside), *scope.beside])
@@ -201,13 +201,13 @@ def warn_of_unread(unread: Sequence[Path]) -> None:
         warn(f"not read, unless you name them: {', '.join(map(str, unread))}")
 
 
-def remarks_on_peer(peer: AtHand, last: int | None = None) -> list[str]:
+def peer_caveats(peer: PeerWithSiblings, last: int | None = None) -> list[str]:
     """Return the sentences of `doubts.doubts_of_peer`."""
-    if not peer.others:
+    if not peer.siblings:
         return []
-    from shardkv.tools.inspect.checks.doubts import doubts_of_peer, remarks  # which takes long to load
+    from shardkv.tools.inspect.checks.doubts import doubts_of_peer, format_doubts  # which takes long to load
 
-    return remarks(doubts_of_peer(peer, last))
+    return format_doubts(doubts_of_peer(peer, last))
 
 
 def write_page(file: Path, html: str) -> None:
@@ -238,7 +238,7 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
         yield lambda done, total: progress.update(task, completed=done, total=total)
 
 
-async def _addresses(cluster: RunningCluster) -> tuple[list[Path], bool]:
+async def _peer_addresses(cluster: RunningCluster) -> tuple[list[Path], bool]:
     """The peers that --connect means, and whether the controllers have confirmed that no group is missing."""
     try:
         rows, complete = await cluster.serving_peers(with_seeds=True), True

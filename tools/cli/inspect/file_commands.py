@@ -6,27 +6,27 @@ from pathlib import Path
 
 import click
 
-from shardkv.peer.first_format import is_old_peer, way_on
+from shardkv.peer.first_format import is_old_peer, upgrade_advice
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, show
+from shardkv.tools.cli.inspect.commands import DIRECTORY, print_rows
 from shardkv.tools.common.failure import warn
 from shardkv.tools.inspect.cluster.reader_client import ask
 from shardkv.tools.inspect.text.formatting import Row
 
 
-def _free(context: click.Context, parameter: click.Parameter, value: Path) -> Path:
+def _check_path_unused(context: click.Context, parameter: click.Parameter, value: Path) -> Path:
     if value.exists() or value.is_symlink():
         raise click.UsageError(f"{value} exists already: nothing is overwritten, give another name")
     return value
 
 
 PATH = click.Path(path_type=Path)
-NEW = click.argument("new", type=PATH, metavar="NEW", callback=_free)
+NEW = click.argument("new", type=PATH, metavar="NEW", callback=_check_path_unused)
 
 
 @click.command()
 @DIRECTORY
-@click.argument("file", type=PATH, metavar="FILE", callback=_free)
+@click.argument("file", type=PATH, metavar="FILE", callback=_check_path_unused)
 @json_option
 def export(directory: Path, file: Path, as_json: bool) -> None:
     """Save the directory of a stopped or running peer to the new FILE, with checksums.
@@ -39,12 +39,12 @@ def export(directory: Path, file: Path, as_json: bool) -> None:
     def text(found: Row) -> str:
         return f"{file}: {found['records']} records of {found['tables']} tables, {found['bytes']} bytes"
 
-    show(ask("export", directory, file), as_json, text)
+    print_rows(ask("export", directory, file), as_json, text)
 
 
 @click.command(name="import")
 @click.argument("file", type=PATH, metavar="FILE")
-@click.argument("directory", type=PATH, metavar="DIR", callback=_free)
+@click.argument("directory", type=PATH, metavar="DIR", callback=_check_path_unused)
 @click.option(
     "--same-cluster", is_flag=True, help="Move the peer within its cluster. The old one must never run again."
 )
@@ -66,17 +66,17 @@ def import_(file: Path, directory: Path, same_cluster: bool, as_json: bool) -> N
 
     def text(found: Row) -> str:
         if is_old_peer(directory):
-            return f"{directory}: {found['records']} records, with the right checksums. {way_on(directory)}"
-        return _verified(found)
+            return f"{directory}: {found['records']} records, with the right checksums. {upgrade_advice(directory)}"
+        return _format_verified(found)
 
-    show(ask("move" if same_cluster else "import", file, directory), as_json, text)
+    print_rows(ask("move" if same_cluster else "import", file, directory), as_json, text)
     if not is_old_peer(directory):  # the first release had no tokens
         (found,) = ask("access", directory, same_cluster=same_cluster)
         for line in found["lines"]:
             warn(line)
 
 
-def _verified(found: Row) -> str:
+def _format_verified(found: Row) -> str:
     return f"{found['directory']}: {found['records']} records, verified"
 
 
@@ -91,7 +91,7 @@ def copy(directory: Path, new: Path, as_json: bool) -> None:
     Example: shardkv inspect copy shardkv-data/server-1-0 copies/server-1-0
     --json: one object: directory records.
     """
-    show(ask("copy", directory, new), as_json, _verified)
+    print_rows(ask("copy", directory, new), as_json, _format_verified)
 
 
 @click.command()
@@ -122,4 +122,4 @@ def repair(directory: Path, new: Path, unsafe: bool, as_json: bool) -> None:
             lines.append(f"  the peer does not vote until it has the entries up to {found['recover_to']} (term, index)")
         return "\n".join(lines)
 
-    show(ask("repair", directory, new, unsafe=unsafe), as_json, text)
+    print_rows(ask("repair", directory, new, unsafe=unsafe), as_json, text)

@@ -13,24 +13,45 @@ import click
 
 from shardkv.places import peer_name
 from shardkv.tools.backup.file import is_backup
-from shardkv.tools.cli.common import json_option, put_out
-from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, progress_bar, show, write_page
-from shardkv.tools.cli.inspect.time_options import understood
+from shardkv.tools.cli.common import json_option, print_json
+from shardkv.tools.cli.inspect.commands import (
+    REDACT,
+    expand_to_peers,
+    path_arguments,
+    print_rows,
+    progress_bar,
+    write_page,
+)
+from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
-from shardkv.tools.inspect.checks.doubts import DisksAtHand, remarks
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, groups_of
-from shardkv.tools.inspect.cluster.log_diff import DiffSummary, Range, compare
-from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_traces, one_cluster, read_trace, read_traces
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, group_histories
+from shardkv.tools.inspect.cluster.log_diff import DiffRange, DiffSummary, compare_logs
+from shardkv.tools.inspect.cluster.peer_traces import (
+    PeerTrace,
+    check_same_cluster,
+    old_disk_traces,
+    read_trace,
+    read_traces,
+)
 from shardkv.tools.inspect.cluster.reader_client import is_address, read_each
-from shardkv.tools.inspect.cluster.sibling_peers import heading_of
+from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
 from shardkv.tools.inspect.messages.configs import Configuration, ShardMove
 from shardkv.tools.inspect.report.timeline_text import timeline_lines
 from shardkv.tools.inspect.report.verdict_text import headline
-from shardkv.tools.inspect.text.formatting import Row, clock, has_no_log, named, ranges, safe, span
+from shardkv.tools.inspect.text.formatting import (
+    Row,
+    escape_unprintable,
+    format_duration,
+    format_numbered,
+    format_ranges,
+    format_time,
+    no_log_message,
+)
 from shardkv.tools.inspect.text.time_parser import FORMS
-from shardkv.tools.inspect.timeline.event import end_of, selected
-from shardkv.tools.inspect.timeline.merge_events import configurations, events
+from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
+from shardkv.tools.inspect.timeline.merge_events import configurations, timeline_events
 from shardkv.tools.inspect.verdict.run_checks import compare_group, judge
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -38,7 +59,7 @@ from shardkv.tools.legacy.names import with_old_keys
 
 
 @click.command()
-@paths
+@path_arguments
 @click.option("--group", "gid", type=click.IntRange(0), help="Only the peers of this group.")
 @click.option("--merge", is_flag=True, help="Also show the log that a majority of the peers has.")
 @json_option
@@ -75,30 +96,30 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
         if len(directories) != 2 or gid is not None or merge:
             fail("give exactly two backups, and neither --group nor --merge", USAGE)
         sys.exit(diff_backups(directories[0], directories[1], as_json))
-    history, worst = _logs(peer_places(directories), gid)
+    history, worst = _read_group_history(expand_to_peers(directories), gid)
     group, faults = compare_group(list(history.places.values()))
-    found, merged, done = compare(history, group.commitment)
+    found, merged, done = compare_logs(history, group.commitment)
     lines = map(_range_line, found)
-    show((with_old_keys("diff", asdict(one)) for one in found), as_json, lambda _: next(lines))
+    print_rows((with_old_keys("diff", asdict(one)) for one in found), as_json, lambda _: next(lines))
     for gap in history.gaps(damaged=False):
         warn(f"not compared: {gap}")
     done.findings = [one.text if one.place == group.place else f"{one.place}: {one.text}" for one in faults]
     done.fatal = done.fatal or bool(faults)
     there = {log.head.peer for log in history.traces.values()}
     done.not_compared = [peer_name(group.gid, peer) for peer in sorted(group.voters) if peer not in there]
-    show([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_line)
-    show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, history)))
+    print_rows([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_line)
+    print_rows([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_diff_summary_lines(done, history)))
     sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
 
 
-def _logs(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, int]:
+def _read_group_history(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, int]:
     """The history of one group's peers, and the worst exit code of peers that cannot be read."""
-    found, worst = read_each(lambda place: (place, heading_of(place)), directories)
+    found, worst = read_each(lambda place: (place, read_peer_summary(place)), directories)
     heads = [(place, head) for place, head in found if gid in (None, head.gid)]
     for head in (head for _, head in heads if head.store == "kvsrv"):
-        warn(has_no_log(head.directory, bytes.fromhex(head.cluster)))
+        warn(no_log_message(head.directory, bytes.fromhex(head.cluster)))
     heads = [(place, head) for place, head in heads if head.store != "kvsrv"]
-    one_cluster([head for _, head in heads], UNREACHABLE)
+    check_same_cluster([head for _, head in heads], UNREACHABLE)
     groups = sorted({head.gid for _, head in heads})
     if len(groups) > 1:
         fail(f"these are peers of the groups {', '.join(map(str, groups))}: choose one with --group", USAGE)
@@ -109,15 +130,15 @@ def _logs(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, i
         fail(f"diff needs at least two peers{'' if gid is None else f' of group {gid}'}, not {len(logs)}", USAGE)
     names = [log.name for log in logs]
     named = {log.name if names.count(log.name) == 1 else log.head.directory: log for log in logs}
-    return GroupHistory.traced(groups[0], named, compared=True), max(worst, code)
+    return GroupHistory.from_traces(groups[0], named, compared=True), max(worst, code)
 
 
-def _indexes(first: int, last: int) -> str:
+def _format_index_range(first: int, last: int) -> str:
     return f"{first}" if first == last else f"{first}..{last}"
 
 
-def _range_line(found: Range) -> str:
-    text = f"{_indexes(found.first, found.last):>20}  {found.state:<9} "
+def _range_line(found: DiffRange) -> str:
+    text = f"{_format_index_range(found.first, found.last):>20}  {found.state:<9} "
     if found.state == "conflict":
         text += "; ".join(f"{peer} term {term}" for peer, term in found.terms.items())
         text += f"; committed at {', '.join(found.committed) or 'no peer'}"
@@ -147,17 +168,17 @@ def _merged_line(found: Row) -> str:
         "short": f"only on {by}, of {found['voters']} voters: the merged log ends before it",
     }[found["state"]]
     term = f"term {found['term']}" if found["term"] else ""
-    return f"{'merged ' + _indexes(found['first'], found['last']):>20}  {term} {text}"
+    return f"{'merged ' + _format_index_range(found['first'], found['last']):>20}  {term} {text}"
 
 
-def _summary(done: DiffSummary, history: GroupHistory) -> Iterator[str]:
+def _diff_summary_lines(done: DiffSummary, history: GroupHistory) -> Iterator[str]:
     most = max(done.lasts.values())
     for name, log in history.traces.items():
         lag = f", {most - done.lasts[name]} behind the longest" * (most > done.lasts[name])
         first = log.runs[0]["first"] if log.runs else log.base + 1
         first = first if is_address(log.place) else log.first
         since = f"; not compared before {first}" * (first > 1)
-        yield f"{name}: compacted up to {log.base}, committed {log.durable}, last {done.lasts[name]}{lag}{since}"
+        yield f"{name}: compacted up to {log.base}, committed {log.durable_commit}, last {done.lasts[name]}{lag}{since}"
     for one, other in done.copies:
         yield f"COPIES: {one} and {other} are copies of one disk: one of them replaces another peer's"
     if done.not_compared:
@@ -174,27 +195,27 @@ def _summary(done: DiffSummary, history: GroupHistory) -> Iterator[str]:
 # --- config-history --------------------------------------------------------------------------------------------------
 
 
-def _traces(
+def _read_traces_or_exit(
     given: Sequence[Path], gid: int | None = None, *, reads_old: bool = False
 ) -> tuple[list[PeerTrace], dict[int, GroupHistory], int]:
     """As `read_traces`, with the history of each group. Ends the program if no peer can be read."""
-    traces, worst = read_traces(peer_places(list(given), reads_old=reads_old))
+    traces, worst = read_traces(expand_to_peers(list(given), reads_old=reads_old))
     if not traces:
         sys.exit(worst)
     for trace in traces:
         # A folder of `shardkv.open` has no cluster id. Without this line, its empty answer would read as "nothing happened".
         if not any(cluster := bytes.fromhex(trace.head.cluster)):
-            warn(has_no_log(str(trace.place), cluster))
-    groups = groups_of(traces)
+            warn(no_log_message(str(trace.place), cluster))
+    groups = group_histories(traces)
     for gap in (gap for group in groups.values() for gap in group.gaps(damaged=False)):
         warn(f"may be incomplete: {gap}")
-    for remark in remarks(DisksAtHand(scope_of(given)).of_given(gid)):
+    for remark in format_doubts(AvailableDisks(discover_peers(given)).given_peer_doubts(gid)):
         warn(remark)
     return traces, groups, worst
 
 
 @click.command(name="config-history")
-@paths
+@path_arguments
 @json_option
 def config_history(directories: Sequence[Path], as_json: bool) -> None:
     """Show each configuration: when it was posted, by which request, which shards moved where, and how long each step
@@ -208,31 +229,31 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
     finished cancelled (why, or "") cancelled_ms stayed moves_known repair note
     moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
     """
-    _, groups, worst = _traces(directories)
+    _, groups, worst = _read_traces_or_exit(directories)
     if 0 not in groups:
         fail("none of these peers is a controller: only group 0 has the configurations", USAGE)
     for config in configurations(groups):
         if as_json:
-            put_out(asdict(config))
+            print_json(asdict(config))
         else:
             click.echo("\n".join(_config_lines(config)))
     sys.exit(worst)
 
 
 def _config_lines(config: Configuration) -> Iterator[str]:
-    took = "not in force" if not config.finished else f"in force {clock(config.in_force_ms)}"
+    took = "not in force" if not config.finished else f"in force {format_time(config.in_force_ms)}"
     if config.posted_ms is not None and config.in_force_ms is not None:
-        took += f" (after {span(config.in_force_ms - config.posted_ms)})"
+        took += f" (after {format_duration(config.in_force_ms - config.posted_ms)})"
     sure = "" if config.committed else ", not known to be committed"
-    yield f"configuration {config.num}: posted {clock(config.posted_ms)}, {took}, from the {config.source}{sure}"
+    yield f"configuration {config.num}: posted {format_time(config.posted_ms)}, {took}, from the {config.source}{sure}"
     by = f"request {config.request}" if config.request else "no request id"
     yield f"  by {by}" + (f", client {config.client}#{config.seq}" if config.client else "")
     if config.repair:
         yield f"  {config.note}"
     if config.cancelled:
-        when = f" {clock(config.cancelled_ms)}" if config.cancelled_ms else ""
-        stayed = f"; {named('shard', config.stayed)} did not move" if config.stayed else ""
-        yield f"  cancelled{when}: {safe(config.cancelled)}{stayed}"
+        when = f" {format_time(config.cancelled_ms)}" if config.cancelled_ms else ""
+        stayed = f"; {format_numbered('shard', config.stayed)} did not move" if config.stayed else ""
+        yield f"  cancelled{when}: {escape_unprintable(config.cancelled)}{stayed}"
     if not config.finished and config.committed:
         yield "  the change is not finished: the controllers go on with it while they run"
     if not config.moves_known:
@@ -242,7 +263,7 @@ def _config_lines(config: Configuration) -> Iterator[str]:
         ways.setdefault((step.source, step.target), []).append(step)
     for (source, target), steps in sorted(ways.items()):
         names = [f"group {gid}" if gid else "no group" for gid in (source, target)]
-        yield f"  {names[0]} -> {names[1]}: shards {ranges(s.shard for s in steps)}"
+        yield f"  {names[0]} -> {names[1]}: shards {format_ranges(s.shard for s in steps)}"
         for step in steps:
             yield f"    shard {step.shard}: {_step_text(step, config)}"
 
@@ -262,7 +283,10 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
     if len(known) < 2 or (step.freeze_ms is None and step.install_ms is None):
         return "its steps are in none of these logs"
     # The times may be from two clocks, and a difference negative.
-    texts = [f"{name} {'+' if ms >= before else ''}{span(ms - before)}" for (_, before), (name, ms) in pairwise(known)]
+    texts = [
+        f"{name} {'+' if ms >= before else ''}{format_duration(ms - before)}"
+        for (_, before), (name, ms) in pairwise(known)
+    ]
     return ", ".join(texts) + (f" ({step.rows} rows)" if step.rows is not None else "")
 
 
@@ -270,7 +294,7 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
 
 
 @click.command()
-@paths
+@path_arguments
 @click.option(
     "--html",
     "html_file",
@@ -309,14 +333,14 @@ def timeline(
         raise click.UsageError("--redact-values needs --html")
     if html_file is not None and (since, until, gid) != (None, None, None):
         raise click.UsageError("the page has its own filters: give --since, --until and --group without --html")
-    traces, _, worst = _traces(directories, gid, reads_old=True)
-    old = old_traces(read_each(read_trace, scope_of(directories).aside)[0], traces)
+    traces, _, worst = _read_traces_or_exit(directories, gid, reads_old=True)
+    old = old_disk_traces(read_each(read_trace, discover_peers(directories).aside)[0], traces)
     if gid is not None and all(trace.gid != gid for trace in (*traces, *old)):
         fail(f"no peer of group {gid} was read", USAGE)
-    found = events(traces, old)
-    since_ms = understood("--since", since, directories, bound=True, last_event_ms=end_of(found))
-    until_ms = understood("--until", until, directories, bound=True, last_event_ms=end_of(found))
-    found = selected(found, since_ms, until_ms, gid)
+    found = timeline_events(traces, old)
+    since_ms = resolve_time_option("--since", since, directories, bound=True, last_event_ms=last_event_time(found))
+    until_ms = resolve_time_option("--until", until, directories, bound=True, last_event_ms=last_event_time(found))
+    found = filter_events(found, since_ms, until_ms, gid)
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
         from shardkv.tools.inspect.report.verdict_page import verdict_page
@@ -324,22 +348,25 @@ def timeline(
         with progress_bar("checking, then the page") as progress:
             verdict = judge(directories, progress)
             write_page(html_file, verdict_page(verdict, traces, progress, redact=redact_values).html())
-        click.echo(safe(f"{html_file}: {len(traces)} peers, {len(found)} events. {headline(verdict)}"), err=as_json)
+        click.echo(
+            escape_unprintable(f"{html_file}: {len(traces)} peers, {len(found)} events. {headline(verdict)}"),
+            err=as_json,
+        )
     if as_json or html_file is None:
         if sys.stdout.isatty() and not as_json:
             click.echo("\n".join(timeline_lines(found, shutil.get_terminal_size().columns)))
         else:
-            show((with_old_keys("timeline", event.as_json()) for event in found), as_json, _event_line)
+            print_rows((with_old_keys("timeline", event.as_json()) for event in found), as_json, _event_line)
     sys.exit(worst)
 
 
 def _event_line(event: Row) -> str:
-    when, term = clock(event["time_ms"]), event["term"] or "-"
-    return safe(f"{when:<23}  {event['peer']:<12} {term:>5}  {event['kind']:<13} {event['text']}")
+    when, term = format_time(event["time_ms"]), event["term"] or "-"
+    return escape_unprintable(f"{when:<23}  {event['peer']:<12} {term:>5}  {event['kind']:<13} {event['text']}")
 
 
 @click.command(name="shiviz")
-@paths
+@path_arguments
 @json_option
 def causality(directories: Sequence[Path], as_json: bool) -> None:
     """Write a log for the viewer ShiViz, which shows what happened before what without using clocks.
@@ -350,13 +377,13 @@ def causality(directories: Sequence[Path], as_json: bool) -> None:
     Example: shardkv inspect shiviz shardkv-data > cluster.log
     --json: one object per event: host clock {host: count} event.
     """
-    from shardkv.tools.inspect.report.shiviz import graph, ordered, shiviz
+    from shardkv.tools.inspect.report.shiviz import causal_graph, order_with_vector_clocks, shiviz_lines
 
-    _, groups, worst = _traces(directories)
+    _, groups, worst = _read_traces_or_exit(directories)
     if as_json:
-        for event in ordered(graph(groups.values())):
-            put_out({"host": event.host, "clock": event.clock, "event": event.text})
+        for event in order_with_vector_clocks(causal_graph(groups.values())):
+            print_json({"host": event.host, "clock": event.clock, "event": event.text})
     else:
-        for line in shiviz(groups.values()):
+        for line in shiviz_lines(groups.values()):
             click.echo(line)
     sys.exit(worst)

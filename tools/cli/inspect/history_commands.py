@@ -12,19 +12,27 @@ import click
 
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, progress_bar, show
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, key_hex, print_rows, progress_bar
 from shardkv.tools.cli.inspect.state_commands import EXPORT, SHARDS, key_line
-from shardkv.tools.cli.inspect.time_options import understood
+from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.history.key_on_peer import KeyHistory, Question
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery
 from shardkv.tools.inspect.history.mass_writes import MassWrite, mass_runs_of_key
 from shardkv.tools.inspect.history.write_run_names import RunName, key_argument, undo_command
 from shardkv.tools.inspect.history.write_runs import RunList, WriteRun
-from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.text import time_parser
-from shardkv.tools.inspect.text.formatting import Row, clock, counted, key_meant, quoted, safe, span
-from shardkv.tools.inspect.text.log_table import HEADER, Screen, Table
+from shardkv.tools.inspect.text.formatting import (
+    Row,
+    escape_unprintable,
+    format_duration,
+    format_time,
+    parse_displayed_key,
+    pluralize,
+    quote_bytes,
+)
+from shardkv.tools.inspect.text.log_table import HEADER, LogTable, TerminalFilter
 from shardkv.tools.legacy.names import with_old_keys
 
 SAVE = " > before.part && mv before.part before.jsonl"
@@ -104,16 +112,18 @@ def history(
         fail("--since, --until and --group select runs: leave out the KEY, or use `inspect log --key`", USAGE)
     wanted = bytes.fromhex(key_hex((prefix or "") if key is None else key, in_hex))
     if key is None:
-        damaged = _show_list(directory, wanted, _selection(directory, since, until, gid), shards, in_hex, as_json)
+        damaged = _show_recent_writes(
+            directory, wanted, _parse_run_filter(directory, since, until, gid), shards, in_hex, as_json
+        )
     else:
-        damaged = _show_key(directory, Question(wanted, in_hex, export, shards), as_json)
+        damaged = _show_key_history(directory, KeyQuery(wanted, in_hex, export, shards), as_json)
     sys.exit(NEGATIVE if damaged else 0)
 
 
 # --- the list of all writes ------------------------------------------------------------------------------------------
 
 
-class _Selection(NamedTuple):
+class _RunFilter(NamedTuple):
     """The runs that the user has asked for. None is no condition."""
 
     since_ms: int | None
@@ -124,18 +134,18 @@ class _Selection(NamedTuple):
         return run.overlaps(self.since_ms, self.until_ms) and self.gid in (None, *run.groups)
 
 
-def _selection(directory: Path, since: str | None, until: str | None, gid: int | None) -> _Selection:
+def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid: int | None) -> _RunFilter:
     if gid == 0:
         fail("group 0 are the controllers, which store no keys: `inspect log --group 0` shows their entries", USAGE)
-    since_ms = understood("--since", since, [directory], bound=True)
-    until_ms = understood("--until", until, [directory], bound=True)
+    since_ms = resolve_time_option("--since", since, [directory], bound=True)
+    until_ms = resolve_time_option("--until", until, [directory], bound=True)
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         fail("--since is after --until", USAGE)
-    return _Selection(since_ms, until_ms, gid)
+    return _RunFilter(since_ms, until_ms, gid)
 
 
-def _show_list(
-    directory: Path, prefix: bytes, selection: _Selection, shards: int | None, in_hex: bool, as_json: bool
+def _show_recent_writes(
+    directory: Path, prefix: bytes, selection: _RunFilter, shards: int | None, in_hex: bool, as_json: bool
 ) -> bool:
     """Print the output of `shardkv inspect history` without a key: the recent writes to keys that begin with `prefix`, with
     the commands that help to undo them. Return whether corrupt data on a disk has made the list incomplete.
@@ -143,38 +153,38 @@ def _show_list(
     `directory` is the cluster or peer to read. `shards` is the cluster's number of shards, or None to find it on the disk.
     With `in_hex`, keys are shown in hex, and with `as_json` the output is JSON.
     """
-    from shardkv.tools.inspect.history.recent_writes import write_list  # which takes long to load
+    from shardkv.tools.inspect.history.recent_writes import list_recent_writes  # which takes long to load
 
     with progress_bar("replaying") as progress:
-        found = write_list(directory, prefix, shards, progress)
+        found = list_recent_writes(directory, prefix, shards, progress)
     if selection.gid not in (None, *found.complete_after) and not found.damaged:
         fail(f"there is no peer of group {selection.gid} here", USAGE)
     left_out = sum(not selection.has(run) for run in found.runs)
     found.runs = [run for run in found.runs if selection.has(run)]
-    if not in_hex and key_meant(prefix) != prefix:
+    if not in_hex and parse_displayed_key(prefix) != prefix:
         found.limits.append("the writes to binary keys that are shown like this prefix: give --hex for them")
-    is_cluster = bool(scope_of([directory]).folders)
+    is_cluster = bool(discover_peers([directory]).folders)
     source = directory if is_cluster else Path("DIR")
     if as_json:
         complete = [{"gid": gid, "after_ms": ms} for gid, ms in found.complete_after.items()]
-        show((_run_row(run, source, prefix) for run in found.runs), as_json, str)
-        show([{"complete": complete, "limits": found.limits, "damaged": found.damaged}], as_json, str)
+        print_rows((_run_row(run, source, prefix) for run in found.runs), as_json, str)
+        print_rows([{"complete": complete, "limits": found.limits, "damaged": found.damaged}], as_json, str)
         return found.damaged
     click.echo(
-        f"-- {counted(len(found.runs), 'run')} of writes to {_keys_text(prefix, in_hex)}, oldest first; times are UTC"
+        f"-- {pluralize(len(found.runs), 'run')} of writes to {_keys_text(prefix, in_hex)}, oldest first; times are UTC"
     )
     for run in found.runs:
         click.echo("\n".join([*run_heading(run, in_hex), *_undo_lines(run, undo_command(run, source, prefix))]))
         # Only for a prefix that the user has chosen: that of a run's keys may be the whole store.
-        if prefix and (saving := _saving(run, source, prefix)):
-            click.echo(f"    {_whole_prefix(prefix, in_hex)}\n{saving}")
+        if prefix and (saving := _save_keys_command(run, source, prefix)):
+            click.echo(f"    {_format_whole_prefix(prefix, in_hex)}\n{saving}")
     if any(run.lowest != run.highest for run in found.runs):
         click.echo("-- a key counts each time that it is written")
     if left_out:
-        click.echo(f"-- not shown: {counted(left_out, 'run')} at other times or in other groups")
+        click.echo(f"-- not shown: {pluralize(left_out, 'run')} at other times or in other groups")
     if any(run.destroyed for run in found.runs):
         click.echo("\n".join([HOW_TO_UNDO, *[NO_CLUSTER] * (not is_cluster)]))
-    click.echo("\n".join(_completeness(found)))
+    click.echo("\n".join(_completeness_lines(found)))
     return found.damaged
 
 
@@ -185,7 +195,7 @@ def _run_row(run: WriteRun, directory: Path, prefix: bytes) -> Row:
         "by": run.by,
         **counts,
         **_undo_fields(run, directory, prefix),
-        "command": _saving(run, directory, prefix),
+        "command": _save_keys_command(run, directory, prefix),
     }
 
 
@@ -193,7 +203,7 @@ def _undo_fields(run: WriteRun, directory: Path, prefix: bytes = b"") -> Row:
     return {"run": str(RunName.of(run)), "undo": undo_command(run, directory, prefix)}
 
 
-def _amount(run: WriteRun, count: int) -> str:
+def _format_amount(run: WriteRun, count: int) -> str:
     if count == 1:
         return "1 key"
     return f"1 key {count:,} times" if run.lowest == run.highest else f"{count:,} keys"
@@ -202,11 +212,13 @@ def _amount(run: WriteRun, count: int) -> str:
 def run_heading(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
     """Yield the lines that say what a run did, when, and by whom."""
     counts = {"removed": run.removed, "overwrote": run.overwritten, "created": run.created}
-    did = ", ".join(f"{verb} {_amount(run, count)}" for verb, count in counts.items() if count)
-    ends = (key_words(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
-    took = f", until {clock(run.last_ms)[11:]} ({span(run.last_ms - run.first_ms)})" * (run.last_ms > run.first_ms)
-    yield safe(f"{clock(run.first_ms)}  {run.kind}: {did}: {' to '.join(ends)}{mark}")
-    yield safe(f"    by {run.by}, client {run.client:016x}{took}")
+    did = ", ".join(f"{verb} {_format_amount(run, count)}" for verb, count in counts.items() if count)
+    ends = (format_key(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
+    took = f", until {format_time(run.last_ms)[11:]} ({format_duration(run.last_ms - run.first_ms)})" * (
+        run.last_ms > run.first_ms
+    )
+    yield escape_unprintable(f"{format_time(run.first_ms)}  {run.kind}: {did}: {' to '.join(ends)}{mark}")
+    yield escape_unprintable(f"    by {run.by}, client {run.client:016x}{took}")
     if not run.whole:
         yield "    it may have begun earlier, or have more writes: the list is not complete for this time"
 
@@ -220,30 +232,30 @@ def _undo_lines(run: WriteRun, undo: str | None) -> list[str]:
     )
 
 
-def _whole_prefix(prefix: bytes, in_hex: bool) -> str:
+def _format_whole_prefix(prefix: bytes, in_hex: bool) -> str:
     keys = f"ALL {_keys_text(prefix, in_hex)}" if prefix else "the whole store"
     return f"To revert everybody's later writes too, this saves {keys} from before it:"
 
 
-def _completeness(found: RunList) -> Iterator[str]:
+def _completeness_lines(found: RunList) -> Iterator[str]:
     for gid, ms in found.complete_after.items():
-        since = f"only after {clock(ms)}" if ms else "since the group began"
+        since = f"only after {format_time(ms)}" if ms else "since the group began"
         since += ", up to the end of the disks that were read" if found.limits else ""
         extent = "NOT complete: not all its entries were read" if ms is None else f"complete {since}"
         yield f"-- group {gid}: the list is {extent}"
-    yield from (safe(f"-- not known: {limit}") for limit in found.limits)
+    yield from (escape_unprintable(f"-- not known: {limit}") for limit in found.limits)
 
 
-def key_words(key: bytes, in_hex: bool, longest: int = 64) -> str:
+def format_key(key: bytes, in_hex: bool, longest: int = 64) -> str:
     """Show a key among other words."""
-    return key.hex() if in_hex else quoted(key, longest)
+    return key.hex() if in_hex else quote_bytes(key, longest)
 
 
 def _keys_text(prefix: bytes, in_hex: bool) -> str:
-    return f"keys that begin with {key_words(prefix, in_hex)}" if prefix else "all keys"
+    return f"keys that begin with {format_key(prefix, in_hex)}" if prefix else "all keys"
 
 
-def _saving(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
+def _save_keys_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
     """Return the shell command that saves keys to a file as they were just before `run`, so that the user can undo the run.
     A run is a series of writes of one kind by one client, without a long pause.
 
@@ -254,21 +266,24 @@ def _saving(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
     if not run.destroyed or not run.first_ms:
         return None
     if prefix or run.lowest != run.highest:
-        return _scan(run, directory, prefix or run.prefix)
+        return _scan_command(run, directory, prefix or run.prefix)
     key, in_hex = key_argument(run.prefix)
-    return command("shardkv inspect get", directory, key, at=iso(run.first_ms - 1), hex=in_hex, json=True) + SAVE
+    return (
+        command("shardkv inspect get", directory, key, at=format_iso_time(run.first_ms - 1), hex=in_hex, json=True)
+        + SAVE
+    )
 
 
-def _scan(run: WriteRun, directory: Path, prefix: bytes) -> str:
+def _scan_command(run: WriteRun, directory: Path, prefix: bytes) -> str:
     text, in_hex = key_argument(prefix)
-    before = iso(run.first_ms - 1)
+    before = format_iso_time(run.first_ms - 1)
     return command("shardkv inspect scan", directory, at=before, prefix=text or None, hex=in_hex, json=True) + SAVE
 
 
 # --- one key ---------------------------------------------------------------------------------------------------------
 
 
-def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
+def _show_key_history(directory: Path, question: KeyQuery, as_json: bool) -> bool:
     """Print the output of `shardkv inspect history` for one key: each operation on the key that the cluster or peer in
     `directory` still knows. `question` holds the key and the command's options. Return whether corrupt data on a disk has
     made the history incomplete."""
@@ -276,7 +291,7 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
 
     with progress_bar("replaying") as progress:
         found = key_history(directory, question, progress)
-    scope = scope_of([directory])
+    scope = discover_peers([directory])
     if unread := [*scope.aside, *scope.beside]:
         way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
         warn(f"not read: {', '.join(map(str, unread))}. {way}")
@@ -284,23 +299,25 @@ def _show_key(directory: Path, question: Question, as_json: bool) -> bool:
         *rows, end = found.rows()
         mass = mass_runs_of_key(found.writes.runs if found.writes else ())
         end["mass_writes"] = [
-            asdict(MassWrite.of(run)) | _undo_fields(run, directory) | {"command": _scan(run, directory, run.prefix)}
+            asdict(MassWrite.of(run))
+            | _undo_fields(run, directory)
+            | {"command": _scan_command(run, directory, run.prefix)}
             for run in mass
         ]
-        show((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
+        print_rows((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
         return found.damaged
-    screen = Screen(whole=question.in_hex, fold=True)
+    screen = TerminalFilter(whole=question.in_hex, fold=True)
     for lines in _history_lines(found):
         click.echo(screen.text(lines))
     if found.writes is not None:
-        click.echo("\n".join(_lines_of_runs_around(found.writes, directory, question)))
+        click.echo("\n".join(_nearby_run_lines(found.writes, directory, question)))
     return found.damaged
 
 
-def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) -> Iterator[str]:
-    from shardkv.tools.inspect.history.recent_writes import runs_around
+def _nearby_run_lines(writes: RunList, directory: Path, question: KeyQuery) -> Iterator[str]:
+    from shardkv.tools.inspect.history.recent_writes import write_runs_to_show
 
-    runs, left_out, prefix = runs_around(writes.runs, question.key)
+    runs, left_out, prefix = write_runs_to_show(writes.runs, question.key)
     is_complete = all(run.whole for run in runs)
     # The operations above have said who created the key, and there is nothing to restore from before that.
     mass = set(mass_runs_of_key(runs))
@@ -311,25 +328,25 @@ def _lines_of_runs_around(writes: RunList, directory: Path, question: Question) 
             yield from run_heading(run, question.in_hex, "  [this key]" * bool(run.to_key))
             yield from _undo_lines(run, undo_command(run, directory) if run.to_key else None)
             # Released recipes search for this description, and take the command in the next line.
-            if run in mass and (saving := _saving(run, directory)):
-                yield f"    The key was part of {MassWrite.of(run).text}. {_whole_prefix(run.prefix, question.in_hex)}"
+            if run in mass and (saving := _save_keys_command(run, directory)):
+                yield f"    The key was part of {MassWrite.of(run).text}. {_format_whole_prefix(run.prefix, question.in_hex)}"
                 yield saving
         if left_out:
-            yield f"-- not shown: {counted(left_out, 'more such run')}"
+            yield f"-- not shown: {pluralize(left_out, 'more such run')}"
     if not is_complete:
-        yield from _completeness(writes)
+        yield from _completeness_lines(writes)
     text, in_hex = key_argument(prefix)
     yield "-- This lists the writes to this key's range, with the commands that undo them:"
     yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
 
 
 def _history_lines(found: KeyHistory) -> Iterable[str]:
-    from shardkv.tools.inspect.history.key_in_cluster import what_concerns_the_key
+    from shardkv.tools.inspect.history.key_in_cluster import relevant_operations
 
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
-    rows = list(what_concerns_the_key(found.operations))
+    rows = list(relevant_operations(found.operations))
     yield HEADER if rows else "-- no operation on it was found"
-    table, peer = Table(), None
+    table, peer = LogTable(), None
     for row in rows:
         if row["peer"] != peer:
             peer = row["peer"]
@@ -337,7 +354,7 @@ def _history_lines(found: KeyHistory) -> Iterable[str]:
         operation = {name: value for name, value in row.items() if name != "shard"}
         yield table.lines({**row, "fate": "", "operations": [operation]})
     if hidden := len(found.operations) - len(rows):
-        yield f"-- not shown: {counted(hidden, 'internal step')} of its shard (--json has all)"
+        yield f"-- not shown: {pluralize(hidden, 'internal step')} of its shard (--json has all)"
     if found.now is None:
         yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
     else:
@@ -345,6 +362,6 @@ def _history_lines(found: KeyHistory) -> Iterable[str]:
             yield f"-- the log grew while it was read: operations after index {found.head['last']} may be missing"
         # Not "now": the disks may be old copies, or the group may have gone on without them.
         yield f"-- last known, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
-    yield from (safe(f"-- not known: {limit}") for limit in found.limits)
+    yield from (escape_unprintable(f"-- not known: {limit}") for limit in found.limits)
     if found.is_borrowed:
         yield "-- not checked: each replica's own state. Equal entries were replayed once; `inspect verify` checks all"

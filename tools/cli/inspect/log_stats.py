@@ -11,46 +11,46 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import put_out
-from shardkv.tools.cli.inspect.commands import peer_places, progress_bar
+from shardkv.tools.cli.common import print_json
+from shardkv.tools.cli.inspect.commands import expand_to_peers, progress_bar
 from shardkv.tools.common.failure import UNREACHABLE
-from shardkv.tools.inspect.checks.doubts import DisksAtHand, doubts_of_peer, remarks
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, doubts_of_peer, format_doubts
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.merged_log import ClusterLog
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand, unknown_author
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
 from shardkv.tools.inspect.history.log_stats import LogStats
 from shardkv.tools.inspect.report.stats_text import stats_lines
-from shardkv.tools.inspect.text.formatting import Row, quoted, safe, shown
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_bytes, quote_bytes
 
 
 def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) -> int:
     """Print the summary of the entries that `inspect log` lists with the options `wanted`. Return the exit code."""
     stats = LogStats(bytes.fromhex(wanted["prefix"] or ""))
     with progress_bar("entries"):
-        if scope_of([directory]).folders:
+        if discover_peers([directory]).folders:
             code, limits = _add_cluster(stats, directory, gid, wanted)
         else:
-            code, limits = _add_peer(stats, AtHand(directory), wanted)
+            code, limits = _add_peer(stats, PeerWithSiblings(directory), wanted)
     summary = stats.summary(bytes.hex if wanted["in_hex"] else partial(_key_text, as_json=as_json))
     summary["limits"] = limits
     if as_json:
-        put_out(summary)
+        print_json(summary)
     else:
         for line in (*stats_lines(summary), *(f"-- {limit}" for limit in limits)):
-            click.echo(safe(line))
+            click.echo(escape_unprintable(line))
     return code
 
 
 def _key_text(key: bytes, *, as_json: bool) -> str:
-    return shown(key, len(key)) if as_json else quoted(key, len(key))
+    return format_bytes(key, len(key)) if as_json else quote_bytes(key, len(key))
 
 
 def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row) -> tuple[int, list[str]]:
     """Count a cluster's entries. Return the exit code, and what may be missing."""
-    disks = DisksAtHand(scope_of([directory]))
+    disks = AvailableDisks(discover_peers([directory]))
     limits: list[str] = []
-    places = [*peer_places([directory], reads_old=True), *disks.scope.aside]
+    places = [*expand_to_peers([directory], reads_old=True), *disks.scope.aside]
     log = ClusterLog(places, gid, report=limits.append, peers=disks)
     if log.worst:
         limits.append("not all peers could be read")
@@ -59,27 +59,27 @@ def _add_cluster(stats: LogStats, directory: Path, gid: int | None, wanted: Row)
         entries = deque(entries, wanted["tail"])
     for entry in islice(entries, wanted["limit"]):
         stats.add(entry)
-    return log.worst, limits + log.limits + [doubt.sentence for doubt in disks.of_log(gid, wanted)]
+    return log.worst, limits + log.limits + [doubt.sentence for doubt in disks.log_doubts(gid, wanted)]
 
 
-def _add_peer(stats: LogStats, peer: AtHand, wanted: Row) -> tuple[int, list[str]]:
+def _add_peer(stats: LogStats, peer: PeerWithSiblings, wanted: Row) -> tuple[int, list[str]]:
     """Count a peer's entries, as `_add_cluster` does."""
-    reach, limits = peer.reach(wanted["first"])
-    limits += unknown_author(wanted["by"], peer.token_names)
+    reach, limits = peer.log_range_options(wanted["first"])
+    limits += unknown_author_warning(wanted["by"], peer.token_names)
     try:
-        for entry in _entries(peer, wanted | reach | peer.options(wanted["shards"])):
+        for entry in _entries(peer, wanted | reach | peer.query_options(wanted["shards"])):
             stats.add(entry)
     except Unreadable as error:
         if error.exit_code == UNREACHABLE:
             raise
         return error.exit_code, [*limits, error.message]
-    return 0, limits + remarks(doubts_of_peer(peer, wanted["last"]))
+    return 0, limits + format_doubts(doubts_of_peer(peer, wanted["last"]))
 
 
-def _entries(peer: AtHand, wanted: Row) -> Iterator[Row]:
-    gid = peer.head.gid if peer.head else None
+def _entries(peer: PeerWithSiblings, wanted: Row) -> Iterator[Row]:
+    gid = peer.summary.gid if peer.summary else None
     for block in log_lines(peer.place, "sizes", **wanted, authors=True, names=peer.token_names):
         for entry in map(json.loads, block["text"].splitlines()):
             if "sizes" not in entry:
                 raise Unreadable(peer.place, "a peer before 0.10.0 has no --stats: give its directory", UNREACHABLE)
-            yield entry | {"gid": gid, "fate": peer.fate(entry["term"], entry["index"]), "forked": False}
+            yield entry | {"gid": gid, "fate": peer.commit_status(entry["term"], entry["index"]), "forked": False}

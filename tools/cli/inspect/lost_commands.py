@@ -10,11 +10,18 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import json_option, put_out
+from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import progress_bar
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
 from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, lost_writes
-from shardkv.tools.inspect.text.formatting import Row, clock, counted, quoted, safe, shown
+from shardkv.tools.inspect.text.formatting import (
+    Row,
+    escape_unprintable,
+    format_bytes,
+    format_time,
+    pluralize,
+    quote_bytes,
+)
 
 
 @click.command()
@@ -41,51 +48,51 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
     if as_json:
         for is_lost, writes in ((True, losses.writes), (False, losses.kept)):
             for write in writes:
-                put_out({"lost": is_lost, **_row(write, in_hex)})
-        put_out({"count": len(losses.writes), "limits": losses.limits})
+                print_json({"lost": is_lost, **_lost_write_json(write, in_hex)})
+        print_json({"count": len(losses.writes), "limits": losses.limits})
     else:
-        for line in _lines(losses, in_hex):
-            click.echo(safe(line))
+        for line in _report_lines(losses, in_hex):
+            click.echo(escape_unprintable(line))
     if losses.writes:
         sys.exit(NEGATIVE)
     sys.exit(UNREACHABLE if losses.limits else 0)
 
 
-def _row(write: LostWrite, in_hex: bool) -> Row:
+def _lost_write_json(write: LostWrite, in_hex: bool) -> Row:
     row = asdict(write)
     for name, value in row.items():
         if isinstance(value, bytes):
-            row[name] = value.hex() if in_hex else shown(value, len(value))
+            row[name] = value.hex() if in_hex else format_bytes(value, len(value))
     return row
 
 
-def _lines(found: LostWrites, in_hex: bool) -> Iterator[str]:
+def _report_lines(found: LostWrites, in_hex: bool) -> Iterator[str]:
     if found.writes:
         keys = sum(1 for _ in groupby(write.key for write in found.writes))
-        of_keys = f" of {counted(keys, 'key')}" if keys < len(found.writes) else ""
+        of_keys = f" of {pluralize(keys, 'key')}" if keys < len(found.writes) else ""
         at_least = "At least " if found.limits else ""
-        yield f"{at_least}{counted(len(found.writes), 'committed write')}{of_keys} lost:"
+        yield f"{at_least}{pluralize(len(found.writes), 'committed write')}{of_keys} lost:"
     elif found.limits:
         yield "No lost write was found, but not everything is known."
     else:
         yield "These disks hold no committed write that the cluster has lost."
     for write in found.writes:
-        yield from _write_lines(write, in_hex, "the cluster")
+        yield from _lost_write_lines(write, in_hex, "the cluster")
     if found.kept:
-        yield f"The other side of the fork, which the cluster keeps, has {counted(len(found.kept), 'write')} of its own:"
+        yield f"The other side of the fork, which the cluster keeps, has {pluralize(len(found.kept), 'write')} of its own:"
     for write in found.kept:
-        yield from _write_lines(write, in_hex, "the lost side")
+        yield from _lost_write_lines(write, in_hex, "the lost side")
     yield from (f"-- not known: {limit}" for limit in found.limits)
 
 
-def _write_lines(write: LostWrite, in_hex: bool, other: str) -> Iterator[str]:
+def _lost_write_lines(write: LostWrite, in_hex: bool, other: str) -> Iterator[str]:
     def text(data: bytes, longest: int = 64) -> str:
-        return (data.hex() or "''") if in_hex else quoted(data, longest)
+        return (data.hex() or "''") if in_hex else quote_bytes(data, longest)
 
     key = text(write.key, len(write.key))
     what = f"delete {key}" if write.value is None else f"put {key} = {text(write.value)}"
-    yield f"  {what}" + (f", to expire at {clock(write.expires_ms)}" if write.expires_ms else "")
-    when = f"{clock(write.time_ms)} UTC by {write.author}" if write.time_ms else "time and author unknown"
+    yield f"  {what}" + (f", to expire at {format_time(write.expires_ms)}" if write.expires_ms else "")
+    when = f"{format_time(write.time_ms)} UTC by {write.author}" if write.time_ms else "time and author unknown"
     yield f"      {when}, on {', '.join(write.peers)}"
     now = (
         "no such key"

@@ -16,30 +16,30 @@ import click
 from shardkv.peer.cut_entries import cut_files, is_cut_file
 from shardkv.raftlog.types import EntryKind
 from shardkv.shell import command
-from shardkv.tools.cli.common import json_option, put_out, put_table
+from shardkv.tools.cli.common import json_option, print_json, print_table
 from shardkv.tools.cli.inspect.commands import (
     DIRECTORY,
     HEX,
     SHARD,
+    expand_to_peers,
     key_hex,
-    paths,
-    peer_places,
+    path_arguments,
+    peer_caveats,
     progress_bar,
-    remarks_on_peer,
 )
-from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
-from shardkv.tools.cli.inspect.time_options import understood
+from shardkv.tools.cli.inspect.state_commands import SHARDS, LogIndexType, parse_session_label
+from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.cli.legacy import FIRST, log_options
 from shardkv.tools.common.failure import NEGATIVE, warn
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask, is_address, log_lines, peer_info, read_each
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand, unknown_author
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
 from shardkv.tools.inspect.messages.configs import shard_config_in
 from shardkv.tools.inspect.text import time_parser
-from shardkv.tools.inspect.text.controller_records import owner_lines
+from shardkv.tools.inspect.text.controller_records import shard_owner_lines
 from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
-from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, clock, counted, safe
-from shardkv.tools.inspect.text.log_table import HEADER, Screen, Table, cluster_line
+from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, escape_unprintable, format_time, pluralize
+from shardkv.tools.inspect.text.log_table import HEADER, LogTable, TerminalFilter, cluster_log_line
 from shardkv.wire.protocol import Command
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
@@ -52,7 +52,7 @@ FORMS = ("table", "jsonl", "json", "diag")
 
 
 @click.command()
-@paths
+@path_arguments
 @json_option
 def info(directories: list[Path], as_json: bool) -> None:
     """Show what a peer would recover from its disk, then term, vote, positions in its log, configuration or shards, sizes.
@@ -67,7 +67,7 @@ def info(directories: list[Path], as_json: bool) -> None:
     checksums recovers {text snapshot entries later later_text contradiction} past {first time_ms bytes} starts [{number
     time_ms clean snapshot replayed last repaired configuration_num unfinished_change snapshots_received text}]
     stopped_cleanly servers [[gid, [name]]] (as last reported to a controller)
-    and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
+    and, of log and state, _used_address_space _free_bytes _read_map_bytes _map_percent _txnid _readers.
     Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
     or if one of them cannot be used (without_log or without_state says why).
     For a backup: backup cluster began_ms configuration_num controllers groups replicas shard_count missing_shards keys
@@ -80,11 +80,13 @@ def info(directories: list[Path], as_json: bool) -> None:
 
         worst = max((backup_info(path, as_json) for path in directories if is_backup(path)), default=0)
         directories = [path for path in directories if not is_backup(path)]
-    found, code = read_each(lambda place: (place, peer_info(place)), peer_places(directories) if directories else [])
+    found, code = read_each(
+        lambda place: (place, peer_info(place)), expand_to_peers(directories) if directories else []
+    )
     worst = max(worst, code)
     for place, peer in found:
         if as_json:
-            put_out(peer)
+            print_json(peer)
         else:
             _print_info(place, peer)
         lacks_state = peer["without_state"] not in (None, OWN_MACHINE)
@@ -99,30 +101,30 @@ def _print_info(place: Path, found: Row) -> None:
 
     if _is_embedded(found):  # its stamp has the numbers of a peer, which mean nothing
         found = found | {"name": str(place), **dict.fromkeys(("cluster", "gid", "peer"))}
-    click.echo("\n".join(map(safe, _story(found))))
+    click.echo("\n".join(map(escape_unprintable, _overview_lines(found))))
     if recovers := found["recovers"]:
-        click.echo(safe(f"{found['name']} would recover {recovers['text']}"))
+        click.echo(escape_unprintable(f"{found['name']} would recover {recovers['text']}"))
         if recovers["later_text"]:
-            click.echo(safe(f"  {recovers['later_text']}"))
-            peer = AtHand(place)
+            click.echo(escape_unprintable(f"  {recovers['later_text']}"))
+            peer = PeerWithSiblings(place)
             if peer.committed > recovers["snapshot"] + recovers["entries"]:
                 click.echo(f"  the disks at hand show that the entries up to {peer.committed} are committed")
     if past := found.get("past"):
-        since = f" ({clock(past['time_ms'])} UTC)" if past["time_ms"] else ""
+        since = f" ({format_time(past['time_ms'])} UTC)" if past["time_ms"] else ""
         first = f"entry {past['first'][1]}{since}" if past["first"][1] else "the beginning"
         click.echo(f"  earlier states can be read back to {first}")
     table = Table(Column(), Column(overflow="fold"), show_header=False)
     for key, value in found.items():
         if value is not None and key not in ("recovers", "starts"):
-            table.add_row(_LABELS.get(key, key), Text("\n".join(map(safe, _info_lines(key, value)))))
-    put_table(table)
+            table.add_row(_LABELS.get(key, key), Text("\n".join(map(escape_unprintable, _info_lines(key, value)))))
+    print_table(table)
 
 
 def _is_embedded(found: Row) -> bool:
     return not (found["cluster"] or "").strip("0")
 
 
-def _what_it_is(found: Row) -> str:
+def _describe_peer_kind(found: Row) -> str:
     if found["without_state"] == OWN_MACHINE:
         return f"a peer of group {found['gid']}, which runs a state machine of your own"
     if _is_embedded(found):
@@ -132,9 +134,9 @@ def _what_it_is(found: Row) -> str:
     return "a controller, which assigns shards to groups"
 
 
-def _story(found: Row) -> Iterator[str]:
+def _overview_lines(found: Row) -> Iterator[str]:
     """What the peer is, how it is doing, and what its last start recovered."""
-    what = _what_it_is(found)
+    what = _describe_peer_kind(found)
     ended = {True: "It was stopped cleanly", False: "It has crashed or was killed", None: "It does not run"}
     yield f"{found['name']} is {what}. {'It runs' if found['running'] else ended[found.get('stopped_cleanly')]}."
     if found["records_wrong"]:
@@ -142,12 +144,12 @@ def _story(found: Row) -> Iterator[str]:
     if starts := found.get("starts"):
         crashes, last = sum(one["clean"] is False for one in starts), starts[-1]
         least = "at least " * any(one["clean"] is None for one in starts)
-        yield f"  its disk records {counted(len(starts), 'start')}" + f", {least}{crashes} after a crash" * bool(
+        yield f"  its disk records {pluralize(len(starts), 'start')}" + f", {least}{crashes} after a crash" * bool(
             crashes
         )
-        yield f"  the last one, at {clock(last['time_ms'])} UTC: {last['text']}"
+        yield f"  the last one, at {format_time(last['time_ms'])} UTC: {last['text']}"
         if count := last["snapshots_received"]:
-            yield f"  after that, its leader sent it {counted(count, 'snapshot')}"
+            yield f"  after that, its leader sent it {pluralize(count, 'snapshot')}"
 
 
 _LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
@@ -159,10 +161,12 @@ def _info_lines(key: str, value: Any) -> list[str]:
     if key == "servers":
         return [f"group {gid}: {', '.join(names)}" for gid, names in value] or ["none"]
     if key == "shards":
-        return [f"{s}: {state}, num {num}, {counted(rows, 'row')}" for s, state, num, _, rows, *_ in value] or ["none"]
+        return [f"{s}: {state}, num {num}, {pluralize(rows, 'row')}" for s, state, num, _, rows, *_ in value] or [
+            "none"
+        ]
     if key in ("config", "config_committed"):
         config = shard_config_in(value)
-        owners = () if config is None else owner_lines(config)
+        owners = () if config is None else shard_owner_lines(config)
         following = "" if value["next"] is None else f", changing to {value['next']}"
         return [f"{value['num']}{following}", *filter(None, [value.get("damaged")]), *owners]
     return (value or ["none"]) if key == "records_wrong" else [str(value)]
@@ -171,17 +175,17 @@ def _info_lines(key: str, value: Any) -> list[str]:
 # --- log -------------------------------------------------------------------------------------------------------------
 
 
-class _Time(click.types.StringParamType):
+class _UnparsedTime(click.types.StringParamType):
     """It is parsed later, when the disks are known."""
 
     name = "time"
 
 
-def _session(context: click.Context, parameter: click.Parameter, value: str | None) -> Row:
-    """The conditions of `listing.Wanted` on a session."""
+def _parse_session(context: click.Context, parameter: click.Parameter, value: str | None) -> Row:
+    """The conditions of `dump_log.EntryFilter` on a session."""
     if value is None:
         return {}
-    client, seq = as_shown(value)
+    client, seq = parse_session_label(value)
     try:
         found: Row = {"session": [int(client, 16), *([int(seq)] if seq else [])]}
     except ValueError as error:
@@ -192,15 +196,15 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 
 @click.command()
 @DIRECTORY
-@click.option("--from", "first", default=0, type=Index(0), help="From this index on.")
+@click.option("--from", "first", default=0, type=LogIndexType(0), help="From this index on.")
 @FIRST
-@click.option("--to", "last", type=Index(0), help="Up to this index.")
+@click.option("--to", "last", type=LogIndexType(0), help="Up to this index.")
 @click.option("--last", "--tail", "tail", type=click.IntRange(0), metavar="N", help="Only the last N entries.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
 @click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with an operation of this kind.")
 @click.option("--term", type=click.IntRange(0), help="Only of this term.")
-@click.option("--since", "since_ms", type=_Time(), help=f"Not before this time: {time_parser.FORMS}.")
-@click.option("--until", "until_ms", type=_Time(), help="Not after this time.")
+@click.option("--since", "since_ms", type=_UnparsedTime(), help=f"Not before this time: {time_parser.FORMS}.")
+@click.option("--until", "until_ms", type=_UnparsedTime(), help="Not after this time.")
 @click.option("--key", help="Only with an operation on this key.")
 @click.option("--prefix", help="Only with an operation on a key that begins with this.")
 @click.option(
@@ -209,7 +213,9 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 @click.option("--group", "gid", type=click.IntRange(0), help="Of a cluster, only this group.")
 @SHARD
 @click.option(
-    "--session", callback=_session, help="Only with an operation of this client (its first hex digits), or CLIENT#SEQ."
+    "--session",
+    callback=_parse_session,
+    help="Only with an operation of this client (its first hex digits), or CLIENT#SEQ.",
 )
 @click.option(
     "--machine",
@@ -262,8 +268,8 @@ def log(
     _check_options(directory, form, rest, redact=redact, count=count, stats=stats)
     form = "jsonl" if as_json and form == "table" else form
     # With a new salt for each run, nobody can test a guess against what --redact prints.
-    wanted = _conditions(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
-    scope = scope_of([directory])
+    wanted = _filter_options(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
+    scope = discover_peers([directory])
     # `scope.folders` is empty unless DIR is the directory of a cluster.
     if gid is not None and not scope.folders:
         raise click.UsageError("--group needs the directory of a cluster")
@@ -276,22 +282,24 @@ def log(
     listing_form = "count" if count else form
     exit_code = 0
     if scope.folders:
-        exit_code, limits = _cluster_log(directory, gid, listing_form, wanted, counts)
+        exit_code, limits = _print_cluster_log(directory, gid, listing_form, wanted, counts)
     elif is_cut_file(directory):
         limits = []
-        _cut_log(directory, listing_form, wanted, counts)
+        _print_cut_entries(directory, listing_form, wanted, counts)
     else:
-        limits = _peer_log(AtHand(directory), listing_form, wanted, counts)
+        limits = _print_peer_log(PeerWithSiblings(directory), listing_form, wanted, counts)
 
     if count:
         _show_counts(counts, form)
-    elif not counts and not exit_code:  # with an exit code, `_cluster_log` has said what is wrong
+    elif not counts and not exit_code:  # with an exit code, `_print_cluster_log` has said what is wrong
         # The entry may be in a part that was not read (`limits`), or on a disk that is empty or missing (`lost`).
         warn("nothing was found, but not everything is known" if limits or scope.lost else "the log has no such entry")
     # Without this remark, a reader would take the list for all puts or deletes. Other forms are read by programs.
     if (kind := wanted["kind"]) in _IN_TRANSACTIONS and listing_form == "table":
         click.echo(
-            Screen().text(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
+            TerminalFilter().text(
+                f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}"
+            )
         )
     sys.exit(exit_code)
 
@@ -299,7 +307,7 @@ def log(
 def _show_counts(counts: Counter[str], form: str) -> None:
     """Print the number of entries of each kind."""
     if form in ("json", "jsonl"):
-        put_out(counts)
+        print_json(counts)
     else:
         click.echo(", ".join(f"{number} {kind}" for kind, number in sorted(counts.items())) or "0")
 
@@ -326,34 +334,36 @@ _IN_TRANSACTIONS = {
 }
 
 
-def _conditions(options: Row, directory: Path) -> Row:
+def _filter_options(options: Row, directory: Path) -> Row:
     """The options for the reader."""
     found = log_options(options)
     found |= found.pop("session")
     for name in ("since", "until"):
-        found[f"{name}_ms"] = understood(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
+        found[f"{name}_ms"] = resolve_time_option(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
     keys = {name: key_hex(found[name], found["in_hex"]) for name in ("key", "prefix") if found[name]}
     # An empty prefix is no condition.
     return found | {"prefix": None} | keys
 
 
-def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> list[str]:
+def _print_peer_log(peer: PeerWithSiblings, form: str, wanted: Row, counts: Counter[str]) -> list[str]:
     """Returns the limits of the answer."""
-    known, gaps = peer.reach(wanted["first"])
-    wanted, limits = wanted | known | peer.options(wanted["shards"]), list[str]()
+    known, gaps = peer.log_range_options(wanted["first"])
+    wanted, limits = wanted | known | peer.query_options(wanted["shards"]), list[str]()
     if wanted["by"] is not None:
         wanted |= {"authors": True, "names": peer.token_names}
-        limits += unknown_author(wanted["by"], peer.token_names)
+        limits += unknown_author_warning(wanted["by"], peer.token_names)
     shown = sys.stdout.isatty() and form != "count"  # then a bar would be in the way
     with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
-        blocks = _counted(log_lines(peer.place, form, **wanted), counts, progress)
-        screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
-        _write(_table(blocks, peer, screen) if form == "table" else (block["text"] for block in blocks), form)
+        blocks = _count_blocks(log_lines(peer.place, form, **wanted), counts, progress)
+        screen = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
+        _write_blocks(
+            _table_lines(blocks, peer, screen) if form == "table" else (block["text"] for block in blocks), form
+        )
     # With --last, the heading omits compacted entries. With --from, only `gaps` say why the recent past lacks them.
     in_heading = form == "table" and counts and wanted["tail"] is None and not wanted["first"]
     # Compacted entries need no warning if the heading mentions them, or if --last has found all that it wants.
     limits += [] if in_heading or counts.total() == wanted["tail"] else gaps
-    limits += remarks_on_peer(peer, wanted["last"])
+    limits += peer_caveats(peer, wanted["last"])
     for limit in limits:
         warn(limit)
     for file in cut_files(peer.place):
@@ -361,12 +371,12 @@ def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> lis
     return limits
 
 
-def _cut_log(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
+def _print_cut_entries(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
     """Print the entries that a repair has saved in this file."""
     options = dict(wanted)
     if options.pop("outcomes"):
         raise click.UsageError("--outcomes needs a directory: the entries of this file follow a gap")
-    screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
+    screen = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
 
     def lines() -> Iterator[str]:
         for row in ask("cut_log", file, form=form, **options):
@@ -376,25 +386,25 @@ def _cut_log(file: Path, form: str, wanted: Row, counts: Counter[str]) -> None:
             if form != "count":
                 yield screen.text(row["text"]) if form == "table" else row["text"]
 
-    _write(lines(), form)
+    _write_blocks(lines(), form)
 
 
-def _cluster_log(
+def _print_cluster_log(
     directory: Path, gid: int | None, form: str, wanted: Row, counts: Counter[str]
 ) -> tuple[int, list[str]]:
-    from shardkv.tools.inspect.checks.doubts import DisksAtHand, remarks
+    from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
     from shardkv.tools.inspect.cluster.merged_log import ClusterLog  # which takes long to load
 
     if form == "diag":
         raise click.UsageError("--format diag needs the directory of a peer")
-    disks = DisksAtHand(scope_of([directory]))
+    disks = AvailableDisks(discover_peers([directory]))
     # `aside` has the old disks of replaced and removed peers, whose entries count too.
-    whole = ClusterLog([*peer_places([directory], reads_old=True), *disks.scope.aside], gid, peers=disks)
-    screen = Screen(whole=wanted["in_hex"] or wanted["raw"])
+    whole = ClusterLog([*expand_to_peers([directory], reads_old=True), *disks.scope.aside], gid, peers=disks)
+    screen = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
     read_as = "jsonl" if "json" in form else "brief"
 
     def as_line(row: Row) -> Row:
-        return row if "line" in row else cluster_line(form, row)
+        return row if "line" in row else cluster_log_line(form, row)
 
     # --last and --limit count the entries of all groups together, so they are applied after the merge.
     rows: Iterable[Row] = whole.entries(read_as, wanted | {"limit": None, "line_form": form}, as_line)
@@ -406,22 +416,22 @@ def _cluster_log(
             counts[row["kind"]] += 1
             yield screen.text(row["line"]) if form == "table" else row["line"]
 
-    _write(lines(), form)
-    whole.limits += remarks(disks.of_log(gid, wanted))
+    _write_blocks(lines(), form)
+    whole.limits += format_doubts(disks.log_doubts(gid, wanted))
     for limit in whole.limits:
         # A remark on standard output would break the forms that programs read.
-        click.echo(screen.text(safe(f"-- {limit}")), err=form != "table")
+        click.echo(screen.text(escape_unprintable(f"-- {limit}")), err=form != "table")
     return whole.worst, whole.limits
 
 
-def _counted(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:
+def _count_blocks(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:
     for block in blocks:
         counts.update(block["counts"])
         progress(block["through"] - block["first"] + 1, block["last"] - block["first"] + 1)
         yield block
 
 
-def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]:
+def _table_lines(blocks: Iterable[Row], peer: PeerWithSiblings, screen: TerminalFilter) -> Iterator[str]:
     """The heading, the lines, and which of them may not be committed."""
     last, begun = 0, False
     for block in blocks:
@@ -432,11 +442,11 @@ def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]
         last = block.get("shown", 0) or last
         yield screen.text(block["text"])
     # Nothing was found, so no heading has said where the log begins.
-    if not begun and peer.head is not None and (base := peer.head.base.index):
+    if not begun and peer.summary is not None and (base := peer.summary.base.index):
         yield f"-- entries up to {base} may be compacted"
     # `stored_commit` is checked first, because `committed` may have to read the other peers' disks.
-    if peer.head is not None and last > peer.stored_commit and last > peer.committed:
-        if peer.rest_is_lost:
+    if peer.summary is not None and last > peer.stored_commit and last > peer.committed:
+        if peer.tail_is_lost:
             yield screen.text(
                 f"-- the entries after {peer.committed} were never committed: the group has gone on without them"
             )
@@ -444,7 +454,7 @@ def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]
             yield screen.text(f"-- the disks at hand do not show that the entries after {peer.committed} are committed")
 
 
-def _write(blocks: Iterable[str], form: str) -> None:
+def _write_blocks(blocks: Iterable[str], form: str) -> None:
     """Write the lines to standard output. With the form "json" they are one array, also if the log ends with an
     error."""
     written = False
@@ -468,7 +478,7 @@ def _write(blocks: Iterable[str], form: str) -> None:
 
 @click.command()
 @DIRECTORY
-@click.option("--from", "first", type=Index(0), help="Begin with this index.  [default: only new entries]")
+@click.option("--from", "first", type=LogIndexType(0), help="Begin with this index.  [default: only new entries]")
 @json_option
 def follow(directory: Path, first: int | None, as_json: bool) -> None:
     """Show new entries of a running peer's log, until Ctrl-C. An entry that replaces another one is marked with ~.
@@ -478,13 +488,13 @@ def follow(directory: Path, first: int | None, as_json: bool) -> None:
     --json: one object per line, as of `log`, with again; or event (following truncated compacted unreadable stopped
     started), from, to.
     """
-    table, screen = Table(), Screen()
+    table, screen = LogTable(), TerminalFilter()
     try:
         for row in ask("follow", directory, first=first):
             if row.get("event") == "idle":
                 continue
             if as_json:
-                put_out(row)
+                print_json(row)
             elif "event" in row:
                 click.echo("-- " + " ".join(f"{k} {v}" if k != "event" else v for k, v in row.items()))
                 if row["event"] == "following":

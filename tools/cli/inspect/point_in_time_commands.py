@@ -11,18 +11,18 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.inspect.time_options import understood
+from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, warn
 from shardkv.tools.common.json_rows import json_row
-from shardkv.tools.inspect.messages.time_query import KeyRange, iso
+from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.point_in_time.cluster_state import ClusterAt, KeyAt, cluster_at
-from shardkv.tools.inspect.text.formatting import counted, quoted
+from shardkv.tools.inspect.text.formatting import pluralize, quote_bytes
 
 
 @contextmanager
-def _answer(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int | None) -> Iterator[ClusterAt]:
+def _open_cluster_at(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int | None) -> Iterator[ClusterAt]:
     """Afterwards it prints the notes and limits, and exits if there is a limit."""
-    with cluster_at(paths, understood("--at", at, paths), keys, shards=shards) as found:
+    with cluster_at(paths, resolve_time_option("--at", at, paths), keys, shards=shards) as found:
         yield found
     sys.stdout.flush()
     for line in (*found.notes, *(f"may be incomplete: {limit}" for limit in found.limits)):
@@ -31,27 +31,31 @@ def _answer(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int |
         sys.exit(UNREACHABLE)
 
 
-def _text(data: bytes, in_hex: bool, longest: int | None = None) -> str:
-    return data.hex() if in_hex else quoted(data, longest or len(data))
+def _format_data(data: bytes, in_hex: bool, longest: int | None = None) -> str:
+    return data.hex() if in_hex else quote_bytes(data, longest or len(data))
 
 
-def _described(row: KeyAt, in_hex: bool) -> str:
-    expiry = f", expires at {iso(row.expires_ms)}" if row.expires_ms else ""
-    return f"{_text(row.key, in_hex)}  shard {row.shard}, version {row.version}, {len(row.value)} bytes{expiry}"
+def _describe_key(row: KeyAt, in_hex: bool) -> str:
+    expiry = f", expires at {format_iso_time(row.expires_ms)}" if row.expires_ms else ""
+    return f"{_format_data(row.key, in_hex)}  shard {row.shard}, version {row.version}, {len(row.value)} bytes{expiry}"
 
 
-def _json(row: KeyAt) -> str:
+def _key_json(row: KeyAt) -> str:
     return json.dumps(json_row(row.key, row.value, row.version, row.expires_ms))
 
 
 def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None, in_hex: bool, as_json: bool) -> None:
     """Print one key."""
-    with _answer(paths, at, KeyRange(key, key + b"\0"), shards) as found:
-        row, when = next(found.rows(), None), f"as of {iso(found.header.began_ms)}"
+    with _open_cluster_at(paths, at, KeyRange(key, key + b"\0"), shards) as found:
+        row, when = next(found.rows(), None), f"as of {format_iso_time(found.header.began_ms)}"
         if row is None:
-            warn(f"{_text(key, in_hex)}: no such key {when}")
+            warn(f"{_format_data(key, in_hex)}: no such key {when}")
         else:
-            click.echo(_json(row) if as_json else f"{when}\n{_described(row, in_hex)}\n{_text(row.value, in_hex)}")
+            click.echo(
+                _key_json(row)
+                if as_json
+                else f"{when}\n{_describe_key(row, in_hex)}\n{_format_data(row.value, in_hex)}"
+            )
     if row is None:
         sys.exit(NEGATIVE)
 
@@ -64,7 +68,7 @@ def sizes_at(
     show: Callable[[Iterator[tuple[bytes, int]]], None],
 ) -> None:
     """Pass each key of a range to `show`, with the length of its value."""
-    with _answer(paths, at, keys, shards) as found:
+    with _open_cluster_at(paths, at, keys, shards) as found:
         show((row.key, len(row.value)) for row in found.rows())
 
 
@@ -78,13 +82,13 @@ def scan_at(
     as_json: bool,
 ) -> None:
     """Print the keys of a range. With `as_json`, standard output has nothing but rows."""
-    with _answer(paths, at, keys, shards) as found:
+    with _open_cluster_at(paths, at, keys, shards) as found:
         rows, count = found.rows(), 0
         for row in islice(rows, limit and min(limit, sys.maxsize)):
-            line = _json(row) if as_json else f"{_described(row, in_hex)}  {_text(row.value, in_hex, 64)}"
+            line = _key_json(row) if as_json else f"{_describe_key(row, in_hex)}  {_format_data(row.value, in_hex, 64)}"
             sys.stdout.write(line + "\n")
             count += 1
         if not as_json:
-            click.echo(f"{counted(count, 'row')} as of {iso(found.header.began_ms)}")
+            click.echo(f"{pluralize(count, 'row')} as of {format_iso_time(found.header.began_ms)}")
         if next(rows, None) is not None:
             found.notes.append(f"there are more rows than --limit {limit}")

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 
 import click
 
-from shardkv.tools.cli.common import put_out
+from shardkv.tools.cli.common import print_json
 from shardkv.tools.common.json_rows import text_fields
 from shardkv.tools.inspect.point_in_time.prefix_sizes import prefix_sizes
-from shardkv.tools.inspect.text.formatting import Row, quoted
+from shardkv.tools.inspect.text.formatting import Row, quote_bytes
 
 PAGE_ROWS = 50_000
 """A peer's rows are asked for in pages, because each answer waits in a temporary file with its values."""
@@ -18,7 +18,7 @@ PAGE_ROWS = 50_000
 _WILDCARDS = {"anything": "*", "digit": "[0-9]*", "nothing": ""}
 
 
-def peer_lengths(
+def peer_value_lengths(
     scan: Callable[..., Iterable[Row]], start: str | None, others: list[Row]
 ) -> Iterator[tuple[bytes, int]]:
     """Yield each key of a peer's `scan` in hex, with its value's length. `others` gets the objects that are no rows."""
@@ -37,8 +37,8 @@ def show_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int, in_
     if as_json:
         for part in found.largest:
             amounts = {"followed_by": part.followed_by, "keys": part.keys, "bytes": part.size}
-            put_out({**text_fields("prefix", part.prefix), **amounts})
-        put_out({"total_keys": found.keys, "total_bytes": found.size})
+            print_json({**text_fields("prefix", part.prefix), **amounts})
+        print_json({"total_keys": found.keys, "total_bytes": found.size})
         return
 
     def line(size: int, keys: int, name: str) -> None:
@@ -46,7 +46,7 @@ def show_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int, in_
 
     click.echo(f"{'bytes':>15} {'share':>6} {'keys':>11}  prefix")
     for part in found.largest:
-        name = part.prefix.hex() if in_hex else quoted(part.prefix, len(part.prefix))
+        name = part.prefix.hex() if in_hex else quote_bytes(part.prefix, len(part.prefix))
         line(part.size, part.keys, name + _WILDCARDS[part.followed_by])
     if other_keys := found.keys - sum(part.keys for part in found.largest):
         line(found.size - sum(part.size for part in found.largest), other_keys, "(others, beyond --limit)")

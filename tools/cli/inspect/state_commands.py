@@ -15,17 +15,24 @@ import click
 from shardkv.config import MAX_SHARDS
 from shardkv.places import PEER_PREFIX, example_peer, peer_directories
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, remarks_on_peer, show
-from shardkv.tools.cli.inspect.size_commands import peer_lengths, show_sizes
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, peer_caveats, print_rows
+from shardkv.tools.cli.inspect.size_commands import peer_value_lengths, show_sizes
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import is_folder
 from shardkv.tools.inspect.cluster.reader_client import ask
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.messages.configs import shard_config_in
-from shardkv.tools.inspect.text.controller_records import owner_lines, record_words
+from shardkv.tools.inspect.text.controller_records import format_record, shard_owner_lines
 from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE
-from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, clock, counted, legible, safe
+from shardkv.tools.inspect.text.formatting import (
+    CLIENT_DIGITS,
+    Row,
+    escape_unprintable,
+    format_time,
+    pluralize,
+    unhex_multiline_text,
+)
 from shardkv.tools.inspect.text.time_parser import END, FORMS
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -54,7 +61,7 @@ EXPORT = click.option(
 )
 
 
-class Index(click.IntRange):
+class LogIndexType(click.IntRange):
     """An index. It may be given as a position, TERM:INDEX."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -67,37 +74,39 @@ def _without_term(position: str) -> str:
     return re.sub(r"^\d+:", "", position)
 
 
-def as_shown(session: str) -> tuple[str, str]:
+def parse_session_label(session: str) -> tuple[str, str]:
     """The client and the sequence number in a session as the log shows it, such as [27077d#1]."""
     client, _, seq = session.strip("[]").lower().partition("#")
     return client, seq
 
 
-def _asked(verb: str, directory: Path, shards: int | None, **options: Any) -> Iterable[Row]:
+def _query_state(verb: str, directory: Path, shards: int | None, **options: Any) -> Iterable[Row]:
     """The answer about a state, with what the peers beside it know."""
-    peer = AtHand(directory)
-    yield from ask(verb, directory, **options, **peer.options(shards, through_log=options.get("through_log", True)))
+    peer = PeerWithSiblings(directory)
+    yield from ask(
+        verb, directory, **options, **peer.query_options(shards, through_log=options.get("through_log", True))
+    )
     if verb != "replay":  # which shows the index that was asked for, whatever came later
-        for remark in remarks_on_peer(peer):
+        for remark in peer_caveats(peer):
             warn(remark)
 
 
 def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
-    """As `show`. Ends the program if the answer has left out damaged records."""
+    """As `print_rows`. Ends the program if the answer has left out damaged records."""
     wrong = None
     for row in rows:
-        show([row], as_json, text)
+        print_rows([row], as_json, text)
         if wrong := row.get("unreadable"):
-            warn(_left_out(wrong))
+            warn(_skipped_records_text(wrong))
     if wrong:  # only now: the end of the answer may name the cause
         sys.exit(NEGATIVE)
 
 
-def _left_out(wrong: list[str]) -> str:
-    return f"{counted(len(wrong), 'damaged record')} left out, the first is a {wrong[0]}"
+def _skipped_records_text(wrong: list[str]) -> str:
+    return f"{pluralize(len(wrong), 'damaged record')} left out, the first is a {wrong[0]}"
 
 
-def at_line(row: Row) -> str:
+def state_heading(row: Row) -> str:
     """The beginning of an answer: which state it shows."""
     if row["at"] is None:
         return "the present state"
@@ -107,11 +116,11 @@ def at_line(row: Row) -> str:
         text += f": the stored state of index {stored[1]}, and the log up to its commit"
     if later > 0:
         why = "not known to be committed" if row["through_log"] else "--through-log applies those that are committed"
-        text += f"\nwithout the log's {counted(later, 'later entry', 'later entries')}: {why}"
+        text += f"\nwithout the log's {pluralize(later, 'later entry', 'later entries')}: {why}"
     return text
 
 
-def _short(value: Any) -> str:
+def _shorten(value: Any) -> str:
     text = value if isinstance(value, str) else json.dumps(value)
     return text if len(text) <= SHORT else f"{text[:SHORT]}..."
 
@@ -171,8 +180,8 @@ def get(
 
         get_at(paths, at, bytes.fromhex(key_hex(key, in_hex)), options["shards"], in_hex, as_json)
         return
-    answer = _asked("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
-    show(answer, as_json, lambda row: f"{at_line(row)}\n{key_text(row)}")
+    answer = _query_state("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
+    print_rows(answer, as_json, lambda row: f"{state_heading(row)}\n{key_text(row)}")
 
 
 def key_line(row: Row) -> str:
@@ -186,16 +195,18 @@ def key_line(row: Row) -> str:
         if row.get("at") and row["peer"].startswith(f"{PEER_PREFIX}0-"):  # an embedded store has no position
             where = "this peer is a controller"
         return f"{row['key']}: no such key here ({where})"
-    return f"{row['key']}: version {row['version']}, {row['bytes']} bytes{_expiry(row)} ({where})"
+    return f"{row['key']}: version {row['version']}, {row['bytes']} bytes{_format_expiry(row)} ({where})"
 
 
-def _expiry(row: Row) -> str:
-    return f", expires at {clock(row['expires_ms'])}" if row.get("expires_ms") else ""
+def _format_expiry(row: Row) -> str:
+    return f", expires at {format_time(row['expires_ms'])}" if row.get("expires_ms") else ""
 
 
 def key_text(row: Row) -> str:
     """A key, and its complete value on the next line if it is there."""
-    value = legible(row["value"], row["bytes"]) if isinstance(row["value"], str) else json.dumps(row["value"])
+    value = (
+        unhex_multiline_text(row["value"], row["bytes"]) if isinstance(row["value"], str) else json.dumps(row["value"])
+    )
     return f"{key_line(row)}\n{value}" if row["found"] else key_line(row)
 
 
@@ -268,33 +279,33 @@ def scan(
     if sizes:
         _sizes_of_peer(directory, add_up, as_json, **options)
         return
-    _show_all(_asked("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
+    _show_all(_query_state("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
 
 
 def _sizes_of_peer(
     directory: Path, add_up: Callable[..., None], as_json: bool, shards: int | None, **options: Any
 ) -> None:
-    peer = AtHand(directory)
-    options |= peer.options(shards, through_log=options["through_log"])
+    peer = PeerWithSiblings(directory)
+    options |= peer.query_options(shards, through_log=options["through_log"])
     others: list[Row] = []
-    add_up(peer_lengths(partial(ask, "scan", directory, in_hex=True, **options), options["start"], others))
-    click.echo(at_line(others[0]), err=as_json)
-    for remark in remarks_on_peer(peer):
+    add_up(peer_value_lengths(partial(ask, "scan", directory, in_hex=True, **options), options["start"], others))
+    click.echo(state_heading(others[0]), err=as_json)
+    for remark in peer_caveats(peer):
         warn(remark)
     if wrong := [record for row in others for record in row.get("unreadable", ())]:
-        fail(_left_out(wrong), NEGATIVE)
+        fail(_skipped_records_text(wrong), NEGATIVE)
 
 
 def row_line(row: Row, complete: bool) -> str:
     """One object of `scan`. `complete`: values are not cut."""
     if "at" in row:
-        return at_line(row)
+        return state_heading(row)
     if "shown" in row:
-        return counted(row["shown"], "row") + ("" if row["next"] is None else ", and more: --limit")
+        return pluralize(row["shown"], "row") + ("" if row["next"] is None else ", and more: --limit")
     state = "" if row["state"] == "serving" else f" [{row['state']}]"
-    value = legible(row["value"], row["bytes"]) if isinstance(row["value"], str) else row["value"]
-    value = value if complete else record_words(row["key"], value) or _short(value)
-    held = f"version {row['version']}, {row['bytes']} bytes{_expiry(row)}"
+    value = unhex_multiline_text(row["value"], row["bytes"]) if isinstance(row["value"], str) else row["value"]
+    value = value if complete else format_record(row["key"], value) or _shorten(value)
+    held = f"version {row['version']}, {row['bytes']} bytes{_format_expiry(row)}"
     key = f"'{row['key']}'" if row.get("key_is_text") else row["key"]
     return f"{key}  shard {row['shard']}{state}, {held}  {value}"
 
@@ -302,8 +313,8 @@ def row_line(row: Row, complete: bool) -> str:
 # --- sessions --------------------------------------------------------------------------------------------------------
 
 
-def _client(context: click.Context, parameter: click.Parameter, value: str) -> str:
-    value = as_shown(value)[0]
+def _parse_client(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    value = parse_session_label(value)[0]
     if len(value) > CLIENT_DIGITS or not set(value) <= set("0123456789abcdef"):
         raise click.BadParameter(f"a client has up to {CLIENT_DIGITS} hex digits, as `inspect log` shows it")
     return value
@@ -312,7 +323,9 @@ def _client(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.command()
 @DIRECTORY
 @SHARD
-@click.option("--client", default="", callback=_client, help="Only clients whose number, in hex, begins with this.")
+@click.option(
+    "--client", default="", callback=_parse_client, help="Only clients whose number, in hex, begins with this."
+)
 @LIMIT
 @THROUGH_LOG
 @SHARDS
@@ -326,12 +339,12 @@ def sessions(directory: Path, as_json: bool, **options: Any) -> None:
     gid tick horizon sessions, followed by its sessions: shard client last_tick acked_below horizon replies
     [{seq code fields tick}]; last shown more, and unreadable as of `scan`.
     """
-    _show_all(_asked("sessions", directory, **options), as_json, _session_line)
+    _show_all(_query_state("sessions", directory, **options), as_json, _session_line)
 
 
 def _session_line(row: Row) -> str:
     if "at" in row:
-        return at_line(row)
+        return state_heading(row)
     if "shown" in row:
         return f"{row['shown']} sessions" + (", and more: --limit" if row["more"] else "")
     if "client" not in row:
@@ -345,18 +358,18 @@ def _session_line(row: Row) -> str:
 
 
 def _reply_text(reply: Row) -> str:
-    text = safe(" ".join([reply["code"], *(_short(str(field)) for field in reply["fields"])]))
+    text = escape_unprintable(" ".join([reply["code"], *(_shorten(str(field)) for field in reply["fields"])]))
     return text if reply["tick"] is None else f"{text} (tick {reply['tick']})"
 
 
-def _path(path: Path | None) -> str | None:
+def _path_argument(path: Path | None) -> str | None:
     return None if path is None else str(path)
 
 
 # --- replay ----------------------------------------------------------------------------------------------------------
 
 
-def _index(context: click.Context, parameter: click.Parameter, value: str) -> str:
+def _parse_index(context: click.Context, parameter: click.Parameter, value: str) -> str:
     value = _without_term(value)
     if value not in ("applied", "commit") and not (value.isascii() and value.isdecimal() and len(value) < 20):
         raise click.BadParameter("give an index, or one of the words applied and commit")
@@ -365,7 +378,7 @@ def _index(context: click.Context, parameter: click.Parameter, value: str) -> st
 
 @click.command()
 @DIRECTORY
-@click.option("--to-index", "to", required=True, callback=_index, help="An index, or: applied, commit.")
+@click.option("--to-index", "to", required=True, callback=_parse_index, help="An index, or: applied, commit.")
 @EXPORT
 @click.option("--uncommitted", is_flag=True, help="Allow an index that is not known to be committed.")
 @click.option("--key", help="Also show this key, as `get`.")
@@ -401,42 +414,42 @@ def replay(
     """
     options["key"] = None if key is None else key_hex(key, in_hex)
     options["prefix"] = key_hex(prefix, in_hex) if scanned else None
-    summary, *rows = _asked("replay", directory, export=_path(export), in_hex=in_hex, **options)
+    summary, *rows = _query_state("replay", directory, export=_path_argument(export), in_hex=in_hex, **options)
     _show_all([with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex))
     sys.exit(NEGATIVE if summary["findings"] else 0)
 
 
 def _config_lines(found: Row) -> Iterator[str]:
     if found["num"] is None:
-        yield safe(f"a damaged configuration ({found['damaged']})")
+        yield escape_unprintable(f"a damaged configuration ({found['damaged']})")
         return
     unfinished = "" if found["next"] is None else f" with change {found['next']} unfinished"
     yield f"configuration {found['num']}{unfinished}"
     if (config := shard_config_in(found)) is not None:
-        yield from (f"  {line}" for line in owner_lines(config))
+        yield from (f"  {line}" for line in shard_owner_lines(config))
 
 
 def _shard_lines(shards: Iterable[list[Any]]) -> Iterator[str]:
     for shard, state, num, gid, rows, size, sessions, tick in shards:
         if state != "absent":
             given = "" if gid is None else f", given to group {gid}"
-            yield f"  shard {shard}: {state} at num {num}{given}; {_amounts(rows, size, sessions)}, tick {tick}"
+            yield f"  shard {shard}: {state} at num {num}{given}; {_format_totals(rows, size, sessions)}, tick {tick}"
 
 
-def _amounts(rows: int, size: int, sessions: int) -> str:
-    return f"{counted(rows, 'row')} of {size} bytes, {counted(sessions, 'session')}"
+def _format_totals(rows: int, size: int, sessions: int) -> str:
+    return f"{pluralize(rows, 'row')} of {size} bytes, {pluralize(sessions, 'session')}"
 
 
 def _replay_text(row: Row, complete: bool) -> str:
     if "found" in row:
-        words = record_words(row["key"], row["value"])
+        words = format_record(row["key"], row["value"])
         return f"{key_line(row)}\n{words}" if words else key_text(row)
     if "findings" not in row:
         return row_line(row, complete)
     term, index = row["at"]
     sure = "" if row["committed"] else ", NOT KNOWN TO BE COMMITTED: it may never take effect"
     lines = [f"at index {index}, term {term}: {row['entries']} entries applied to {row['start']}{sure}"]
-    lines.append(f"state hash {row['state_hash']}, {_amounts(row['rows'], row['size'], row['sessions'])}")
+    lines.append(f"state hash {row['state_hash']}, {_format_totals(row['rows'], row['size'], row['sessions'])}")
     lines += _config_lines(row["config"]) if "config" in row else _shard_lines(row["shards"])
     stored = f"the stored state of index {row['stored'][1]}"
     if row["compared"] == "nothing":

@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from shardkv.tools.common.failure import USAGE, fail, warn
-from shardkv.tools.inspect.cluster.sibling_peers import end_of_logs
-from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.cluster.sibling_peers import last_entry_time
+from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.text.time_parser import LAST_MS, parse_time
 
 
-def understood(
+def resolve_time_option(
     option: str, text: str | None, paths: Sequence[Path], *, bound: bool = False, last_event_ms: int = 0
 ) -> int | None:
     """As `parse_time`, for the disks at these paths, and None for no text. It shows the moment on standard error. Raises
     `Failure`. A timeline gives its `last_event_ms` as the end, which may be long after the last entry."""
 
     def end_ms() -> int:
-        return last_event_ms or end_of_logs(paths)
+        return last_event_ms or last_entry_time(paths)
 
     if text is None:
         return None
@@ -31,5 +31,5 @@ def understood(
     if time_ms is not None and time_ms >= LAST_MS:
         warn(f"{option} is after the year 9999: for milliseconds, write {time_ms // 1000}ms")
     elif time_ms is not None:
-        warn(f"{option} is {clock(time_ms) if time_ms else '1970-01-01 00:00:00.000'} UTC")
+        warn(f"{option} is {format_time(time_ms) if time_ms else '1970-01-01 00:00:00.000'} UTC")
     return time_ms

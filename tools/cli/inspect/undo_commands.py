@@ -16,19 +16,19 @@ import click
 
 from shardkv.shell import command
 from shardkv.store.directory import sync_descriptor
-from shardkv.tools.cli.common import json_option, put_out
+from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect.commands import DIRECTORY, key_hex, progress_bar
-from shardkv.tools.cli.inspect.history_commands import key_words, run_heading
+from shardkv.tools.cli.inspect.history_commands import format_key, run_heading
 from shardkv.tools.cli.inspect.state_commands import SHARDS
-from shardkv.tools.cli.inspect.time_options import understood
+from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 from shardkv.tools.common.json_rows import json_row, text_fields
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_run_names import RunName
-from shardkv.tools.inspect.text.formatting import Row, clock, counted, safe
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time, pluralize
 from shardkv.tools.inspect.text.time_parser import FORMS
-from shardkv.tools.inspect.undo.plan import KeyUndo, Outcome, Request, Undo, undo_of
+from shardkv.tools.inspect.undo.plan import KeyUndo, Outcome, UndoPlan, UndoRequest, plan_undo
 
 NAMED = 100
 """The text names this many keys for each reason."""
@@ -43,7 +43,7 @@ _REASONS: dict[Outcome, str] = {
 }
 
 
-def _names(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> list[RunName]:
+def _parse_run_names(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> list[RunName]:
     try:
         return list(map(RunName.parse, texts))
     except ValueError as error:
@@ -52,7 +52,7 @@ def _names(context: click.Context, parameter: click.Parameter, texts: tuple[str,
 
 @click.command()
 @DIRECTORY
-@click.argument("names", nargs=-1, required=True, callback=_names, metavar="RUN...")
+@click.argument("names", nargs=-1, required=True, callback=_parse_run_names, metavar="RUN...")
 @click.option(
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -98,22 +98,22 @@ def undo(
         fail(f"{directory} is an address, but an undo is read from the directories of all groups", USAGE)
     if output is not None and (output.is_symlink() or (output.exists() and not output.is_file())):
         fail(f"--output must be a regular file, not {output}", USAGE)
-    since_ms = understood("--since", since, [directory], bound=True) or 0
-    request = Request(names, bytes.fromhex(key_hex(prefix, in_hex)), since_ms, wall_ms(), include_overwritten)
+    since_ms = resolve_time_option("--since", since, [directory], bound=True) or 0
+    request = UndoRequest(names, bytes.fromhex(key_hex(prefix, in_hex)), since_ms, wall_ms(), include_overwritten)
     with ExitStack() as stack:
         with progress_bar("replaying") as progress:
-            found = stack.enter_context(undo_of(directory, request, shards, progress))
+            found = stack.enter_context(plan_undo(directory, request, shards, progress))
         if output is not None:
-            _save(found, output)
+            _save_old_values(found, output)
         if as_json:
-            for row in _objects(found):
-                put_out(row)
+            for row in _json_rows(found):
+                print_json(row)
         else:
-            click.echo("\n".join(map(safe, _report(found, output, in_hex))))
+            click.echo("\n".join(map(escape_unprintable, _report_lines(found, output, in_hex))))
     sys.exit(NEGATIVE if found.gaps else 0)
 
 
-def _save(found: Undo, file: Path) -> None:
+def _save_old_values(found: UndoPlan, file: Path) -> None:
     """Write all saved rows or none, so that only the user can read them. Raises `Failure`."""
     # It may be from an earlier try, when the disks still had everything.
     if (found.gaps or not found.counts["saved"]) and file.exists() and file.stat().st_size:
@@ -138,7 +138,7 @@ def _save(found: Undo, file: Path) -> None:
         fail(f"{file} cannot be written: {error.strerror}", USAGE)
 
 
-def _objects(found: Undo) -> Iterator[Row]:
+def _json_rows(found: UndoPlan) -> Iterator[Row]:
     for key, outcome, _, other, _ in found.outcomes():
         yield {**text_fields("key", key), "outcome": outcome, "run": str(RunName.of(other.run)) if other else None}
     counts = {outcome: found.counts[outcome] for outcome in get_args(Outcome)}
@@ -150,23 +150,23 @@ def _objects(found: Undo) -> Iterator[Row]:
     }
 
 
-def _report(found: Undo, file: Path | None, in_hex: bool) -> Iterator[str]:
+def _report_lines(found: UndoPlan, file: Path | None, in_hex: bool) -> Iterator[str]:
     for run in found.runs:
         yield from run_heading(run, in_hex)
-    yield from _left_out(found, in_hex)
+    yield from _skipped_key_lines(found, in_hex)
     yield from (f"-- not known: {limit}" for limit in found.limits)
     yield from (f"-- MAY BE INCOMPLETE: {gap}" for gap in found.gaps)
     if own := sum(key.is_own for key in found.outcomes()):
-        yield f"-- CHECK --since: these runs themselves wrote {counted(own, 'old value')} earlier, which may be bad too"
-    saved = counted(found.counts["saved"], "key")
+        yield f"-- CHECK --since: these runs themselves wrote {pluralize(own, 'old value')} earlier, which may be bad too"
+    saved = pluralize(found.counts["saved"], "key")
     yield f"-- saved {saved} in {file}" if file else f"-- {saved} can be restored: add --output FILE to save them"
     where = ", except for the gaps above," if found.gaps else ""
-    yield f"-- later writes{where} were seen until {clock(found.seen_until_ms)} UTC; the load overwrites newer ones"
+    yield f"-- later writes{where} were seen until {format_time(found.seen_until_ms)} UTC; the load overwrites newer ones"
     if file and found.counts["saved"]:
         yield f"-- next: `{command('shardkv load', file)}`, with your cluster's --dir or --connect; --dry-run previews it"
 
 
-def _left_out(found: Undo, in_hex: bool) -> Iterator[str]:
+def _skipped_key_lines(found: UndoPlan, in_hex: bool) -> Iterator[str]:
     lines: dict[Outcome, list[str]] = {outcome: [] for outcome in _REASONS if found.counts[outcome]}
     unnamed = {outcome: Counter[RunName]() for outcome in lines}
     for key in found.outcomes() if lines else ():
@@ -175,7 +175,7 @@ def _left_out(found: Undo, in_hex: bool) -> Iterator[str]:
         elif key.other:
             unnamed[key.outcome][RunName.of(key.other.run)] += 1
     for outcome, named in lines.items():
-        yield f"-- left out: {counted(found.counts[outcome], 'key')} {_REASONS[outcome]}"
+        yield f"-- left out: {pluralize(found.counts[outcome], 'key')} {_REASONS[outcome]}"
         yield from named
         if more := found.counts[outcome] - len(named):
             yield f"    and {more} more, which --json lists"
@@ -184,7 +184,7 @@ def _left_out(found: Undo, in_hex: bool) -> Iterator[str]:
 
 
 def _key_line(key: KeyUndo, in_hex: bool) -> str:
-    line = f"    {key_words(key.key, in_hex, len(key.key))}"
+    line = f"    {format_key(key.key, in_hex, len(key.key))}"
     if key.other:
         line += f"  by {key.other.run.by} in {RunName.of(key.other.run)}"
         if key.other.run.kind == "transaction":

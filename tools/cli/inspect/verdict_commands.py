@@ -9,20 +9,20 @@ from pathlib import Path
 
 import click
 
-from shardkv.shell import command, wrapped
-from shardkv.tools.cli.common import json_option, put_out
-from shardkv.tools.cli.inspect.commands import REDACT, paths, progress_bar, write_page
+from shardkv.shell import command, wrap_paragraph
+from shardkv.tools.cli.common import json_option, print_json
+from shardkv.tools.cli.inspect.commands import REDACT, path_arguments, progress_bar, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
 from shardkv.tools.inspect.checks.findings import Verdict
 from shardkv.tools.inspect.checks.incident import MASS_KINDS
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.report.verdict_text import lines, title
-from shardkv.tools.inspect.text.formatting import Row, safe
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.report.verdict_text import finding_title, verdict_lines
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 from shardkv.tools.inspect.verdict.run_checks import judge, verify_places
 
 
 @click.command()
-@paths
+@path_arguments
 @click.option(
     "--html",
     "html_file",
@@ -64,17 +64,17 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     elif any(peer.gid and peer.last for peer in found.peers):  # only the log of a shard group has clients' writes
         further = command("shardkv inspect", *directories, html="verdict.html")
     if as_json:
-        put_out(_as_json(found, further, is_plain=report is None))
+        print_json(_as_json(found, further, is_plain=report is None))
         for gap in found.gaps:
             click.echo(gap, err=True)
     elif all(peer.gid is None for peer in found.peers) and [one.severity for one in found.findings] == ["unchecked"]:
-        click.echo(safe(f"Nothing could be checked: {title(found.findings[0], found)}"))
+        click.echo(escape_unprintable(f"Nothing could be checked: {finding_title(found.findings[0], found)}"))
     else:
-        for line in lines(found, further):
-            click.echo(_fitted(safe(line)))
+        for line in verdict_lines(found, further):
+            click.echo(_wrap_line(escape_unprintable(line)))
     if report is not None and html_file is not None:
         for limit in report.limits:
-            click.echo(safe(limit), err=True)
+            click.echo(escape_unprintable(limit), err=True)
         with progress_bar("the page") as progress:
             progress(0, 1)
             write_page(html_file, report.page(redact=redact_values).html())
@@ -87,28 +87,28 @@ def _as_json(found: Verdict, further: str | None, *, is_plain: bool) -> Row:
     return row | {"suspects": found.suspects, "incidents": incidents}
 
 
-def _fitted(line: str) -> str:
+def _wrap_line(line: str) -> str:
     """In a terminal, long lines are broken between words, but not inside a command."""
     if not sys.stdout.isatty():
         return line
     width, indent = max(shutil.get_terminal_size().columns, 40), " " * (16 if line.startswith(" ") else 2)
-    return "\n".join(wrapped(line, width, rest=indent))
+    return "\n".join(wrap_paragraph(line, width, rest=indent))
 
 
-def _verified_file(file: Path) -> Row:
+def _verify_file(file: Path) -> Row:
     """As a row of `verify_places`. `fine` has the words for a good one."""
     from shardkv.store.engine import FormatMismatch
     from shardkv.tools.backup.file import is_backup, open_backup
     from shardkv.tools.backup.frames import BadFile
-    from shardkv.tools.cli.backup import counter, described
+    from shardkv.tools.cli.backup import format_totals, progress_line
     from shardkv.tools.inspect.copies.export import count_records, is_export
 
     row: Row = {"place": str(file), "findings": [], "opened": True, "unchecked": []}
     try:
         if is_export(file):
             return row | {"fine": f"an export of {count_records(file)} records, whose checksums are right"}
-        with counter() as progress, open_backup(file, progress) as reader:
-            return row | {"fine": f"fine: {described(reader.verify())}"}
+        with progress_line() as progress, open_backup(file, progress) as reader:
+            return row | {"fine": f"fine: {format_totals(reader.verify())}"}
     except BadFile as error:
         # A damaged backup or export is a negative result. Any other file could not be checked at all.
         return row | {"findings": [str(error)], "opened": is_backup(file) or is_export(file)}
@@ -120,12 +120,12 @@ def _exit_code(found: Verdict, directories: list[Path]) -> int:
     """Who names single peers does not ask about the others."""
     if found.result == "faulty":
         return NEGATIVE
-    asked = [one for one in found.findings if one.kind != "not-seen" or scope_of(directories).folders]
+    asked = [one for one in found.findings if one.kind != "not-seen" or discover_peers(directories).folders]
     return UNREACHABLE if any(one.severity == "unchecked" for one in asked) else 0
 
 
 @click.command()
-@paths
+@path_arguments
 @json_option
 def verify(directories: list[Path], as_json: bool) -> None:
     """Check every page and record, compare log and state, and compare the peers and groups.
@@ -141,7 +141,7 @@ def verify(directories: list[Path], as_json: bool) -> None:
     """
     # A backup or export is checked by itself. All other places are checked together, and against each other.
     files = [path for path in directories if path.is_file()]
-    reports = [_verified_file(file) for file in files]
+    reports = [_verify_file(file) for file in files]
     if others := [path for path in directories if path not in files]:
         with progress_bar("checking") as progress:
             rows, gaps = verify_places(others, progress)
@@ -167,7 +167,7 @@ def _is_listed(report: Row, given: list[Path]) -> bool:
 
 def _show_as_json(reports: list[Row], listed: list[Row]) -> None:
     """Print the findings of the `listed` places, and warn of each recent past that was not checked."""
-    put_out({report["place"]: report["findings"] for report in listed})
+    print_json({report["place"]: report["findings"] for report in listed})
     for report in reports:
         # Only a peer's folder `past`: scripts that check one healthy peer expect no warning about the absent peers.
         if Path(report["place"]).name == "past":

@@ -28,7 +28,7 @@ def certificate_files(names: Iterable[str], authority: tuple[bytes, bytes] | Non
     files = {}
     issuer, ca_key = named(f"shardkv authority {secrets.token_hex(8)}"), ec.generate_private_key(ec.SECP256R1())
     if authority is not None:
-        issuer, ca_key = _authority(*authority)
+        issuer, ca_key = _load_authority(*authority)
     for name in names if authority else ("ca", *names):
         subject, key = (
             (issuer, ca_key) if name == "ca" else (named("shardkv peer"), ec.generate_private_key(ec.SECP256R1()))
@@ -45,7 +45,7 @@ def certificate_files(names: Iterable[str], authority: tuple[bytes, bytes] | Non
     return files
 
 
-def _authority(certificates: bytes, key: bytes) -> tuple[Any, Any]:
+def _load_authority(certificates: bytes, key: bytes) -> tuple[Any, Any]:
     """The name and the key of an authority. While it is being changed, `ca.crt` has two."""
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import load_pem_private_key

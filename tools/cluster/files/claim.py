@@ -19,8 +19,8 @@ from shardkv.places import (
     TOKEN_FILE,
 )
 from shardkv.raftlog.net.access import Token
-from shardkv.store.directory import DATA_FILE, names_in_use, whose
-from shardkv.tools.cluster.files.toml_file import SettingsError, reading, write_durably
+from shardkv.store.directory import DATA_FILE, names_in_use, wrong_owner_hint
+from shardkv.tools.cluster.files.toml_file import SettingsError, as_settings_errors, write_durably
 from shardkv.tools.common.failure import warn
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text
 
@@ -41,12 +41,12 @@ COPY_NAMES = (*(f"{mark}{name.rstrip('*')}*" for name in SECRET_NAMES for mark i
 """Patterns for the copies of secrets that editors and people leave there."""
 
 
-def foreign_text(directory: Path) -> str:
+def other_owner_hint(directory: Path) -> str:
     """Return an ending for a sentence if a database in this directory, of a peer or a store, is closed to this user because
     it belongs to another one. Otherwise return ""."""
     for place in (directory / "log", directory / "state"):
         if os.path.lexists(place) and not os.access(place, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
-            return whose(PermissionError(errno.EACCES, "", place))
+            return wrong_owner_hint(PermissionError(errno.EACCES, "", place))
     return ""
 
 
@@ -73,7 +73,7 @@ def check_found_files(folder: Path) -> None:
         raise SettingsError(f"{folder / CA_FILE} exists, but no cluster: move it away, or name another --dir")
     for name, role in ((SECRET_FILE, "secret"), (TOKEN_FILE, "operator's token")):
         if (path := folder / name).exists():
-            with reading(path):
+            with as_settings_errors(path):
                 Token.parse(read_text(path, TOKEN_FILE_BYTES))
             warn(f"{path} was there already, and is now the {role} of this cluster")
 
@@ -92,11 +92,11 @@ def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:
         names = dict.fromkeys((*OWN_NAMES, *COPY_NAMES))
         lines = ["# Written by shardkv: the data and the secrets of a cluster.", *(f"/{name}" for name in names)]
         write_durably(path, "\n".join(lines) + "\n")
-    elif not quietly and not _has_secrets(path):
+    elif not quietly and not _ignores_secrets(path):
         warn(f"{path} is left as it is: add {SECRET_FILE}, {TOKEN_FILE}, *.key and {PEER_PATTERN}, which have secrets")
 
 
-def _has_secrets(ignore_file: Path) -> bool:
+def _ignores_secrets(ignore_file: Path) -> bool:
     """Whether it has a pattern for each kind of file with a secret."""
     patterns = [os.fsdecode(line).strip().removeprefix("/") for line in ignore_file.read_bytes().splitlines()]
     names = (SECRET_FILE, TOKEN_FILE, "ca.key", "server-0-0.toml", "server-0-0.key")

@@ -20,15 +20,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.peer.first_format import WORK, is_old_peer, way_on
+from shardkv.peer.first_format import WORK, is_old_peer, upgrade_advice
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.cluster.files.claim import foreign_text, ignore_in_git, refuse_other_data
-from shardkv.tools.cluster.files.peer_file import FORMAT, follow_manifest, read_file
+from shardkv.tools.cluster.files.claim import ignore_in_git, other_owner_hint, refuse_other_data
+from shardkv.tools.cluster.files.peer_file import FORMAT, read_file, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,
     KEYS,
@@ -39,12 +39,18 @@ from shardkv.tools.cluster.files.setting_table import (
     MAX_PEER,
     MAX_PORT,
     STORES,
-    File,
+    FileKind,
     fields_of,
     read_fields,
     written_values,
 )
-from shardkv.tools.cluster.files.token_files import if_there, new_token, operators_token, read_tokens, write_tokens
+from shardkv.tools.cluster.files.token_files import (
+    new_token,
+    operators_token,
+    path_if_exists,
+    read_tokens,
+    write_tokens,
+)
 from shardkv.tools.cluster.files.toml_edit import TomlEdit
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.user_files import TOML_BYTES
@@ -177,7 +183,7 @@ class Manifest(Tuning):
         group = self.groups[gid]
         peers = {number: parse_address(text) for number, text in group.address_by_peer.items()}
         redis = self.redis + 10 * (gid - 1) + peer
-        cert, key = (if_there(folder, peer_name(gid, peer) + end) for end in (".crt", ".key"))
+        cert, key = (path_if_exists(folder, peer_name(gid, peer) + end) for end in (".crt", ".key"))
         return PeerSettings(
             cluster=self.cluster,
             gid=gid,
@@ -190,7 +196,7 @@ class Manifest(Tuning):
             cert=cert,
             key=key,
             redis=("127.0.0.1", redis) if self.redis and gid and peer < 10 and redis <= MAX_PORT else None,
-            secret=replace(self.secret, ca=if_there(folder, CA_FILE)),
+            secret=replace(self.secret, ca=path_if_exists(folder, CA_FILE)),
             admin=self.token.verifier,
             **fields_of(self),
         )
@@ -215,7 +221,7 @@ class Manifest(Tuning):
             settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
             if self.local:
                 settings = replace(settings, level=FIRST_LEVEL)
-            replaced += follow_manifest(settings_file(folder, settings.name), settings, overrule, local=self.local)
+            replaced += update_from_manifest(settings_file(folder, settings.name), settings, overrule, local=self.local)
         return replaced
 
 
@@ -230,26 +236,26 @@ def read_manifest(folder: Path) -> Manifest | None:
     if not path.exists() and not (folder / WORK).exists():
         for directory in (folder.absolute(), *sorted(folder.glob(PEER_PATTERN))):
             if is_old_peer(directory):  # imported, or gathered without the settings
-                raise SettingsError(way_on(directory))
+                raise SettingsError(upgrade_advice(directory))
         return None
     found = read_file(path, FORMAT)
     groups = {}
-    for gid, table in found.numbered("groups", 1 << 16).items():
+    for gid, table in found.numbered_tables("groups", 1 << 16).items():
         addresses = table.addresses("addresses")
         incarnations = table.integers("incarnations", 1, MAX_INCARNATION)
         if len(addresses) != len(incarnations) or len(addresses) > MAX_GROUP_PEERS:
-            raise table.wrong("incarnations", f"{len(incarnations)} of them for {len(addresses)} addresses")
+            raise table.key_error("incarnations", f"{len(incarnations)} of them for {len(addresses)} addresses")
         numbers = table.integers("peers", 0, MAX_PEER) if "peers" in table else tuple(range(len(addresses)))
         if len(numbers) != len(addresses) or list(numbers) != sorted(set(numbers)):
-            raise table.wrong("peers", f"must be {len(addresses)} rising numbers, one for each address")
+            raise table.key_error("peers", f"must be {len(addresses)} rising numbers, one for each address")
         created, active = table.boolean("created", False), table.boolean("active", True)
         groups[gid] = GroupSpec(addresses, incarnations, created, active, numbers)
         table.end()
     if 0 not in groups:
-        raise found.wrong("groups", "group 0, the controllers, is missing")
+        raise found.key_error("groups", "group 0, the controllers, is missing")
     secret, token, is_own = read_tokens(folder)
     manifest = Manifest(
-        groups=groups, secret=secret, token=token, token_is_own=is_own, **read_fields(File.MANIFEST, found)
+        groups=groups, secret=secret, token=token, token_is_own=is_own, **read_fields(FileKind.MANIFEST, found)
     )
     found.end()
     return manifest
@@ -262,7 +268,7 @@ def need_manifest(folder: Path) -> Manifest:
         advice = "start one with `shardkv up`, or name another --dir"
         if any(os.path.lexists(folder / part / DATA_FILE) for part in ("", "log", "state")):  # `up` would refuse it
             advice = "it holds an embedded store or one peer's data, and this command needs a cluster's directory"
-        elif whose := foreign_text(folder):
+        elif whose := other_owner_hint(folder):
             advice = f"it may hold an embedded store{whose}"
         elif any(folder.glob(PEER_PATTERN + ".toml")):  # `up` would refuse these, too
             advice = "it has the files of peers, so put that file back, or name another --dir"
@@ -281,16 +287,16 @@ class ManifestCache:
 
     def read(self) -> Manifest:
         """Return the present manifest. Raises `SettingsError`."""
-        inputs, last = self._inputs(), self._last
+        inputs, last = self._cache_key(), self._last
         if last is not None and last[0] == inputs:
             return last[1]
         manifest = need_manifest(self._folder)
         # SHARDKV_CA can name any file, also relative to the working directory.
-        if not os.environ.get("SHARDKV_CA") and self._inputs() == inputs:
+        if not os.environ.get("SHARDKV_CA") and self._cache_key() == inputs:
             self._last = inputs, manifest
         return manifest
 
-    def _inputs(self) -> list[object]:
+    def _cache_key(self) -> list[object]:
         """Return all that `read_manifest` depends on. A file's times are too coarse to show each change."""
         return [os.environ.get("SHARDKV_TOKEN"), os.environ.get("SHARDKV_CA"), *map(_contents_or_errno, self._paths)]
 
@@ -309,7 +315,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     `SettingsError` if the folder has other data."""
     values = {
         "format": FORMAT,
-        **written_values(File.MANIFEST, manifest, folder),
+        **written_values(FileKind.MANIFEST, manifest, folder),
         "groups": {
             str(gid): {
                 "created": group.created,
@@ -327,7 +333,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     if is_new:
         refuse_other_data(folder)
     file = TomlEdit(folder / MANIFEST_FILE, values)
-    defaults = {row.key: row.default for row in KEYS[File.MANIFEST]}
+    defaults = {row.key: row.default for row in KEYS[FileKind.MANIFEST]}
     for key in {**file.values, **values}:
         if key in values or file.values[key] != defaults.get(key):  # a default that the operator has written stays
             file.set(key, values.get(key))

@@ -56,7 +56,7 @@ def refuse_foreign(settings: PeerSettings) -> None:
         raise CannotOpen(f"{directory} is a link to {directory.readlink()}, which is not there: is its disk mounted?")
     if directory.exists() and not directory.is_dir():
         raise CannotOpen(f"{directory} is a file, not the directory of a peer")
-    stamps = [stamp for kind in ("log", "state") if (stamp := _stamp(directory / kind)) is not None]
+    stamps = [stamp for kind in ("log", "state") if (stamp := _read_stamp(directory / kind)) is not None]
     own = (settings.cluster, settings.gid, settings.peer)
     if stamps and own not in [(stamp.cluster, stamp.gid, stamp.peer) for stamp in stamps]:
         whose = "a store" if not any(stamps[0].cluster) else "another cluster"
@@ -73,7 +73,7 @@ def is_empty(directory: Path) -> bool:
 
 
 @contextmanager
-def sole_process(directory: Path) -> Iterator[None]:
+def single_process_lock(directory: Path) -> Iterator[None]:
     """Keep other processes of this peer from starting during the block, whatever happens to the lock files of its
     databases. Raises `InUse` if one runs already."""
     with hold_directory(directory) as is_held:
@@ -101,13 +101,13 @@ def require_database(settings: PeerSettings) -> None:
 
 def own_incarnation(settings: PeerSettings) -> int | None:
     """That of the disk in the peer's directory. None if there is none of this peer that can be read."""
-    stamp = _stamp(settings.directory / "log") or _stamp(settings.directory / "state")
+    stamp = _read_stamp(settings.directory / "log") or _read_stamp(settings.directory / "state")
     if stamp is None or (stamp.cluster, stamp.gid, stamp.peer) != (settings.cluster, settings.gid, settings.peer):
         return None
     return stamp.incarnation
 
 
-def as_on_disk(settings: PeerSettings) -> PeerSettings:
+def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
     """The settings with the incarnation of the peer's directory: its file may be a copy from before the disk was made.
 
     A file gets a greater incarnation only when the disks before it are given up. Then this raises `CannotOpen`, as
@@ -117,7 +117,7 @@ def as_on_disk(settings: PeerSettings) -> PeerSettings:
         return settings
     refuse_old_peer(settings.directory)  # its migration gives it the incarnation
     if not settings.may_have(own) and (settings.gid or own < settings.incarnation):
-        raise CannotOpen(_other_disk_text(settings, own))
+        raise CannotOpen(_incarnation_mismatch_text(settings, own))
     return replace(settings, incarnations={**settings.incarnations, settings.peer: own})
 
 
@@ -126,12 +126,12 @@ def refuse_existing(settings: PeerSettings) -> None:
     old one of the two."""
     own = own_incarnation(settings)
     if own is not None and abs(own - settings.incarnation) >= NEAR:
-        raise CannotOpen(_other_disk_text(settings, own))
+        raise CannotOpen(_incarnation_mismatch_text(settings, own))
     if (settings.directory / "log").exists():
         raise CannotOpen(f"{settings.directory} exists already: start the peer without --new")
 
 
-def _other_disk_text(settings: PeerSettings, own: int) -> str:
+def _incarnation_mismatch_text(settings: PeerSettings, own: int) -> str:
     head = f"{settings.directory} has incarnation {own}, and the settings say {settings.incarnation}"
     if abs(own - settings.incarnation) < NEAR:
         return f"{head}: this disk was replaced. Put the newer one back, if you have it. {settings.lost_disk_advice()}"
@@ -143,7 +143,7 @@ def _other_disk_text(settings: PeerSettings, own: int) -> str:
     )
 
 
-def _stamp(database: Path) -> Stamp | None:
+def _read_stamp(database: Path) -> Stamp | None:
     """None if it is missing or damaged."""
     with suppress(StoreError, OSError):
         if database.is_dir():
@@ -152,15 +152,15 @@ def _stamp(database: Path) -> Stamp | None:
     return None
 
 
-def aside_place(directory: Path) -> Path:
+def set_aside_path(directory: Path) -> Path:
     """Where `set_aside` keeps the old data: beside the directory, or in it if the directory itself must stay. Raises
     `CannotOpen` if something else than older data is there."""
-    stays = directory.is_symlink() or is_mount_point(directory) or not _is_all_own(directory)
+    stays = directory.is_symlink() or is_mount_point(directory) or not _has_only_own_entries(directory)
     stays = stays or not os.access(directory.parent, os.W_OK)
     if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
         stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)
     place = directory / INSIDE if stays else directory.with_name(directory.name + REPLACED)
-    if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _is_all_own(place)):
+    if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _has_only_own_entries(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
     return place
 
@@ -169,11 +169,11 @@ def set_aside(directory: Path) -> None:
     """Take the peer's data out of use. Nothing is deleted. After a crash, call it again."""
     if not (entries := _own_entries(directory)):
         return
-    place = aside_place(directory)
+    place = set_aside_path(directory)
     # A move into the directory that was interrupted goes on, so that one disk stays in one place.
     is_begun = place.parent == directory and not any(os.path.lexists(place / entry.name) for entry in entries)
     if not is_begun or (entries[0].name == "log" and _own_entries(place)):
-        keep_older(place)
+        rotate_old_copies(place)
     if place.parent != directory:
         directory.rename(place)
     else:
@@ -185,7 +185,7 @@ def set_aside(directory: Path) -> None:
     sync_directory(place.parent)
 
 
-def keep_older(place: Path) -> None:
+def rotate_old_copies(place: Path) -> None:
     """Free this name for newer data: NAME.replaced becomes NAME.1.replaced, then NAME.2.replaced. Lists all such copies."""
     if not place.exists():
         return
@@ -206,5 +206,5 @@ def _own_entries(directory: Path) -> list[Path]:
     return named + [entry for entry in entries if entry.name.startswith(RESCUED_PREFIX)]
 
 
-def _is_all_own(directory: Path) -> bool:
+def _has_only_own_entries(directory: Path) -> bool:
     return not directory.exists() or len(_own_entries(directory)) == len(list(directory.iterdir()))

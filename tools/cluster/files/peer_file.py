@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from shardkv.peer.first_format import WORK, is_old_settings, way_on
+from shardkv.peer.first_format import WORK, is_old_settings, upgrade_advice
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, settings_file
 from shardkv.raftlog.net.address import Address, address_text, is_loopback
@@ -17,13 +17,13 @@ from shardkv.tools.cluster.files.setting_table import (
     KEYS,
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
-    File,
+    FileKind,
     check_relations,
     read_fields,
     written_values,
 )
 from shardkv.tools.cluster.files.toml_edit import TomlEdit
-from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, shown, toml_text, write_durably
+from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, format_value, toml_text, write_durably
 from shardkv.user_files import read_toml, without_secrets
 
 FORMAT = 1
@@ -32,7 +32,7 @@ LEVEL_FORMAT = 2
 """Of a peer's file with a level."""
 FOLLOWS = "kept up to date by shardkv; remove this comment to set your own"
 """The comment on those of `OPTIONAL_KEYS` that `up` has written."""
-OPTIONAL_KEYS = tuple(row.key for row in KEYS[File.PEER] if row.follows)
+OPTIONAL_KEYS = tuple(row.key for row in KEYS[FileKind.PEER] if row.follows)
 """What `up` writes into a peer's file, unless the operator has written something else."""
 
 
@@ -47,22 +47,22 @@ def read_file(path: Path, newest: int) -> TomlTable:
     found = TomlTable.read(path)
     found.version("format", newest)
     if is_old_settings(found.values):
-        raise SettingsError(way_on(path))
+        raise SettingsError(upgrade_advice(path))
     return found
 
 
 def read_settings(path: Path) -> PeerSettings:
     """Read the file of a peer. Raises `SettingsError`."""
     found = read_file(path, LEVEL_FORMAT)
-    values = read_fields(File.PEER, found)
+    values = read_fields(FileKind.PEER, found)
     peers: dict[int, Address] = {}
     incarnations: dict[int, int] = {}
-    for number, table in found.numbered("peers", MAX_GROUP_PEERS).items():
+    for number, table in found.numbered_tables("peers", MAX_GROUP_PEERS).items():
         peers[number] = table.address("address")
         incarnations[number] = table.integer("incarnation", 1, MAX_INCARNATION)
         table.end()
     if (peer := values["peer"]) not in peers:
-        raise found.wrong("peer", f"peer {peer} is not in [peers], which has {', '.join(map(str, sorted(peers)))}")
+        raise found.key_error("peer", f"peer {peer} is not in [peers], which has {', '.join(map(str, sorted(peers)))}")
     return settings_of(found, values, peers, incarnations)
 
 
@@ -71,12 +71,12 @@ def settings_of(
 ) -> PeerSettings:
     """The settings with the `values` that were read from `found`. Raises `SettingsError` if they do not fit together."""
     if len(set(peers.values())) != len(peers):
-        raise found.wrong("peers", "two peers have the same address")
+        raise found.key_error("peers", "two peers have the same address")
     values["listen"] = values["listen"] or peers[values["peer"]]
     values["secret"] = replace(values["secret"], ca=values.pop("ca"))
     settings = PeerSettings(peers=peers, incarnations=incarnations, **values)
     found.end()
-    _check(settings, found)
+    _check_settings(settings, found)
     return settings
 
 
@@ -87,38 +87,40 @@ def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
     except (OSError, ValueError):
         return  # a peer does not need it
     if found.get("cluster") == settings.cluster.hex() and found.get("shards", settings.shards) != settings.shards:
-        raise SettingsError(f"{path}: shards: is {settings.shards}, but {MANIFEST_FILE} has {shown(found['shards'])}")
+        raise SettingsError(
+            f"{path}: shards: is {settings.shards}, but {MANIFEST_FILE} has {format_value(found['shards'])}"
+        )
 
 
-def _check(settings: PeerSettings, found: TomlTable) -> None:
+def _check_settings(settings: PeerSettings, found: TomlTable) -> None:
     """Raises `SettingsError` if the settings do not fit together."""
     host = settings.listen[0]
     if "level" in found and found.values["format"] < LEVEL_FORMAT:
-        raise found.wrong("level", f"a file with a level must have `format = {LEVEL_FORMAT}`")
+        raise found.key_error("level", f"a file with a level must have `format = {LEVEL_FORMAT}`")
     if settings.cert is None and (settings.key or settings.ca):
-        raise found.wrong("cert", "is missing: `key` and `ca` need it")
+        raise found.key_error("cert", "is missing: `key` and `ca` need it")
     if settings.cert is None and settings.encrypt is not False and not is_loopback(host):
-        raise found.wrong(
+        raise found.key_error(
             "listen", f"other machines can reach {without_secrets(host)}: this needs a certificate (`shardkv init`)"
         )
     if settings.redis is not None:
         if settings.gid == 0:
-            raise found.wrong(
+            raise found.key_error(
                 "redis", "the controllers do not answer Redis' clients, only the peers of shard groups do"
             )
         if settings.encrypt is not False and not is_loopback(settings.redis[0]):
             host = without_secrets(settings.redis[0])
-            raise found.wrong("redis", f"other machines can reach {host}, and this port is not encrypted")
+            raise found.key_error("redis", f"other machines can reach {host}, and this port is not encrypted")
 
 
 def settings_text(settings: PeerSettings, base: Path) -> str:
     """The text of a peer's file that will be stored in the folder `base`."""
-    return toml_text(_values(settings, base))
+    return toml_text(_toml_values(settings, base))
 
 
-def _values(settings: PeerSettings, base: Path) -> dict[str, Any]:
+def _toml_values(settings: PeerSettings, base: Path) -> dict[str, Any]:
     assert settings.secret is not None, "a file always has a secret"
-    values = written_values(File.PEER, settings, base)
+    values = written_values(FileKind.PEER, settings, base)
     if settings.listen == settings.peers[settings.peer]:
         del values["listen"]
     return {
@@ -142,7 +144,7 @@ def write_peer_settings(folder: Path, settings: PeerSettings, base: Path) -> Non
     old = read_settings(path)
     if old.directory == settings.directory.resolve():  # by whatever link
         old = replace(old, directory=settings.directory)
-    before, after = _values(old, base), _values(settings, base)
+    before, after = _toml_values(old, base), _toml_values(settings, base)
     file = TomlEdit(path)
     for key in {**before, **after}:
         if before.get(key) != after.get(key):
@@ -150,12 +152,12 @@ def write_peer_settings(folder: Path, settings: PeerSettings, base: Path) -> Non
     file.save(secret=True)
 
 
-def follow_manifest(path: Path, settings: PeerSettings, overrule: Container[str], *, local: bool) -> list[str]:
+def update_from_manifest(path: Path, settings: PeerSettings, overrule: Container[str], *, local: bool) -> list[str]:
     """Bring a peer's file up to date with `settings`, which come from the manifest. See `Manifest.write_settings`."""
     base = path.parent.resolve()
-    wanted = _values(settings, base)
+    wanted = _toml_values(settings, base)
     is_new = not path.exists()
-    before = wanted if is_new else _values(_same_peer(path, settings, local=local), base)
+    before = wanted if is_new else _toml_values(_read_own_settings(path, settings, local=local), base)
     file, replaced = TomlEdit(path, wanted), []
     for key in dict.fromkeys((*wanted, *OPTIONAL_KEYS)):
         there, value = file.values.get(key), wanted.get(key)
@@ -170,14 +172,14 @@ def follow_manifest(path: Path, settings: PeerSettings, overrule: Container[str]
         elif differs:
             file.set(key, value)
         if differs and there is not None and key not in overrule and key not in ("format", "routes"):
-            was = "" if key in ("secret", "admin", "peers") else f" (it was {shown(there)})"
+            was = "" if key in ("secret", "admin", "peers") else f" (it was {format_value(there)})"
             replaced.append(f"{path}: `{key}` is set from the cluster's files{was}: to change it, edit those")
     check_relations(TomlTable(path, file.values))  # the operator's own values may not fit the cluster's
     file.save(secret=True)
     return replaced
 
 
-def _same_peer(path: Path, settings: PeerSettings, *, local: bool) -> PeerSettings:
+def _read_own_settings(path: Path, settings: PeerSettings, *, local: bool) -> PeerSettings:
     """What is in the file now. Raises `SettingsError` unless it is understood, and is that of this peer."""
     way_out = "correct the file, or remove it to get a new one"
     try:

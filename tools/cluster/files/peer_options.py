@@ -24,13 +24,19 @@ from shardkv.tools.cluster.files.setting_table import (
     LIMITS,
     MAX_GROUP_PEERS,
     REQUIRED,
-    File,
+    FileKind,
     Setting,
     option_name,
     read_fields,
     variable_name,
 )
-from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, exposure, reading, shown
+from shardkv.tools.cluster.files.toml_file import (
+    SettingsError,
+    TomlTable,
+    as_settings_errors,
+    format_value,
+    permission_warning,
+)
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text, without_secrets
 
 PEER_NUMBER = re.compile(r"^\s*([0-9]{1,9})=")
@@ -38,24 +44,24 @@ EVERYBODY = 0o004
 """A secret's file may be read by its group: that is how a pod's user gets a file that root owns."""
 
 
-class _Options(TomlTable):
+class _OptionTable(TomlTable):
     """Paths are relative to the current directory."""
 
-    def wrong(self, key: str, why: str) -> SettingsError:
+    def key_error(self, key: str, why: str) -> SettingsError:
         """See `TomlTable`."""
         return SettingsError(f"{option_name(key)} (or {variable_name(key)}): {why}")
 
     def table(self, key: str) -> TomlTable:
         """Its errors name the option."""
-        return _Pairs(self.path, self._value(key), key)
+        return _KeyValueTable(self.path, self._value(key), key)
 
 
-class _Pairs(_Options):
+class _KeyValueTable(_OptionTable):
     """The KEY=VALUE pairs of the option `prefix`."""
 
-    def wrong(self, key: str, why: str) -> SettingsError:
+    def key_error(self, key: str, why: str) -> SettingsError:
         """See `TomlTable`."""
-        return super().wrong(self.prefix, f"{without_secrets(key)}: {why}")
+        return super().key_error(self.prefix, f"{without_secrets(key)}: {why}")
 
 
 def read_options(
@@ -63,62 +69,64 @@ def read_options(
 ) -> tuple[PeerSettings, list[str]]:
     """The settings, and warnings about their files. `given` has the options by their keys; they override the variables. An
     empty text counts as none. Raises `SettingsError`."""
-    found = _Options(Path("options"), {})
-    texts = {row.key: given.get(row.key, variables.get(variable_name(row.key), "")) for row in KEYS[File.OPTIONS]}
-    for row in KEYS[File.OPTIONS]:
+    found = _OptionTable(Path("options"), {})
+    texts = {row.key: given.get(row.key, variables.get(variable_name(row.key), "")) for row in KEYS[FileKind.OPTIONS]}
+    for row in KEYS[FileKind.OPTIONS]:
         if text := texts[row.key].strip():
-            found.values[row.key] = _typed(row, text)
+            found.values[row.key] = _parse_option_value(row, text)
         elif row.default is REQUIRED:
-            raise found.wrong(row.key, "is missing, and no settings file is named")
-    values = read_fields(File.OPTIONS, found)
-    peers = _numbered(found, texts["peers"], values.pop("peers"))
+            raise found.key_error(row.key, "is missing, and no settings file is named")
+    values = read_fields(FileKind.OPTIONS, found)
+    peers = _parse_peer_list(found, texts["peers"], values.pop("peers"))
     if values["found"] and list(peers) != list(range(len(peers))):
-        raise found.wrong("found", "a new group has the peers 0, 1 and so on: remove this, or each N= from --peers")
+        raise found.key_error("found", "a new group has the peers 0, 1 and so on: remove this, or each N= from --peers")
     values["peer"] = _own_number(found, values["peer"], list(peers), host_name)
     chosen = values.pop("incarnations")
     incarnations = chosen or [_first_incarnation(values, peer) for peer in peers]
     values["origins"] = chosen or tuple(_first_incarnation(values, peer) for peer in range(MAX_GROUP_PEERS))
     if len(incarnations) != len(peers):
-        raise found.wrong("incarnations", f"must be {len(peers)} numbers, one for each of --peers")
+        raise found.key_error("incarnations", f"must be {len(peers)} numbers, one for each of --peers")
     secret_file, admin_file = values.pop("secret_file"), values.pop("admin_file")
-    secrets, (admin,) = _tokens(secret_file, 2), _tokens(admin_file, 1)
+    secrets, (admin,) = _read_token_file(secret_file, 2), _read_token_file(admin_file, 1)
     if any(one.secret == admin.secret for one in secrets):
-        raise found.wrong("admin_file", "has the cluster's secret, and not the operator's token")
+        raise found.key_error("admin_file", "has the cluster's secret, and not the operator's token")
     if secrets[0].encrypt != secrets[-1].encrypt:
         raise SettingsError(f"{secret_file}: both secrets must have the same word before their digits, or none")
     values["secret"] = replace(secrets[0], second=b"".join(one.secret for one in secrets[1:]))
     settings = settings_of(
         found, {**values, "admin": admin.verifier}, peers, dict(zip(peers, incarnations, strict=True))
     )
-    return settings, [exposure(file, EVERYBODY) for file in (secret_file, admin_file)]
+    return settings, [permission_warning(file, EVERYBODY) for file in (secret_file, admin_file)]
 
 
-def _numbered(found: _Options, text: str, addresses: Sequence[str]) -> dict[int, Address]:
+def _parse_peer_list(found: _OptionTable, text: str, addresses: Sequence[str]) -> dict[int, Address]:
     """The peers, in the order of `text`. A peer's number is its position, unless `N=` gives it another."""
     if len(addresses) > MAX_GROUP_PEERS:
-        raise found.wrong("peers", f"{len(addresses)} peers, at most {MAX_GROUP_PEERS} are allowed")
+        raise found.key_error("peers", f"{len(addresses)} peers, at most {MAX_GROUP_PEERS} are allowed")
     peers: dict[int, Address] = {}
     for position, (part, address) in enumerate(zip(text.split(","), addresses, strict=False)):
         number = int(prefix[1]) if (prefix := PEER_NUMBER.match(part)) else position
         if number in peers:
-            raise found.wrong("peers", f"has two addresses for peer {number}")
+            raise found.key_error("peers", f"has two addresses for peer {number}")
         peers[number] = parse_address(address)
     return peers
 
 
-def _own_number(found: _Options, peer: int | None, numbers: Sequence[int], host_name: str) -> int:
+def _own_number(found: _OptionTable, peer: int | None, numbers: Sequence[int], host_name: str) -> int:
     """The host's name ends with a position in the list: Kubernetes reuses those, but a group never reuses a number."""
     if peer is None:
         if not (ending := re.search(r"-([0-9]{1,9})$", host_name.partition(".")[0])):
-            raise found.wrong("peer", f"is missing, and the host's name {shown(host_name)} does not end with -NUMBER")
+            raise found.key_error(
+                "peer", f"is missing, and the host's name {format_value(host_name)} does not end with -NUMBER"
+            )
         if (peer := int(ending[1])) < len(numbers):
             return numbers[peer]
     elif peer in numbers:
         return peer
-    raise found.wrong("peers", f"has {len(numbers)} addresses, and so none for peer {peer}: append its address")
+    raise found.key_error("peers", f"has {len(numbers)} addresses, and so none for peer {peer}: append its address")
 
 
-def _typed(row: Setting, text: str) -> Any:
+def _parse_option_value(row: Setting, text: str) -> Any:
     """The value that a file would have. What has no such form stays a text, which the row refuses."""
     if row.kind is BOOLEAN:
         return {"true": True, "1": True, "false": False, "0": False}.get(text.lower(), text)
@@ -126,13 +134,13 @@ def _typed(row: Setting, text: str) -> Any:
         return ",".join(PEER_NUMBER.sub("", part) for part in text.split(","))
     if row.kind is LIMITS:
         pairs = (part.partition("=") for part in text.removesuffix(",").split(","))
-        return {key.strip(): _number(value.strip()) for key, _, value in pairs}
+        return {key.strip(): _int_or_text(value.strip()) for key, _, value in pairs}
     if row.kind is INCARNATIONS:
-        return [_number(part.strip()) for part in text.split(",")]
-    return _number(text) if isinstance(row.kind.allowed, range) else text
+        return [_int_or_text(part.strip()) for part in text.split(",")]
+    return _int_or_text(text) if isinstance(row.kind.allowed, range) else text
 
 
-def _number(text: str) -> int | str:
+def _int_or_text(text: str) -> int | str:
     return int(text) if re.fullmatch("-?[0-9]{1,20}", text) else text
 
 
@@ -141,8 +149,8 @@ def _first_incarnation(values: Mapping[str, Any], peer: int) -> int:
     return 1 + int.from_bytes(sha256(values["cluster"] + b"%d/%d" % (values["gid"], peer)).digest()[:6])
 
 
-def _tokens(path: Path, most: int) -> list[Token]:
-    with reading(path):
+def _read_token_file(path: Path, most: int) -> list[Token]:
+    with as_settings_errors(path):
         if path.name == "-" and not path.exists():
             raise ValueError("there is no such file, and standard input cannot be used here")
         lines = read_text(path, TOKEN_FILE_BYTES).split()

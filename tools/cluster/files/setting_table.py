@@ -39,7 +39,7 @@ MAX_INCARNATION = (1 << 63) - 1
 
 
 @dataclass(frozen=True)
-class Kind:
+class ValueKind:
     """How a value is checked, and how it is written."""
 
     read: Callable[[TomlTable, str], Any]
@@ -49,31 +49,31 @@ class Kind:
     """All values of an integer or of a choice."""
 
 
-def integer(least: int, most: int) -> Kind:
+def integer(least: int, most: int) -> ValueKind:
     """An integer from `least` to `most`."""
-    return Kind(lambda table, key: table.integer(key, least, most), allowed=range(least, most + 1))
+    return ValueKind(lambda table, key: table.integer(key, least, most), allowed=range(least, most + 1))
 
 
-def _choice(choices: tuple[str, ...]) -> Kind:
-    return Kind(lambda table, key: table.choice(key, choices, choices[0]), allowed=choices)
+def _choice(choices: tuple[str, ...]) -> ValueKind:
+    return ValueKind(lambda table, key: table.choice(key, choices, choices[0]), allowed=choices)
 
 
-def _hex(length: int) -> Kind:
-    return Kind(lambda table, key: table.hex(key, length), lambda value, folder: value.hex())
+def _hex(length: int) -> ValueKind:
+    return ValueKind(lambda table, key: table.hex(key, length), lambda value, folder: value.hex())
 
 
-def _under(path: Path, folder: Path) -> str:
+def _relative_if_inside(path: Path, folder: Path) -> str:
     """Relative to `folder` if it is in there."""
     return str(path.relative_to(folder) if path.is_relative_to(folder) else path)
 
 
-def _map_bytes(found: TomlTable, key: str) -> int:
+def _read_map_bytes(found: TomlTable, key: str) -> int:
     from shardkv.store.map_size import LEAST_BYTES, MOST_BYTES
 
     return found.integer(key, LEAST_BYTES, MOST_BYTES)
 
 
-def _limits(found: TomlTable, key: str) -> dict[str, int]:
+def _read_server_limits(found: TomlTable, key: str) -> dict[str, int]:
     from shardkv.raftlog.net.server_limits import ServerLimits
 
     table = found.table(key)
@@ -82,23 +82,23 @@ def _limits(found: TomlTable, key: str) -> dict[str, int]:
     try:
         ServerLimits(**limits)
     except ValueError as error:
-        raise found.wrong(key, str(error)) from error
+        raise found.key_error(key, str(error)) from error
     return limits
 
 
-BOOLEAN = Kind(lambda table, key: table.boolean(key, False))
-INCARNATIONS = Kind(lambda table, key: table.integers(key, 1, MAX_INCARNATION))
-LIMITS = Kind(_limits, lambda limits, folder: dict(limits))
-_ADDRESS = Kind(TomlTable.address, lambda address, folder: address_text(address))
-_ADDRESSES = Kind(TomlTable.addresses, lambda addresses, folder: list(addresses))
-_FILE = Kind(TomlTable.place, _under)
-_DIRECTORY = Kind(lambda table, key: Path(os.path.realpath(table.directory(key))), _under)
+BOOLEAN = ValueKind(lambda table, key: table.boolean(key, False))
+INCARNATIONS = ValueKind(lambda table, key: table.integers(key, 1, MAX_INCARNATION))
+LIMITS = ValueKind(_read_server_limits, lambda limits, folder: dict(limits))
+_ADDRESS = ValueKind(TomlTable.address, lambda address, folder: address_text(address))
+_ADDRESSES = ValueKind(TomlTable.addresses, lambda addresses, folder: list(addresses))
+_FILE = ValueKind(TomlTable.file_path, _relative_if_inside)
+_DIRECTORY = ValueKind(lambda table, key: Path(os.path.realpath(table.directory(key))), _relative_if_inside)
 
 
 # --- the rows --------------------------------------------------------------------------------------------------------
 
 
-class File(Enum):
+class FileKind(Enum):
     """The kinds of files."""
 
     PEER = "the file of a peer"
@@ -114,9 +114,9 @@ class Setting:
     """A key of a file."""
 
     key: str
-    kind: Kind
+    kind: ValueKind
     default: Any = REQUIRED
-    always: tuple[File, ...] = ()
+    always: tuple[FileKind, ...] = ()
     """The files into which even the default is written."""
     follows: bool = False
     """`up` keeps it up to date in a peer's file, unless the operator has written another value there."""
@@ -163,7 +163,7 @@ _TLS = (
 )
 _STORE_HELP = "The configuration is kept by a Raft group (kvraft), or by one server (kvsrv)."
 _STORE = Setting(
-    "store", _choice(STORES), STORES[0], always=(File.PEER, File.MANIFEST), up=_STORE_HELP, init=_STORE_HELP
+    "store", _choice(STORES), STORES[0], always=(FileKind.PEER, FileKind.MANIFEST), up=_STORE_HELP, init=_STORE_HELP
 )
 
 TUNING = (
@@ -171,7 +171,7 @@ TUNING = (
         "lease_reads",
         BOOLEAN,
         False,
-        always=(File.MANIFEST,),
+        always=(FileKind.MANIFEST,),
         follows=True,
         up="Leaders of a new cluster answer gets under their lease.",
         init="Leaders answer gets under their lease.",
@@ -180,7 +180,7 @@ TUNING = (
         "keep_exports",
         integer(0, MAX_EXPORTS),
         0,
-        always=(File.MANIFEST,),
+        always=(FileKind.MANIFEST,),
         follows=True,
         up="Each peer of a new cluster keeps N exports of its disk, one per compaction of its log, for `inspect replay`.",
     ),
@@ -215,10 +215,10 @@ CLUSTER_WIDE = (_SHARDS, _STORE, *TUNING)
 """What goes from an option to the `Layout`, from there to the `Manifest`, and from there to each peer."""
 
 KEYS = {
-    File.PEER: (
-        Setting("level", Kind(lambda table, key: table.version(key, LEVEL)), FIRST_LEVEL),
+    FileKind.PEER: (
+        Setting("level", ValueKind(lambda table, key: table.version(key, LEVEL)), FIRST_LEVEL),
         _CLUSTER,
-        Setting("secret", Kind(TomlTable.token, lambda token, folder: token.text)),
+        Setting("secret", ValueKind(TomlTable.token, lambda token, folder: token.text)),
         Setting("admin", _hex(TOKEN_BYTES)),
         _GID,
         Setting("peer", integer(0, MAX_PEER)),
@@ -230,26 +230,26 @@ KEYS = {
         _SHARDS,
         *_TLS,
         *TUNING,
-        Setting("map_bytes", Kind(_map_bytes), None),
+        Setting("map_bytes", ValueKind(_read_map_bytes), None),
         _METRICS,
         Setting("redis", _ADDRESS, None, follows=True),
         Setting("limits", LIMITS, {}),
         Setting(
-            "routes", Kind(TomlTable.routes, lambda routes, folder: dict(sorted(routes.items()))), {}, follows=True
+            "routes", ValueKind(TomlTable.routes, lambda routes, folder: dict(sorted(routes.items()))), {}, follows=True
         ),
     ),
-    File.MANIFEST: (
+    FileKind.MANIFEST: (
         _CLUSTER,
-        Setting("local", BOOLEAN, True, always=(File.MANIFEST,)),
-        Setting("published", BOOLEAN, False, always=(File.MANIFEST,)),
-        Setting("join", BOOLEAN, True, always=(File.MANIFEST,)),
+        Setting("local", BOOLEAN, True, always=(FileKind.MANIFEST,)),
+        Setting("published", BOOLEAN, False, always=(FileKind.MANIFEST,)),
+        Setting("join", BOOLEAN, True, always=(FileKind.MANIFEST,)),
         _SHARDS,
         _STORE,
         *TUNING,
-        Setting("redis", integer(0, MAX_PORT), 0, always=(File.MANIFEST,)),
-        Setting("source", Kind(TomlTable.text), ""),
+        Setting("redis", integer(0, MAX_PORT), 0, always=(FileKind.MANIFEST,)),
+        Setting("source", ValueKind(TomlTable.text), ""),
     ),
-    File.OPTIONS: (
+    FileKind.OPTIONS: (
         _CLUSTER,
         _GID,
         Setting("peer", integer(0, MAX_PEER), None, serve="Peer number.  [default: from the host name's suffix -N]"),
@@ -290,7 +290,7 @@ KEYS = {
 # --- what comes from the rows ----------------------------------------------------------------------------------------
 
 
-def read_fields(file: File, table: TomlTable) -> dict[str, Any]:
+def read_fields(file: FileKind, table: TomlTable) -> dict[str, Any]:
     """The values in a file, by the names of their fields. Raises `SettingsError`."""
     values = {row.name: row.read(table) for row in KEYS[file]}
     check_relations(table)
@@ -299,11 +299,11 @@ def read_fields(file: File, table: TomlTable) -> dict[str, Any]:
 
 def check_relations(table: TomlTable) -> None:
     """Raise `SettingsError` if the values of a file for `TUNING` do not fit together."""
-    if found := _conflict({row.key: row.read(table) for row in TUNING}, str):
-        raise table.wrong(*found)
+    if found := _find_conflict({row.key: row.read(table) for row in TUNING}, str):
+        raise table.key_error(*found)
 
 
-def _conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tuple[str, str] | None:
+def _find_conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tuple[str, str] | None:
     """A setting that does not fit the others, and why."""
     election, heartbeat, name = values["election_timeout_ms"], values["heartbeat_ms"], named("election_timeout_ms")
     if values["lease_reads"] and election != ELECTION_MS:
@@ -314,7 +314,7 @@ def _conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tuple[s
     return None
 
 
-def written_values(file: File, source: object, folder: Path) -> dict[str, Any]:
+def written_values(file: FileKind, source: object, folder: Path) -> dict[str, Any]:
     """What a file in `folder` says about the fields of `source`, by key."""
     values = fields_of(source, KEYS[file])
     return {
@@ -339,11 +339,11 @@ def variable_name(key: str) -> str:
     return f"SHARDKV_{key.upper()}"
 
 
-def wrong_option(values: Mapping[str, Any]) -> str:
+def option_error_text(values: Mapping[str, Any]) -> str:
     """One line about what is wrong with the values for `TUNING`, which were given as options. "" if nothing is."""
     values = {row.key: values.get(row.key, row.default) for row in TUNING}
     for row in TUNING:
         allowed, value = row.kind.allowed, values[row.key]
         if isinstance(allowed, range) and (type(value) is not int or value not in allowed):
             return f"{option_name(row.key)} {value}: it must be {allowed[0]}..{allowed[-1]}"
-    return ": ".join(_conflict(values, option_name) or ())
+    return ": ".join(_find_conflict(values, option_name) or ())

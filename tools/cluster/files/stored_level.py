@@ -19,33 +19,33 @@ from shardkv.store.stamp import Stamp, read_stamp
 
 def stamped_level(directory: Path) -> int:
     """The highest level of which the peer has stored something. Its group may not have committed it."""
-    return level_of(max(stamp.version for stamp in _stamps(directory)))
+    return level_of(max(stamp.version for stamp in _read_stamps(directory)))
 
 
 def committed_level(directory: Path, cluster: bytes, name: str) -> int | None:
     """The level that the peer knows its group to have. None if the directory belongs to another peer: the peers of several
     machines may use the same path. Then nothing but its first stamp is read."""
-    stamp = next(_stamps(directory))
+    stamp = next(_read_stamps(directory))
     if (stamp.cluster, peer_name(stamp.gid, stamp.peer)) != (cluster, name):
         return None
     if stamp.kind != "log":  # state/ has only what is committed
         return level_of(stamp.version)
-    with _reading(directory / "log", LOG_TABLES) as log:
+    with _read_txn(directory / "log", LOG_TABLES) as log:
         base, membership = read_base(log)
         committed = read_entries(log, base.index + 1, read_hard(log).commit)
         return max((entry.level for entry in committed), default=membership.level)
 
 
-def _stamps(directory: Path) -> Iterator[Stamp]:
+def _read_stamps(directory: Path) -> Iterator[Stamp]:
     """That of log/, if there is one, then that of state/."""
     refuse_old_peer(directory)
     for kind in ("log", "state") if (directory / "log").is_dir() else ("state",):
-        with _reading(directory / kind, ("meta",)) as txn:
+        with _read_txn(directory / kind, ("meta",)) as txn:
             stamp = read_stamp(txn, str(directory / kind))
         yield stamp
 
 
 @contextmanager
-def _reading(path: Path, tables: Sequence[str]) -> Iterator[ReadTxn]:
+def _read_txn(path: Path, tables: Sequence[str]) -> Iterator[ReadTxn]:
     with closing(LmdbEngine.open_readonly(path, tables, growing=True)) as engine, engine.read() as txn:
         yield txn

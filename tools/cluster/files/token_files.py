@@ -11,7 +11,7 @@ from shardkv.places import CA_FILE, SECRET_FILE, TOKEN_FILE
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.tools.cluster.files.toml_file import (
     SettingsError,
-    reading,
+    as_settings_errors,
     write_durably,
 )
 from shardkv.tools.common.failure import warn
@@ -23,7 +23,7 @@ def new_token(encrypt: bool | None = None) -> Token:
     return Token(secrets.token_bytes(TOKEN_BYTES), encrypt)
 
 
-def _variables_token() -> Token | None:
+def _token_from_environment() -> Token | None:
     try:
         return Token.parse(text) if (text := os.environ.get("SHARDKV_TOKEN")) else None
     except ValueError as error:
@@ -33,7 +33,7 @@ def _variables_token() -> Token | None:
 def operators_token() -> Token:
     """For a new cluster: the one in SHARDKV_TOKEN, else a random one. Raises `SettingsError` for a text that is none.
     Whether there is TLS is the new cluster's matter."""
-    return replace(_variables_token() or new_token(), encrypt=None)
+    return replace(_token_from_environment() or new_token(), encrypt=None)
 
 
 _shared: set[bytes] = set()
@@ -49,7 +49,7 @@ def share_token() -> None:
         os.environ["SHARDKV_TOKEN"] = token.text
 
 
-def if_there(folder: Path, name: str) -> Path | None:
+def path_if_exists(folder: Path, name: str) -> Path | None:
     """The whole path of a file in `folder`. None if it does not exist."""
     return folder.resolve() / name if (folder / name).exists() else None
 
@@ -59,14 +59,14 @@ def read_token(path: Path, ca: str | None = None) -> Token | None:
     two: then this is the first. Raises `SettingsError`."""
     if not path.exists():
         return None
-    with reading(path):
+    with as_settings_errors(path):
         text = read_text(path, TOKEN_FILE_BYTES)
         has_two = path.name == SECRET_FILE and [len(word) >= 2 * TOKEN_BYTES for word in text.split()] == [True, True]
         first, *_ = map(Token.parse, text.split() if has_two else [text])
         return _with_authority(first, path.parent, ca)
 
 
-def _token_if_allowed(path: Path, ca: str | None = None) -> Token | None:
+def _token_if_readable(path: Path, ca: str | None = None) -> Token | None:
     """As `read_token`, but also None if the file is another user's. Who has a token needs no other secret."""
     try:
         return read_token(path, ca)
@@ -78,7 +78,7 @@ def _token_if_allowed(path: Path, ca: str | None = None) -> Token | None:
 
 def _with_authority(token: Token | None, folder: Path, ca: str | None) -> Token | None:
     try:
-        return token and replace(token, ca=user_path(ca).absolute() if ca else if_there(folder, CA_FILE))
+        return token and replace(token, ca=user_path(ca).absolute() if ca else path_if_exists(folder, CA_FILE))
     except ValueError as error:
         raise SettingsError(f"SHARDKV_CA: {error}") from error
 
@@ -87,10 +87,10 @@ def read_tokens(folder: Path) -> tuple[Token | None, Token | None, bool]:
     """The cluster's secret, the operator's token, and whether that is from `folder`, and not from SHARDKV_TOKEN. Raises
     `SettingsError`."""
     ca = os.environ.get("SHARDKV_CA")
-    own = _token_if_allowed(folder / TOKEN_FILE, ca)
+    own = _token_if_readable(folder / TOKEN_FILE, ca)
     return (
-        _token_if_allowed(folder / SECRET_FILE),
-        own or _with_authority(_variables_token(), folder, ca),
+        _token_if_readable(folder / SECRET_FILE),
+        own or _with_authority(_token_from_environment(), folder, ca),
         own is not None,
     )
 

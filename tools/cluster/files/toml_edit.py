@@ -6,7 +6,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.cluster.files.toml_file import SettingsError, exposure, reading, toml_text, write_durably
+from shardkv.tools.cluster.files.toml_file import (
+    SettingsError,
+    as_settings_errors,
+    permission_warning,
+    toml_text,
+    write_durably,
+)
 from shardkv.user_files import TOML_BYTES, parse_toml, read_text
 
 
@@ -18,7 +24,7 @@ class TomlEdit:
     def __init__(self, path: Path, new: Mapping[str, Any] | None = None) -> None:
         self._path = path
         self._changed = new is not None and not path.exists()
-        with reading(path):
+        with as_settings_errors(path):
             self._text = toml_text(new or {}) if self._changed else read_text(path, TOML_BYTES)
             self.values = parse_toml(self._text)
         self._document: Any = None
@@ -28,7 +34,7 @@ class TomlEdit:
         import tomlkit
 
         if self._document is None:
-            with reading(self._path):
+            with as_settings_errors(self._path):
                 self._document = tomlkit.parse(toml_text(self.values) if self._is_plain else self._text)
         return self._document
 
@@ -45,7 +51,7 @@ class TomlEdit:
         if self.values.get(key) == value and not comment:
             return
         if comment or self._document is not None or not self._is_plain:
-            _change(self._parsed(), key, self.values.get(key), value)
+            _edit_value(self._parsed(), key, self.values.get(key), value)
             if comment and hasattr(item := self._document.item(key), "comment"):
                 item.comment(comment)
         if value is None:
@@ -59,12 +65,12 @@ class TomlEdit:
         text = self._text
         if self._changed:
             text = toml_text(self.values) if self._document is None else self._document.as_string()
-            with reading(self._path):
+            with as_settings_errors(self._path):
                 if parse_toml(text) != self.values:
                     raise SettingsError(
                         f"{self._path}: cannot be changed as it is laid out: write each table in one piece"
                     )
-        if self._changed or (secret and exposure(self._path)):
+        if self._changed or (secret and permission_warning(self._path)):
             write_durably(self._path, text, secret=secret)
 
 
@@ -75,13 +81,13 @@ def _plain_text(values: Mapping[str, Any]) -> str | None:
         return None
 
 
-def _change(table: Any, key: str, old: Any, new: Any) -> None:
+def _edit_value(table: Any, key: str, old: Any, new: Any) -> None:
     """Change as little as possible."""
     if new is None:
         del table[key]
     elif isinstance(old, dict) and isinstance(new, dict):
         for inner in {**old, **new}:
-            _change(table[key], inner, old.get(inner), new.get(inner))
+            _edit_value(table[key], inner, old.get(inner), new.get(inner))
     elif isinstance(old, list) and isinstance(new, list):
         for place, value in enumerate(new):
             if place >= len(old):

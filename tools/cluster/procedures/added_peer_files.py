@@ -28,16 +28,16 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import refuse_half_restored
-from shardkv.tools.cluster.remote.changes import finish_rebalancing, is_reached, joined, reach
+from shardkv.tools.cluster.remote.changes import finish_rebalancing, is_reached, join_goal, reach_goal
 from shardkv.tools.cluster.remote.peer_calls import leader_among, running
-from shardkv.tools.cluster.remote.refresh import catch_up, present_group, refuse_unlisted
+from shardkv.tools.cluster.remote.refresh import current_addresses, refresh_manifest, refuse_unlisted
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.common.failure import warn
 
 CA_KEY = "ca.key"
 
 
-def check_free(manifest: Manifest, addresses: Sequence[str], others: Iterable[str] = ()) -> None:
+def check_addresses_free(manifest: Manifest, addresses: Sequence[str], others: Iterable[str] = ()) -> None:
     """Raises `WrongCall` if one of these addresses is there twice, or is another peer's."""
     used = [*others, *(address for group in manifest.groups.values() for address in group.addresses)]
     for address in addresses:
@@ -75,7 +75,7 @@ def write_certificates(folder: Path, files: Mapping[str, str]) -> None:
         write_durably(folder / name, files[name], secret=True)
 
 
-def first_settings(folder: Path, manifest: Manifest, gid: int, peer: int) -> PeerSettings:
+def new_peer_settings(folder: Path, manifest: Manifest, gid: int, peer: int) -> PeerSettings:
     """The settings of a peer that is still to be made: those of its file if that is here, otherwise the cluster's. Raises
     `WrongCall` and `SettingsError`."""
     file = settings_file(folder, peer_name(gid, peer))
@@ -87,10 +87,12 @@ def first_settings(folder: Path, manifest: Manifest, gid: int, peer: int) -> Pee
     return found
 
 
-def write_first_file(folder: Path, manifest: Manifest, gid: int, peer: int, level: int, *, added: bool = False) -> Path:
+def write_new_peer_settings(
+    folder: Path, manifest: Manifest, gid: int, peer: int, level: int, *, added: bool = False
+) -> Path:
     """Write the file with which `serve --new` makes a peer. One that is there may be from another try, or of an earlier peer
     with this name: only the operator's own settings stay. `level` is the group's, so the release that it runs can read it."""
-    settings = with_group(first_settings(folder, manifest, gid, peer), manifest.groups[gid])
+    settings = with_group(new_peer_settings(folder, manifest, gid, peer), manifest.groups[gid])
     write_peer_settings(folder, replace(settings, controllers=manifest.controllers, level=level, added=added), folder)
     return settings_file(folder, settings.name)
 
@@ -108,7 +110,7 @@ def with_group(settings: PeerSettings, group: GroupSpec) -> PeerSettings:
 # --- a new group -----------------------------------------------------------------------------------------------------
 
 
-async def refuse_if_used(folder: Path, joining: int) -> None:
+async def refuse_if_ever_configured(folder: Path, joining: int) -> None:
     """Before a first configuration with this group: raise `Refused` if the cluster in `folder` has had one, or waits
     for its first keys. Controllers that have just started may not have heard of the other groups yet."""
     manifest = need_manifest(folder)
@@ -123,19 +125,19 @@ async def refuse_if_used(folder: Path, joining: int) -> None:
                 raise Refused(f"group {status['gid']} has had shards: {REBUILD_ADVICE}")
 
 
-async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequence[str]) -> bool:
+async def add_remote_group(cluster: LocalCluster, gid: int, addresses: Sequence[str]) -> bool:
     """Write the files of a new group, unless they are there. If its peers run, let it join. Returns whether it has joined.
     Raises `WrongCall`, `SettingsError` and the errors of the controllers' client."""
     is_member = False
     with cluster.locked(there=True):
-        routing = await catch_up(cluster.folder)
+        routing = await refresh_manifest(cluster.folder)
         manifest = cluster.manifest
         if routing is None or not routing.current.num:
             refuse_half_restored(manifest)
         if routing is not None:
             async with open_cluster(manifest) as remote:
-                await _refuse_taken(remote.controllers, routing, manifest, gid, addresses)
-                is_member = is_reached(joined(remote.controllers, gid, addresses), routing)
+                await _refuse_taken_gid(remote.controllers, routing, manifest, gid, addresses)
+                is_member = is_reached(join_goal(remote.controllers, gid, addresses), routing)
         is_new = gid not in manifest.groups
         if not is_member:
             manifest = _write_group(cluster.folder, manifest, gid, tuple(addresses))
@@ -146,14 +148,14 @@ async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequen
             if await leader_among(remote.rpc, cluster.addresses(gid)) is None:
                 return False
             if not (await remote.controllers.query()).num:
-                await refuse_if_used(cluster.folder, gid)
+                await refuse_if_ever_configured(cluster.folder, gid)
             cluster.tell(f"group {gid} joins")
-            await reach(joined(remote.controllers, gid, await present_group(manifest, gid)))
+            await reach_goal(join_goal(remote.controllers, gid, await current_addresses(manifest, gid)))
         await finish_rebalancing(remote.controllers, gid)
     return True
 
 
-async def _refuse_taken(
+async def _refuse_taken_gid(
     client: ControllerClient, routing: Routing, manifest: Manifest, gid: int, addresses: Sequence[str]
 ) -> None:
     """Raise `WrongCall` if the controllers know another group with this number."""
@@ -179,7 +181,7 @@ def _write_group(folder: Path, manifest: Manifest, gid: int, addresses: tuple[st
     if known is not None and addresses not in ((), known.addresses):
         raise WrongCall(f"there is a group {gid} already, at {', '.join(known.addresses)}")
     if known is None:
-        check_free(manifest, addresses)
+        check_addresses_free(manifest, addresses)
         refuse_unlisted(folder, manifest, gid)
     group = known or replace(GroupSpec.fresh(addresses), active=False)
     manifest = manifest.with_group(gid, group)
@@ -191,7 +193,7 @@ def _write_group(folder: Path, manifest: Manifest, gid: int, addresses: tuple[st
     write_certificates(folder, certificates)
     for peer in group.peers:
         if not settings_file(folder, peer_name(gid, peer)).exists():
-            write_first_file(folder, manifest, gid, peer, FIRST_LEVEL)
+            write_new_peer_settings(folder, manifest, gid, peer, FIRST_LEVEL)
     manifest = manifest.with_group(gid, replace(group, active=True))
     write_manifest(folder, manifest)
     return manifest

@@ -27,11 +27,11 @@ from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import StoreError
-from shardkv.tools.backup.file import Progress, quiet
+from shardkv.tools.backup.file import Progress, no_progress
 from shardkv.tools.backup.first_state import FirstState
-from shardkv.tools.backup.floor import floor_for, number_for
+from shardkv.tools.backup.floor import floor_for, min_config_number
 from shardkv.tools.backup.peer_directories import create_restored_group
-from shardkv.tools.backup.restore import Groups, Installer, announce, first_config, publish
+from shardkv.tools.backup.restore import Groups, Installer, announce_restore, first_config, publish_config
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import DEADLINE_S
@@ -39,7 +39,7 @@ from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.old_keys import Source, outside_controller
+from shardkv.tools.cluster.old_keys import KeySource, in_process_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from shardkv.tools.cluster.remote.tokens import wait_for_tokens
 from shardkv.wire.codes import Code
@@ -49,7 +49,7 @@ from shardkv.wire.replies import OK_FIELDS, decode_reply, level_in, reason_of, s
 NOT_NEW = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
 
 
-class Restore(Source):
+class Restore(KeySource):
     """The keys of a backup, as the `source` of a `Layout`. `manifest` is that of the cluster, if it exists. With
     `tokens`, the cluster gets those of the backup. Raises `Refused` and `WrongCall`."""
 
@@ -61,7 +61,7 @@ class Restore(Source):
         above: int = 0,
         tokens: bool = False,
         deadline_s: float = DEADLINE_S,
-        progress: Progress = quiet,
+        progress: Progress = no_progress,
     ) -> None:
         totals = keys.totals
         self._keys, self._above, self._progress = keys, above, progress
@@ -82,11 +82,11 @@ class Restore(Source):
         self.hash = str(Origin("restore", name, self.floor))
 
     def create_group(self, peers: Sequence[PeerSettings], groups: Groups) -> None:
-        """See `Source`. `fill` then finds these shards installed. Raises `ClusterError`."""
+        """See `KeySource`. `fill` then finds these shards installed. Raises `ClusterError`."""
         if peers[0].level != LEVEL:  # an earlier release has begun this cluster
             return
         gid = peers[0].gid
-        owned = first_config(self.shards, groups, number_for(self.floor)).shards_of(gid)
+        owned = first_config(self.shards, groups, min_config_number(self.floor)).shards_of(gid)
         try:
             create_restored_group(
                 peers, FirstState(self._keys, self.shards, owned, self.floor, wall_ms, self._progress)
@@ -97,20 +97,20 @@ class Restore(Source):
             ) from error
 
     async def announce(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int) -> Groups:
-        """`restore.announce`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""
+        """`restore.announce_restore`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""
         if level < features.DUE_WORK:
             return groups
         with trio.move_on_after(self._deadline_s):
-            return await announce(outside_controller(rpc, manifest), self.hash, groups)
+            return await announce_restore(in_process_controller(rpc, manifest), self.hash, groups)
         raise ClusterError(f"the controllers have not taken note of the restore in {self._deadline_s:g} s")
 
     async def fill(
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
     ) -> None:
-        """See `Source`. Raises `Unavailable` and `Refused`."""
+        """See `KeySource`. Raises `Unavailable` and `Refused`."""
         _need_level(level)
         groups = await self.announce(rpc, manifest, groups, level)
-        config = first_config(self.shards, groups, number_for(self.floor))
+        config = first_config(self.shards, groups, min_config_number(self.floor))
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=self._deadline_s)
         if 0 < (routing.next or routing.current).num < config.num:
             raise WrongCall(NOT_NEW)
@@ -118,7 +118,7 @@ class Restore(Source):
             targets = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in groups.items()}
             source = ShardSource(self._keys, self.floor, lambda size: self._progress("writing", size))
             await Installer(config, level, self._deadline_s).install_all(source, targets)
-        controller = outside_controller(rpc, manifest)
+        controller = in_process_controller(rpc, manifest)
         with trio.move_on_after(self._deadline_s) as waiting:
             if self.grants and unfinished:  # later they may have been removed
                 await change_tokens(
@@ -127,7 +127,7 @@ class Restore(Source):
             if self.grants:
                 self.grants = tuple(sorted({*self.grants} & {*await read_tokens(controller.records)}))
             if unfinished:
-                await publish(controller, config, groups, wall_ms, self._keys.totals.header.begun)
+                await publish_config(controller, config, groups, wall_ms, self._keys.totals.header.begun)
         if waiting.cancelled_caught:
             raise ClusterError(f"the controllers have not taken the configuration in {self._deadline_s:g} s")
         if unfinished and level >= features.IDENTITIES:

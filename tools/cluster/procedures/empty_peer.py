@@ -48,7 +48,7 @@ from shardkv.store.directory import make_directory
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.peer_directory import is_empty
-from shardkv.tools.cluster.procedures.replacement import agreed_disk, with_present_members
+from shardkv.tools.cluster.procedures.replacement import negotiate_incarnation, with_present_members
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from shardkv.wire.protocol import Method
 
@@ -64,15 +64,15 @@ HEALS = "it heals as soon as a majority of its group without it agrees"
 FILLED = "files were put into its directory while it waited: start it again when they are complete"
 
 
-class _Wait(Exception):
+class _MustWait(Exception):
     """Why the peer gets no disk now."""
 
 
-class _Heals(_Wait):
+class _ReplacementPending(_MustWait):
     """Its group has not agreed yet."""
 
 
-class _Unreached(_Wait):
+class _AddressUnreachable(_MustWait):
     """Nobody answers at an address of the peer."""
 
 
@@ -108,37 +108,37 @@ async def wait_for_disk(
             try:
                 # Somebody may put the old disk back meanwhile. Then the group must not give it up.
                 if still_empty():
-                    disk = await _decide(rpc, settings, waiting)
+                    disk = await _decide_disk(rpc, settings, waiting)
                     if still_empty():
                         break
                 waiting.set_reason(FILLED, is_empty=False)
-            except (_Wait, ClusterError, CallFailed) as why:
-                waiting.set_reason(str(why), awaits_replacement=isinstance(why, _Heals))
+            except (_MustWait, ClusterError, CallFailed) as why:
+                waiting.set_reason(str(why), awaits_replacement=isinstance(why, _ReplacementPending))
             await trio.sleep(AGAIN_S)
         ports.cancel_scope.cancel()
     return disk
 
 
-async def _decide(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId | None]:
+async def _decide_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId | None]:
     await _require_own_address(rpc, settings, waiting, address_text(settings.peers[settings.peer]), "--peers")
     others = await _ask_others(rpc, settings)
     if FORMED in others.values():
         group = await find_members(rpc, settings.gid, map(address_text, settings.peers.values()))
         if group is not None and not group.membership.is_voter(settings.peer):
-            return await _join(rpc, settings, group, waiting)
+            return await _join_as_learner(rpc, settings, group, waiting)
         if not settings.heal:
-            raise _Wait("its group exists, so its disk is lost. Put that back, or start it with --heal")
-        return await _heal(rpc, settings, waiting)
+            raise _MustWait("its group exists, so its disk is lost. Put that back, or start it with --heal")
+        return await _replace_lost_disk(rpc, settings, waiting)
     if not settings.found:
-        raise _Wait("no peer of its group with data answers. Only the first start of a new group needs --found")
+        raise _MustWait("no peer of its group with data answers. Only the first start of a new group needs --found")
     if FORMING in others.values() and set(others.values()) <= {NEW, FORMING}:
-        raise _Wait("its disk was lost while its group formed. No peer has data: empty the directories of all")
+        raise _MustWait("its disk was lost while its group formed. No peer has data: empty the directories of all")
     if unsure := [f"{peer_name(settings.gid, peer)} {how}" for peer, how in sorted(others.items()) if how != NEW]:
-        raise _Wait(f"it founds its group only if all other peers are new, but {', and '.join(unsure)}")
+        raise _MustWait(f"it founds its group only if all other peers are new, but {', and '.join(unsure)}")
     if settings.gid:
         await _require_free_number(rpc, settings)
     elif not is_renewed(settings.incarnation):
-        await _require_no_past(waiting)
+        await _require_no_history(waiting)
     return settings, None
 
 
@@ -150,9 +150,9 @@ async def _require_own_address(
         reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
     except CallFailed as failed:
         why = f" ({failed})" * isinstance(failed, TurnedAway)
-        raise _Unreached(f"it does not reach itself at {place}{why}") from None
+        raise _AddressUnreachable(f"it does not reach itself at {place}{why}") from None
     if (empty := empty_peer_in(reply)) is None or empty.nonce != waiting.nonce:
-        raise _Wait(f"another process answers at {place}: give each peer its own --peer")
+        raise _MustWait(f"another process answers at {place}: give each peer its own --peer")
 
 
 async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
@@ -194,66 +194,66 @@ async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
         members = (await client.routing(deadline_s=FIND_S)).addresses
         due, retired = (await api.overview(client, FIND_S)).pending_work, (await api.repairs(client, FIND_S))[1]
     except KvError:
-        raise _Wait(f"the controllers must say that group {gid} is new, and do not answer") from None
+        raise _MustWait(f"the controllers must say that group {gid} is new, and do not answer") from None
     if gid in members or gid in retired:
-        raise _Wait(f"group {gid} has had shards, so it is not founded again: see `shardkv status`")
+        raise _MustWait(f"group {gid} has had shards, so it is not founded again: see `shardkv status`")
     if due == "rebuild":
-        raise _Wait(f"the controllers wait for a rebuild, and cannot say that group {gid} is new")
+        raise _MustWait(f"the controllers wait for a rebuild, and cannot say that group {gid} is new")
 
 
-async def _require_no_past(waiting: Waiting) -> None:
+async def _require_no_history(waiting: Waiting) -> None:
     """New controllers with the old incarnations would take an old disk that comes back for one of their own."""
     if waiting.group_with_shards is None:
         waiting.set_reason(f"it listens for {HEARD_S:g} s whether a group has had shards")
         await trio.sleep(HEARD_S)
     if (gid := waiting.group_with_shards) is not None:
-        raise _Wait(f"group {gid} has had shards, so the controllers are not founded again: see `shardkv status`")
+        raise _MustWait(f"group {gid} has had shards, so the controllers are not founded again: see `shardkv status`")
 
 
-def _require_usable(settings: PeerSettings, incarnation: int) -> None:
+def _require_startable_incarnation(settings: PeerSettings, incarnation: int) -> None:
     """Otherwise the peer could not start from its new disk."""
     if not settings.may_have(incarnation):
-        raise _Wait("its group was not made with these --incarnations")
+        raise _MustWait("its group was not made with these --incarnations")
 
 
-async def _join(
+async def _join_as_learner(
     rpc: RpcClient, settings: PeerSettings, group: GroupMembers, waiting: Waiting
 ) -> tuple[PeerSettings, LogId]:
     """Have the group accept a learner's disk. The learner is committed, so its number is used up: the call cannot add it
     again after a removal. The leader also refuses the call if the peer has become a voter."""
     peer, members, address = settings.peer, group.membership, address_text(settings.peers[settings.peer])
     if members.has_removed(peer):
-        raise _Wait(
+        raise _MustWait(
             f"{settings.name} was removed, and no number is used twice. Stop it, or give it an unused number in --peers, "
             f"from {members.next_id} on: {members.next_id}={address}"
         )
     if (incarnation := members.incarnation_of(peer)) is None:
         first = f"first add {peer_name(settings.gid, members.next_id)}, then " * (peer > members.next_id)
         add = command("shardkv peer add", settings.name, address=address)
-        raise _Wait(f"it is not a member of its group yet: {first}run `{add}`")
-    _require_usable(settings, incarnation)
+        raise _MustWait(f"it is not a member of its group yet: {first}run `{add}`")
+    _require_startable_incarnation(settings, incarnation)
     if address not in (asked := members.awaited.get(peer, address), group.addresses.get(peer)):
         try:
             await _require_own_address(rpc, settings, waiting, asked, "`shardkv peer add`")
-        except _Unreached as why:  # behind NAT, that address may be its own all the same
+        except _AddressUnreachable as why:  # behind NAT, that address may be its own all the same
             waiting.set_reason(f"{why}. It joins at {address}: start no other machine with this name")
     learner = replace(settings, incarnations={**settings.incarnations, peer: incarnation})
     others = [at for other, at in group.addresses.items() if other != peer]
     try:
         return await admit_disk(rpc, learner, others, HEAL_S)
     except KvError as why:
-        raise _Wait(f"it is a learner, and its group has not accepted its disk yet: {why}") from None
+        raise _MustWait(f"it is a learner, and its group has not accepted its disk yet: {why}") from None
 
 
-async def _heal(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
+async def _replace_lost_disk(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
     present = await with_present_members(rpc, settings, settings.controllers)
-    _require_usable(settings, present.incarnation)
+    _require_startable_incarnation(settings, present.incarnation)
     if not waiting.awaits_replacement:  # or the log would get two lines for each try
         waiting.set_reason(HEALS, awaits_replacement=True)
     try:
-        agreed, at = await agreed_disk(rpc, present, settings.controllers, HEAL_S, lambda line: None)
+        agreed, at = await negotiate_incarnation(rpc, present, settings.controllers, HEAL_S, lambda line: None)
     except ClusterError as why:
-        raise _Heals(f"{HEALS}. So far {why}") from None
+        raise _ReplacementPending(f"{HEALS}. So far {why}") from None
     return replace(settings, incarnations={**settings.incarnations, settings.peer: agreed.incarnation}), at
 
 

@@ -19,7 +19,7 @@ from random import SystemRandom
 
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import ShardConfig
-from shardkv.ctrler.rebuild import holdings
+from shardkv.ctrler.rebuild import fetch_holdings
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine
@@ -34,21 +34,21 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.backup.file import HashedPage
-from shardkv.tools.backup.floor import number_for
-from shardkv.tools.backup.restore import Groups, Installer, first_config, publish
+from shardkv.tools.backup.floor import min_config_number
+from shardkv.tools.backup.restore import Groups, Installer, first_config, publish_config
 from shardkv.tools.backup.sorter import Sorter
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.take import DEADLINE_S
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import Manifest
-from shardkv.tools.cluster.old_keys import Source, outside_controller
+from shardkv.tools.cluster.old_keys import KeySource, in_process_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client
 from shardkv.tools.common.failure import warn
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import Summary
 
 
-class FolderSource(Source):
+class FolderSource(KeySource):
     """The keys of a folder, in the shards of a cluster: `OldShards` for a `ShardSource`."""
 
     def __init__(self, view: ReadTxn, sorter: Sorter) -> None:
@@ -68,7 +68,7 @@ class FolderSource(Source):
         return read_page(self._view, scope_of(0, self._record), after, max_bytes, with_sessions=False)
 
     @cached_property
-    def _sorted(self) -> Sorter:
+    def _sort_into_shards(self) -> Sorter:
         """Checks and counts all rows. A single shard is in order in the folder, so it is not stored. Raises `StoreError`."""
         sorter, after = self._sorter, b""
         while entries := self._folder_page(after, MAX_PAGE_BYTES).entries:
@@ -85,19 +85,19 @@ class FolderSource(Source):
         return sorter
 
     def check(self) -> None:
-        """See `Source`. Raises `StoreError`."""
+        """See `KeySource`. Raises `StoreError`."""
         self.summary(0)
 
     async def fill(
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
     ) -> None:
-        """See `Source`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
+        """See `KeySource`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
         fits its floor. Raises `StoreError`, `ClusterError` and `Unavailable`."""
-        config = first_config(self.shards, groups, number_for(self._record.changes) if self._record.floor else 1)
+        config = first_config(self.shards, groups, min_config_number(self._record.changes) if self._record.floor else 1)
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
         await Installer(config, level).install_all(ShardSource(self, None), targets, tell)
         if self._record.floor:
-            await publish(outside_controller(rpc, manifest), config, groups, wall_ms)
+            await publish_config(in_process_controller(rpc, manifest), config, groups, wall_ms)
             return
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=None)
         if (config_now := routing.current if routing.current.num else routing.next) is not None:
@@ -109,7 +109,9 @@ class FolderSource(Source):
         Otherwise it warns: after enough writes, a created shard looks like a copied one."""
         text = "a group has joined during the copy"
         if level >= features.REPAIRS:
-            held = {gid: (await holdings(targets[gid], DEADLINE_S)).shards for gid in targets.keys() & config.shards}
+            held = {
+                gid: (await fetch_holdings(targets[gid], DEADLINE_S)).shards for gid in targets.keys() & config.shards
+            }
             lacking = 0
             for shard, gid in enumerate(config.shards):
                 if (record := held.get(gid, {}).get(shard)) is None:  # the first change creates it, if it has not yet
@@ -135,7 +137,7 @@ class FolderSource(Source):
 
     def summary(self, shard: int) -> Summary:
         """See `OldShards`."""
-        summary = self._sorted.summary(shard)
+        summary = self._sort_into_shards.summary(shard)
         record, since_ms = self._record, int((time.monotonic() - self._opened) * 1000)
         return summary._replace(
             changes=record.changes,
@@ -146,7 +148,11 @@ class FolderSource(Source):
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
         """See `OldShards`."""
-        return self._folder_page(after, max_bytes) if self.shards == 1 else self._sorted.page(shard, after, max_bytes)
+        return (
+            self._folder_page(after, max_bytes)
+            if self.shards == 1
+            else self._sort_into_shards.page(shard, after, max_bytes)
+        )
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from shardkv.peer.members import GroupMembers, admit_disk, change_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name
 from shardkv.raftlog import features
-from shardkv.raftlog.member_rules import added_elsewhere
+from shardkv.raftlog.member_rules import format_already_added
 from shardkv.raftlog.refusals import NEEDS_UPGRADE
 from shardkv.raftlog.types import LogId
 from shardkv.tools.cluster.errors import ClusterError, Tell, WrongCall, if_interrupted
@@ -44,7 +44,7 @@ class MemberChange:
         """What becomes of the change if the command ends now."""
 
     @contextmanager
-    def telling_fate(self) -> Iterator[None]:
+    def explain_interruption(self) -> Iterator[None]:
         """Ctrl-C and timeouts in this block say what becomes of the change."""
         try:
             with if_interrupted(lambda: self.fate):
@@ -81,7 +81,7 @@ class MemberChange:
         members, peer = found.membership, self.peer
         if (recorded := members.addition_of(peer)) is not None:
             if address != (present := found.addresses.get(peer, recorded.address)):
-                raise WrongCall(added_elsewhere(peer, present))
+                raise WrongCall(format_already_added(peer, present))
             address = recorded.address  # it may have moved since
         elif peer in members.peers and members.level < features.RECORDED_REQUESTS:
             return found
@@ -98,9 +98,9 @@ class MemberChange:
         self.fate = f"it is not known whether {self.name} is added: {GO_ON}"
         found = await self._commit(found, Method.PEER_ADD, *request)
         self.fate = f"{self.name} stays a learner: run this command again, or `shardkv peer remove`"
-        return self.still_member(found)
+        return self.require_member(found)
 
-    def still_member(self, found: GroupMembers) -> GroupMembers:
+    def require_member(self, found: GroupMembers) -> GroupMembers:
         """`found`, if it has the peer."""
         if self.peer not in found.membership.peers:
             raise ClusterError(f"{self.name} was removed meanwhile")
@@ -110,7 +110,7 @@ class MemberChange:
         """See `admit_disk`."""
         return await admit_disk(self.remote.rpc, settings, list(found.addresses.values()), AGREE_S)
 
-    async def until_it_votes(self, found: GroupMembers, check: Callable[[], None] = lambda: None) -> None:
+    async def wait_until_voter(self, found: GroupMembers, check: Callable[[], None] = lambda: None) -> None:
         """There is no time limit: a large state takes long. `check` raises if waiting is of no use."""
         self._tell(f"{self.name} catches up; it becomes a voter also if this command is ended")
         self.fate = f"the change continues, and {self.name} votes when it has caught up: {GO_ON}"
@@ -125,12 +125,12 @@ class MemberChange:
                     "stop it, move its data away, and start it as a new peer"
                 )
             await trio.sleep(ASK_AGAIN_S)
-            found = self.still_member(await self.members(found.commit))
+            found = self.require_member(await self.members(found.commit))
 
     async def remove(self, found: GroupMembers) -> GroupMembers:
         """Remove the peer, unless that is done. Returns the members afterwards."""
         if not found.membership.has_removed(self.peer):
-            refuse_if_needed(await survey_group(self.remote, self.gid), self.peer)
+            refuse_if_quorum_needs(await survey_group(self.remote, self.gid), self.peer)
             self._tell(f"group {self.gid} removes {self.name}")
             self.fate = f"it is not known whether {self.name} is removed: {GO_ON}"
             found = await self._commit(found, Method.PEER_REMOVE)
@@ -138,7 +138,7 @@ class MemberChange:
         return found
 
 
-def refuse_if_needed(group: GroupHealth, peer: int) -> None:
+def refuse_if_quorum_needs(group: GroupHealth, peer: int) -> None:
     """Raise `Refused` if the group works only with this peer. The leader checks that too, and at the last moment. But it
     also counts a voter that answers and is far behind, or has diverged."""
     staying = group.voters - {peer}

@@ -20,28 +20,28 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import EmptyPeer
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
 from shardkv.raftlog import features
-from shardkv.raftlog.member_rules import added_elsewhere
+from shardkv.raftlog.member_rules import format_already_added
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied
 from shardkv.shell import command
 from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
 from shardkv.tools.cluster.files.claim import REMOVED
-from shardkv.tools.cluster.files.peer_directory import keep_older, own_incarnation, refuse_foreign, set_aside
+from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, rotate_old_copies, set_aside
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.added_peer_files import (
     certificates_for,
-    check_free,
+    check_addresses_free,
     write_certificates,
-    write_first_file,
+    write_new_peer_settings,
 )
 from shardkv.tools.cluster.procedures.member_change import ASK_AGAIN_S, MemberChange
 from shardkv.tools.cluster.procedures.replacement import disk_lock
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, is_vacant
 from shardkv.tools.cluster.remote.health import GroupHealth
 from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses, running
-from shardkv.tools.cluster.remote.refresh import as_told, catch_up
+from shardkv.tools.cluster.remote.refresh import merge_members, refresh_manifest
 from shardkv.tools.cluster.remote.running import RunningCluster, open_cluster
 from shardkv.tools.cluster.remote.survey import survey_group
 from shardkv.tools.common.failure import warn
@@ -50,7 +50,7 @@ KNOWN_S = 10.0
 """How long a removal waits until the rest of the cluster knows the peers that stay."""
 
 
-class _Change(MemberChange):
+class _MemberAndFileChange(MemberChange):
     """A change of one peer, and of the cluster's files."""
 
     def __init__(self, cluster: LocalCluster, remote: RunningCluster, name: str) -> None:
@@ -68,18 +68,20 @@ class _Change(MemberChange):
             raise WrongCall("the controller is a kvsrv: one server, which has no group")
 
     @asynccontextmanager
-    async def files(self, since: int) -> AsyncIterator[GroupMembers]:
+    async def lock_files(self, since: int) -> AsyncIterator[GroupMembers]:
         """Take the directory's lock, and get the members again: another command may have written newer ones."""
-        async with self.cluster._in_turn():
+        async with self.cluster._wait_for_lock():
             yield await self.members(since)
 
-    def planned(self, found: GroupMembers, own: Mapping[int, str]) -> Manifest:
+    def planned_manifest(self, found: GroupMembers, own: Mapping[int, str]) -> Manifest:
         """The manifest with these members. `own` are addresses that the group does not know yet. A member without any
         address is left out: the command that adds it was killed."""
         manifest = self.cluster.manifest
         group = manifest.groups[self.gid]
         listed = group.address_by_peer
-        spec = replace(as_told(found, listed, {**listed, **own} if manifest.local else own), created=group.created)
+        spec = replace(
+            merge_members(found, listed, {**listed, **own} if manifest.local else own), created=group.created
+        )
         if manifest.local:  # a replacement may be ahead of the group's answer
             for peer, incarnation in group.incarnation_by_peer.items():
                 spec = spec.with_incarnation(peer, max(incarnation, spec.incarnation_by_peer.get(peer, 0)))
@@ -88,9 +90,11 @@ class _Change(MemberChange):
     async def write(self, manifest: Manifest, found: GroupMembers) -> None:
         """Store the manifest. If `shardkv up` runs the cluster, also end the removed peers and put their files away."""
         cluster, folder = self.cluster, self.cluster.folder
-        gone = [peer_name(self.gid, peer) for peer in cluster.manifest.groups[self.gid].peers if _gone(found, peer)]
+        gone = [
+            peer_name(self.gid, peer) for peer in cluster.manifest.groups[self.gid].peers if _is_removed(found, peer)
+        ]
         if manifest.local:
-            await cluster._end([name for name in gone if cluster.process(name).is_running()])
+            await cluster._stop_peers([name for name in gone if cluster.process(name).is_running()])
         write_manifest(folder, manifest)
         for name in gone:
             cluster.processes.pop(name, None)
@@ -98,30 +102,30 @@ class _Change(MemberChange):
             for gid in [self.gid] if self.gid else manifest.groups:
                 manifest.write_settings(folder, gid, cluster.routes)
             for name in {path.stem for path in folder.glob(f"{peer_name(self.gid, 0)[:-1]}*.toml")}:
-                if (numbers := split_name(name)) is not None and _gone(found, numbers[1]):
-                    _put_away(folder, name)
+                if (numbers := split_name(name)) is not None and _is_removed(found, numbers[1]):
+                    _archive_peer_files(folder, name)
 
 
 @asynccontextmanager
-async def _changing(cluster: LocalCluster, name: str) -> AsyncIterator[_Change]:
+async def _open_change(cluster: LocalCluster, name: str) -> AsyncIterator[_MemberAndFileChange]:
     with if_interrupted(lambda: "nothing was changed"):
-        async with cluster._in_turn():
-            await catch_up(cluster.folder)
+        async with cluster._wait_for_lock():
+            await refresh_manifest(cluster.folder)
     async with open_cluster(cluster._known()) as remote:
-        change = _Change(cluster, remote, name)
-        with change.telling_fate():
+        change = _MemberAndFileChange(cluster, remote, name)
+        with change.explain_interruption():
             yield change
 
 
-def _gone(found: GroupMembers, peer: int) -> bool:
+def _is_removed(found: GroupMembers, peer: int) -> bool:
     return found.membership.has_removed(peer)
 
 
-def _put_away(folder: Path, name: str) -> None:
+def _archive_peer_files(folder: Path, name: str) -> None:
     """The settings go last: as long as they are there, the next command finishes this."""
     if (folder / name).exists() and not PeerProcess(name, folder).is_running():
         with suppress(OSError):  # a mount point stays where it is
-            keep_older(folder / (name + REMOVED))
+            rotate_old_copies(folder / (name + REMOVED))
             (folder / name).rename(folder / (name + REMOVED))
             sync_directory(folder)
     settings_file(folder, name).unlink()
@@ -137,20 +141,22 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
 
     Raises `ClusterError`, `SettingsError`, and `Refused` if the group does not allow it.
     """
-    async with _changing(cluster, name) as change:
+    async with _open_change(cluster, name) as change:
         manifest = cluster.manifest
         with disk_lock(cluster, name) if manifest.local else nullcontext():
             found = await change.members()
             address = _address_for(change, found, address)
             manifest.settings(cluster.folder, change.gid, manifest.groups[change.gid].peers[0])  # the secrets are here
             if found.membership.is_voter(change.peer):
-                async with change.files((await change.add(found, address)).commit) as found:
-                    await change.write(change.planned(change.still_member(found), {change.peer: address}), found)
+                async with change.lock_files((await change.add(found, address)).commit) as found:
+                    await change.write(
+                        change.planned_manifest(change.require_member(found), {change.peer: address}), found
+                    )
                 if await peer_status(change.remote.rpc, address) is None:
                     see = command("shardkv status", dir=cluster._as_given)
                     warn(f"{name} is a voter already, but does not answer at {address}: see `{see}`")
                 return True
-            found = await (_add_here if manifest.local else _add_elsewhere)(change, found, address)
+            found = await (_add_local_peer if manifest.local else _add_remote_peer)(change, found, address)
         if not (manifest.local or wait):
             return found.membership.is_voter(change.peer)
         process = cluster.process(name)
@@ -159,15 +165,15 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
             if manifest.local and not process.is_running():
                 raise ClusterError(f"{name} has ended as a learner ({process.last_words()}): run this command again")
 
-        await change.until_it_votes(found, require_running)
+        await change.wait_until_voter(found, require_running)
     return True
 
 
-def _address_for(change: _Change, found: GroupMembers, given: str | None) -> str:
-    manifest, peer = change.planned(found, {}), change.peer
+def _address_for(change: _MemberAndFileChange, found: GroupMembers, given: str | None) -> str:
+    manifest, peer = change.planned_manifest(found, {}), change.peer
     if (known := manifest.groups[change.gid].address_by_peer.get(peer)) is not None:
         if given not in (None, known):
-            raise WrongCall(added_elsewhere(peer, known))
+            raise WrongCall(format_already_added(peer, known))
         return known
     if manifest.local and given is not None:
         raise WrongCall("--address: `shardkv up` runs this cluster, and chooses the ports itself")
@@ -175,13 +181,13 @@ def _address_for(change: _Change, found: GroupMembers, given: str | None) -> str
         raise WrongCall(f"--address is missing: where will {change.name} listen?")
     used = frozenset(parse_address(address)[1] for address in change.cluster.addresses().values())
     address = given or f"127.0.0.1:{free_ports(1, used, change.cluster._port_locks)[0]}"
-    check_free(manifest, [address], found.addresses.values())
+    check_addresses_free(manifest, [address], found.addresses.values())
     if given and peer in found.membership.peers and found.membership.level < features.RECORDED_REQUESTS:
         warn(f"{change.name} was added before, at an unknown address: start only one machine with this name")
     return address
 
 
-async def _runs_without_files(change: _Change, address: str) -> bool:
+async def _runs_without_files(change: _MemberAndFileChange, address: str) -> bool:
     """Whether the new peer waits at its address with an empty directory, or is catching up already."""
     empty: dict[str, EmptyPeer] = {}
     with suppress(Denied):
@@ -192,21 +198,21 @@ async def _runs_without_files(change: _Change, address: str) -> bool:
     return one is not None
 
 
-async def _add_elsewhere(change: _Change, found: GroupMembers, address: str) -> GroupMembers:
+async def _add_remote_peer(change: _MemberAndFileChange, found: GroupMembers, address: str) -> GroupMembers:
     folder = change.cluster.folder
     needs_files = not await _runs_without_files(change, address)
     if needs_files:
         certificates_for(folder, change.cluster.manifest, {change.name: address})  # raises before the group is asked
-    async with change.files((await change.add(found, address)).commit) as found:
-        manifest = change.planned(change.still_member(found), {change.peer: address})
+    async with change.lock_files((await change.add(found, address)).commit) as found:
+        manifest = change.planned_manifest(change.require_member(found), {change.peer: address})
         if needs_files:
             write_certificates(folder, certificates_for(folder, manifest, {change.name: address}))
-            write_first_file(folder, manifest, change.gid, change.peer, found.membership.level, added=True)
+            write_new_peer_settings(folder, manifest, change.gid, change.peer, found.membership.level, added=True)
         await change.write(manifest, found)
     return found
 
 
-async def _add_here(change: _Change, found: GroupMembers, address: str) -> GroupMembers:
+async def _add_local_peer(change: _MemberAndFileChange, found: GroupMembers, address: str) -> GroupMembers:
     from shardkv.ctrler.service import create_controller
     from shardkv.peer.raft_replica import create_peer
 
@@ -214,14 +220,14 @@ async def _add_here(change: _Change, found: GroupMembers, address: str) -> Group
     if not is_vacant(cluster.folder / name) and change.peer >= found.membership.next_id:
         raise WrongCall(f"{cluster.folder / name} exists, but group {change.gid} has no such peer: move it elsewhere")
     found = await change.add(found, address)
-    settings, at = change.planned(found, own).settings(cluster.folder, change.gid, change.peer), None
+    settings, at = change.planned_manifest(found, own).settings(cluster.folder, change.gid, change.peer), None
     if not PeerProcess(name, cluster.folder).is_running() and not _has_disk(settings):
         refuse_foreign(settings)
         settings, at = await change.admit(found, settings)
-    async with change.files(found.commit if at is None else at.index) as found:
-        manifest = change.planned(change.still_member(found), own)
+    async with change.lock_files(found.commit if at is None else at.index) as found:
+        manifest = change.planned_manifest(change.require_member(found), own)
         if at is not None:
-            await cluster._end([name] if PeerProcess(name, cluster.folder).is_running() else [])
+            await cluster._stop_peers([name] if PeerProcess(name, cluster.folder).is_running() else [])
             set_aside(settings.directory)
             (create_peer if change.gid else create_controller)(settings, recover_to=at)
         await change.write(manifest, found)
@@ -239,26 +245,26 @@ def _has_disk(settings: PeerSettings) -> bool:
 async def remove_peer(cluster: LocalCluster, name: str) -> None:
     """Remove a peer from its group, whether it runs or not. If it does, it ends. If `shardkv up` runs the cluster, its
     directory is kept as NAME.removed. Raises as `add_peer`."""
-    async with _changing(cluster, name) as change:
+    async with _open_change(cluster, name) as change:
         found = await change.members()
-        if not _gone(found, change.peer):
-            await _until_known(change, found)
-        async with change.files((await change.remove(found)).commit) as found:
-            await change.write(change.planned(found, {}), found)
+        if not _is_removed(found, change.peer):
+            await _wait_until_discoverable(change, found)
+        async with change.lock_files((await change.remove(found)).commit) as found:
+            await change.write(change.planned_manifest(found, {}), found)
 
 
-async def _until_known(change: _Change, found: GroupMembers) -> None:
+async def _wait_until_discoverable(change: _MemberAndFileChange, found: GroupMembers) -> None:
     """Wait until the others can find the group without this peer. If all peers that somebody knows were removed one
     after another, it could ask nobody."""
     staying = {found.addresses[peer] for peer in found.reached & {*found.membership.voting} - {change.peer}}
     with trio.move_on_after(KNOWN_S):
-        while not await _are_known(change, staying):
+        while not await _are_addresses_known(change, staying):
             await trio.sleep(ASK_AGAIN_S)
         return
     change.cluster.tell(f"not everybody knows yet where the other peers of group {change.gid} are")
 
 
-async def _are_known(change: _Change, addresses: Collection[str]) -> bool:
+async def _are_addresses_known(change: _MemberAndFileChange, addresses: Collection[str]) -> bool:
     """One would do, but may fail."""
     if change.gid:
         with suppress(KvError):
@@ -287,24 +293,24 @@ async def stop_warning(cluster: LocalCluster, name: str, *, is_stopped: bool = F
     except Denied as refusal:
         if not cluster.manifest.local:
             raise
-        return _not_known(gid, peer, str(refusal))  # a signal needs no token
-    return _no_majority(group, peer) * group.is_down if is_stopped else _warning_without(group, peer)
+        return _unknown_majority_text(gid, peer, str(refusal))  # a signal needs no token
+    return _no_majority_text(group, peer) * group.is_down if is_stopped else _warning_if_stopped(group, peer)
 
 
-def _warning_without(group: GroupHealth, peer: int) -> str:
+def _warning_if_stopped(group: GroupHealth, peer: int) -> str:
     if group.survives(stopped=peer) >= 0:
         return ""
     if refusal := next((row["denied"] for row in group.members if row["denied"]), ""):  # they may work all the same
-        return _not_known(group.gid, peer, refusal)
+        return _unknown_majority_text(group.gid, peer, refusal)
     if all(row["peer"] != peer for row in running(group.members)):
         return ""
-    return _no_majority(group, peer)
+    return _no_majority_text(group, peer)
 
 
-def _no_majority(group: GroupHealth, peer: int) -> str:
+def _no_majority_text(group: GroupHealth, peer: int) -> str:
     name, working, voters = peer_name(group.gid, peer), len(group.working - {peer}), len(group.voters)
     return f"without {name}, only {working} of the {voters} voters of group {group.gid} work: it cannot serve"
 
 
-def _not_known(gid: int, peer: int, why: str) -> str:
+def _unknown_majority_text(gid: int, peer: int, why: str) -> str:
     return f"it is not known whether group {gid} can serve without {peer_name(gid, peer)}: {why}"

@@ -24,7 +24,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, NEAR
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.files.peer_directory import aside_place, own_incarnation, refuse_foreign, set_aside
+from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, set_aside, set_aside_path
 from shardkv.tools.cluster.files.setting_table import MAX_JSON_INTEGER
 from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
@@ -39,9 +39,9 @@ from shardkv.tools.cluster.files.stored_level import stamped_level
 from shardkv.tools.cluster.local import ASK_AGAIN_S, END_S, USABLE_S, LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.added_peer_files import (
     certificates_for,
-    first_settings,
+    new_peer_settings,
     write_certificates,
-    write_first_file,
+    write_new_peer_settings,
 )
 from shardkv.tools.cluster.processes import has_data
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
@@ -53,7 +53,7 @@ MARGIN = 2 * NEAR
 """No old controller's incarnation is near to a new one's, whatever `peer add` and `peer replace` did on other machines."""
 
 
-def are_lost(cluster: LocalCluster) -> bool:
+def are_controllers_lost(cluster: LocalCluster) -> bool:
     """Whether `shardkv up` runs this cluster, and at most half of its controllers have their data."""
     manifest = cluster.manifest
     there = sum(has_data(cluster.folder / name) for name in manifest.names(0))
@@ -95,12 +95,12 @@ async def renew_controllers(
             return await _renew_files(cluster.folder, manifest, tuple(addresses))
         if addresses:
             raise WrongCall("--ctrl is for a cluster of `shardkv init`")
-        await _renew_here(cluster, manifest.with_group(0, _renewed(manifest.groups[0])))
+        await _renew_local(cluster, manifest.with_group(0, _with_new_incarnations(manifest.groups[0])))
     await start_controllers(cluster)
     return []
 
 
-def _renewed(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
+def _with_new_incarnations(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
     """The group with incarnations above its own and above `known`. They are drawn from a wide range, because the file may be
     from before another renewal, which has drawn from the same one."""
     last = max((*old.incarnations, *known))
@@ -114,7 +114,7 @@ def _renewed(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
     return replace(old, incarnations=tuple(map(renewed_incarnation, drawn)), created=False)
 
 
-def _level_in(directories: Iterable[Path]) -> int:
+def _level_in_directories(directories: Iterable[Path]) -> int:
     """The highest level that one of these directories shows."""
     level = FIRST_LEVEL
     for directory in directories:
@@ -123,13 +123,13 @@ def _level_in(directories: Iterable[Path]) -> int:
     return level
 
 
-async def _renew_here(cluster: LocalCluster, manifest: Manifest) -> None:
+async def _renew_local(cluster: LocalCluster, manifest: Manifest) -> None:
     folder = cluster.folder
     if not manifest.published:
         raise ClusterError(f"{folder}: its first `shardkv up` has not finished: run it again")
-    level = _level_in(folder / name for name in manifest.names())
+    level = _level_in_directories(folder / name for name in manifest.names())
     _check_directories([cluster.settings(name) for name in manifest.names(0)])
-    await cluster._end(cluster.running(0))
+    await cluster._stop_peers(cluster.running(0))
     for name in manifest.names(0):
         set_aside(folder / name)
     write_manifest(folder, manifest)
@@ -141,7 +141,7 @@ async def _renew_here(cluster: LocalCluster, manifest: Manifest) -> None:
 async def start_controllers(cluster: LocalCluster) -> None:
     """Start those of a cluster of `up` that do not run, and wait until they have a leader."""
     report = UpReport()
-    async with cluster._in_turn():
+    async with cluster._wait_for_lock():
         for name in cluster.manifest.names(0):
             cluster.start_one(name, report)
     await cluster.leader(0, USABLE_S)
@@ -151,7 +151,7 @@ def _check_directories(controllers: Sequence[PeerSettings]) -> None:
     """Raise now if one of them could not be set aside."""
     for settings in controllers:
         refuse_foreign(settings)
-        aside_place(settings.directory)
+        set_aside_path(settings.directory)
 
 
 async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, ...]) -> list[Path]:
@@ -162,8 +162,8 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
     listed = set(manifest.addresses().values())  # one new peer with old settings must not confirm an old file
     named = {tuple(row["controllers"]) for row in living if row["address"] in listed}
     old = manifest
-    manifest = old.with_group(0, _placed(old, addresses, named))
-    controllers = [first_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
+    manifest = old.with_group(0, _controllers_at(old, addresses, named))
+    controllers = [new_peer_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
     others = _shard_peers_in(folder, manifest)
     # A controller's settings file may be lost with its machine. Its settings then come from `cluster.toml`.
     without_file = {name: at for name, at in manifest.addresses(0).items() if not settings_file(folder, name).exists()}
@@ -172,16 +172,18 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
     _check_directories(controllers)
 
     # A cluster's feature level never falls, so the highest that anything shows is the latest.
-    level = max([_level_of([*controllers, *others], without_file), *(status["level"] for status in living)])
+    level = max([_level_of_peers([*controllers, *others], without_file), *(status["level"] for status in living)])
     # `cluster.toml` may be old, so a controller's own file or disk may have a later incarnation.
     incarnations = [max(peer.incarnation, own_incarnation(peer) or 0) for peer in controllers]
-    manifest = manifest.with_group(0, _renewed(manifest.groups[0], [*old.groups[0].incarnations, *incarnations]))
+    manifest = manifest.with_group(
+        0, _with_new_incarnations(manifest.groups[0], [*old.groups[0].incarnations, *incarnations])
+    )
 
     write_certificates(folder, certificates)
     changed = []
     for controller in controllers:
         set_aside(controller.directory)
-        changed.append(write_first_file(folder, manifest, 0, controller.peer, level))
+        changed.append(write_new_peer_settings(folder, manifest, 0, controller.peer, level))
     for peer in others:
         # Without --ctrl the controllers stay where they were, and a peer's file may be newer than `cluster.toml`.
         if addresses and peer.controllers != manifest.controllers:
@@ -197,15 +199,15 @@ def _shard_peers_in(folder: Path, manifest: Manifest) -> list[PeerSettings]:
     return [read_settings(file) for file in files if file.exists()]
 
 
-def _level_of(peers: Sequence[PeerSettings], without_file: Collection[str]) -> int:
+def _level_of_peers(peers: Sequence[PeerSettings], without_file: Collection[str]) -> int:
     """Return the highest feature level that the disks and settings files of these peers show."""
-    on_disks = _level_in(peer.directory for peer in peers)
+    on_disks = _level_in_directories(peer.directory for peer in peers)
     # `level` is what a new group begins with, so only the file of a founding member says something about the cluster.
     in_files = [peer.level for peer in peers if peer.name not in without_file and not peer.added]
     return max([on_disks, *in_files])
 
 
-def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tuple[str, ...]]) -> GroupSpec:
+def _controllers_at(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tuple[str, ...]]) -> GroupSpec:
     """The controllers at `addresses`, or where they were. `named` has what the living peers say about that."""
     old = manifest.groups[0]
     if not addresses:
@@ -225,7 +227,7 @@ def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tu
         raise WrongCall(f"--ctrl: {min(taken)} is the address of another peer")
     if len(addresses) == len(old.addresses):
         return replace(old, addresses=addresses)
-    # These incarnations are placeholders: `_renewed` draws the real ones.
+    # These incarnations are placeholders: `_with_new_incarnations` draws the real ones.
     return GroupSpec(addresses, old.incarnations[:1] * len(addresses))
 
 

@@ -37,7 +37,7 @@ from shardkv.raftlog.types import LogId
 from shardkv.shell import command
 from shardkv.store.directory import has_owner, make_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, if_interrupted
-from shardkv.tools.cluster.files.peer_directory import aside_place, own_incarnation, refuse_foreign, set_aside
+from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, set_aside, set_aside_path
 from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
     Manifest,
@@ -50,7 +50,7 @@ from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.added_peer_files import with_group
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network, why_rescuing
-from shardkv.tools.cluster.remote.refresh import as_told
+from shardkv.tools.cluster.remote.refresh import merge_members
 from shardkv.tools.cluster.remote.running import RunningCluster
 
 REPLACE_S = 20.0
@@ -69,7 +69,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
         raise WrongCall(f"{cluster.folder}: there is no such folder: name the one with the settings of {name} (--dir)")
     manifest = read_manifest(cluster.folder)
     local = manifest is not None and manifest.local
-    read = cluster.settings if local else partial(_settings_there, cluster.folder)
+    read = cluster.settings if local else partial(_read_peer_settings, cluster.folder)
     settings = read(name)
     if settings.is_kvsrv:
         raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
@@ -79,22 +79,22 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
     fate = "nothing was changed"
     # Where `peer start` works, the directory's lock is free while the group is asked: it may need that command.
     with disk_lock(cluster, name) if local else cluster.locked(), if_interrupted(lambda: fate):
-        async with cluster._in_turn() if local else nullcontext():
+        async with cluster._wait_for_lock() if local else nullcontext():
             _require_unused(cluster, settings, local)
             if local:  # a mistake in a file raises now, before the group is asked
                 cluster.manifest.write_settings(cluster.folder, settings.gid, cluster.routes)
         listed = cluster.addresses().values() if manifest is not None and manifest.cluster == settings.cluster else ()
         fate, old = NOT_KNOWN, own_incarnation(settings)
         async with network(settings.cluster, _token_of_caller(manifest, settings)) as rpc:
-            settings, at = await agreed_disk(
+            settings, at = await negotiate_incarnation(
                 rpc, settings, [*settings.controllers, *listed], limit_s, cluster.tell, f"; {fate}"
             )
         fate = f"the group has given up the old disk of {name}: run this command again"
-        async with cluster._in_turn() if local else nullcontext():
+        async with cluster._wait_for_lock() if local else nullcontext():
             if own_incarnation(read(name)) not in (old, None):
                 raise ClusterError(f"{name} has got another disk meanwhile, which stays: see `shardkv status`")
             _require_unused(cluster, settings, local, f"; {fate}")
-            _make(cluster, read_manifest(cluster.folder), settings, at)
+            _create_new_disk(cluster, read_manifest(cluster.folder), settings, at)
             fate = f"{name} has its new disk: `shardkv status` shows whether it runs"
             if local:
                 cluster.start_one(name, UpReport())
@@ -132,10 +132,10 @@ def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, 
         kill = command("shardkv peer kill", name, dir=cluster._as_given)
         raise WrongCall(f"{name} runs: end it first" + (f" (`{kill}`)" if is_ours else "") + then)
     refuse_foreign(settings)
-    aside_place(settings.directory)
+    set_aside_path(settings.directory)
 
 
-def _settings_there(folder: Path, name: str) -> PeerSettings:
+def _read_peer_settings(folder: Path, name: str) -> PeerSettings:
     """The settings of a peer from its file in this folder."""
     file = settings_file(folder, name)
     if not file.exists():
@@ -146,7 +146,7 @@ def _settings_there(folder: Path, name: str) -> PeerSettings:
     return settings
 
 
-def _next(settings: PeerSettings, tried: int) -> PeerSettings:
+def _with_next_incarnation(settings: PeerSettings, tried: int) -> PeerSettings:
     """The settings with an incarnation of the peer above its present one, and above `tried`."""
     known = max(settings.incarnation, tried)
     incarnation = known + 1 + secrets.randbelow(1 << 16)
@@ -163,10 +163,10 @@ async def with_present_members(rpc: RpcClient, settings: PeerSettings, seeds: Se
         raise WrongCall(f"{settings.name} was removed from its group: `shardkv peer add` adds a peer with a new number")
     if found is None or settings.peer not in found.membership.peers:
         return settings
-    return with_group(settings, as_told(found, listed, {settings.peer: listed[settings.peer]}))
+    return with_group(settings, merge_members(found, listed, {settings.peer: listed[settings.peer]}))
 
 
-async def agreed_disk(
+async def negotiate_incarnation(
     rpc: RpcClient,
     settings: PeerSettings,
     seeds: Sequence[str],
@@ -188,7 +188,8 @@ async def agreed_disk(
                 settings = await with_present_members(rpc, settings, seeds)
                 continue
             tell(f"{leader} asks its group to accept a new disk of {name}")
-            settings = _next(settings, tried)  # the group may have accepted the last one without our knowledge
+            # The group may have accepted the last one without our knowledge.
+            settings = _with_next_incarnation(settings, tried)
             tried = settings.incarnation
             try:
                 at = await admit_replacement(rpc, others[leader], gid, peer, settings.incarnations[peer])
@@ -203,7 +204,7 @@ async def agreed_disk(
     raise ClusterError(f"{name} was not replaced: {why}" + (doubt if tried else ""))
 
 
-def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
+def _create_new_disk(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
     from shardkv.ctrler.service import create_controller
     from shardkv.peer.raft_replica import create_peer
 

@@ -15,7 +15,7 @@ import trio
 
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, overview, upgrade
 from shardkv.errors import Maybe, Refused
-from shardkv.peer.first_format import old_data_elsewhere
+from shardkv.peer.first_format import old_directory_advice
 from shardkv.places import settings_file
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.engine import FormatMismatch
@@ -29,7 +29,7 @@ LEARN_S = 5.0
 """How long to wait until the followers know the new level, too."""
 
 
-class Upgraded(NamedTuple):
+class UpgradeResult(NamedTuple):
     """The cluster's level, and whether a group had a lower one before. `unchecked` names the peers whose version is
     not known, and why."""
 
@@ -42,20 +42,22 @@ class NotUpgraded(Exception):
     """The upgrade is not finished. The text is one line, and says what to do."""
 
 
-async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> Upgraded:
+async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> UpgradeResult:
     """Raise the cluster to the level of this program. Its members are the controllers and
     the groups of the configuration. Raises `NotUpgraded`, `Refused` if the controllers do not begin, and
     `Unavailable` if they do not answer."""
     rows = await cluster.serving_peers()
     levels = group_levels(rows)
     if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
-        raise NotUpgraded(f"the cluster is at level {levels[0]}, but {_obstacles(old)}: restart it with the new one")
+        raise NotUpgraded(
+            f"the cluster is at level {levels[0]}, but {_blocking_peers_text(old)}: restart it with the new one"
+        )
     if (
         all(levels.get(row["gid"], 0) >= LEVEL for row in rows)
         and not (await overview(cluster.controllers)).groups_without_identity
     ):
-        return Upgraded(levels[0], raised=False, unchecked=_obstacles(rows))
-    if obstacles := _obstacles(rows):
+        return UpgradeResult(levels[0], raised=False, unchecked=_blocking_peers_text(rows))
+    if obstacles := _blocking_peers_text(rows):
         raise NotUpgraded(f"level {LEVEL} needs every peer: {obstacles}. Nothing was changed")
     tell(f"all {len(rows)} peers offer level {LEVEL}: raising it")
     try:
@@ -72,10 +74,10 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
     with trio.move_on_after(LEARN_S):
         while any(row["level"] < LEVEL for row in running(await cluster.serving_peers())):
             await trio.sleep(0.05)
-    return Upgraded(LEVEL, raised=True)
+    return UpgradeResult(LEVEL, raised=True)
 
 
-def _obstacles(rows: Sequence[PeerRow]) -> str:
+def _blocking_peers_text(rows: Sequence[PeerRow]) -> str:
     """The peers that are not known to offer the level, and why; "" if there are none."""
     names: dict[str, list[str]] = {}
     for row in rows:
@@ -118,7 +120,7 @@ def _level_of_peer(folder: Path, cluster: bytes, name: str) -> _PeerLevel:
     file, directories, level = settings_file(folder, name), [folder / name], FIRST_LEVEL
     if file.exists():
         settings = read_settings(file)
-        if old := old_data_elsewhere(file, name, settings.directory):
+        if old := old_directory_advice(file, name, settings.directory):
             raise FormatMismatch(old)
         directories, level = [settings.directory, *directories], settings.level
     for directory in filter(has_data, directories):

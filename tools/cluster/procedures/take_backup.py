@@ -12,7 +12,7 @@ from shardkv.client.router import Routing
 from shardkv.config import NOBODY
 from shardkv.errors import Refused
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.tools.backup.file import Header, Progress, Totals, quiet
+from shardkv.tools.backup.file import Header, Progress, Totals, no_progress
 from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
 from shardkv.tools.backup.target import Target, new_backup
 from shardkv.tools.cluster.remote.running import RunningCluster
@@ -30,7 +30,7 @@ async def back_up(
     cluster: RunningCluster,
     file: Target,
     deadline_s: float = DEADLINE_S,
-    progress: Progress = quiet,
+    progress: Progress = no_progress,
     without: Collection[int] = (),
 ) -> Totals:
     """Write a running cluster to the new `file`, `without` the shards of some groups. Raises `Unavailable`, `Refused`,
@@ -51,7 +51,7 @@ async def _header(cluster: RunningCluster, deadline_s: float, without: Collectio
         raise Refused("there is no backup, because no group serves the shards: `shardkv status` says what comes next")
     if strangers := set(without) - routing.addresses.keys():
         fail(f"--without {min(strangers)}: no such group is a member", USAGE)
-    missing = await _left_out(cluster.rpc, routing, set(without), deadline_s)
+    missing = await _excluded_shards(cluster.rpc, routing, set(without), deadline_s)
     if len(missing) == len(config.shards):
         fail("--without: no shard is left to back up", USAGE)
     tokens = await client.tokens(deadline_s=deadline_s)
@@ -61,7 +61,7 @@ async def _header(cluster: RunningCluster, deadline_s: float, without: Collectio
     return Header(bytes.fromhex(info[1]["cluster"]), len(config.shards), config.num, began_ms, shape, tokens, missing)
 
 
-async def _left_out(rpc: RpcClient, routing: Routing, without: set[int], deadline_s: float) -> frozenset[int]:
+async def _excluded_shards(rpc: RpcClient, routing: Routing, without: set[int], deadline_s: float) -> frozenset[int]:
     """The shards of these groups. One that moves from or to such a group is saved if its other group serves it."""
     others = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in routing.addresses.items()}
     missing = set()

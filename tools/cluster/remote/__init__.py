@@ -1,10 +1,11 @@
 """A running cluster as seen over the network.
 
 running             `RunningCluster`: its controllers, members and peers. Begin here.
-known, search       where the search for its peers begins, and how it goes on
+known_peers         where the search for its peers begins
+search              how it goes on
 peer_calls          the single calls to a peer
 changes             an operator's join, leave or move
-present             bring an old `cluster.toml` up to date
+refresh             bring an old `cluster.toml` up to date
 tokens              wait until the peers know the tokens
 survey              how the cluster is, for `shardkv status`
 health, unfinished  what the answers mean, and what waits for the operator

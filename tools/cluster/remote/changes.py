@@ -17,7 +17,7 @@ import trio
 from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, ControllerClient, RequestState
-from shardkv.ctrler.refusals import cancelled_text, says_cancelled
+from shardkv.ctrler.refusals import cancelled_text, is_cancelled_refusal
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
 from shardkv.shell import command
 
@@ -40,17 +40,17 @@ class Goal(NamedTuple):
     addresses: Sequence[str] = ()
 
 
-def joined(client: ControllerClient, gid: int, addresses: Sequence[str]) -> Goal:
+def join_goal(client: ControllerClient, gid: int, addresses: Sequence[str]) -> Goal:
     """The group is a member. If there is no configuration yet, it makes the first one."""
     return Goal(client, gid, lambda config: gid in config.groups, partial(client.join, {gid: addresses}), addresses)
 
 
-def left(client: ControllerClient, gid: int) -> Goal:
+def leave_goal(client: ControllerClient, gid: int) -> Goal:
     """The group is no member."""
     return Goal(client, gid, lambda config: gid not in config.groups, partial(client.leave, [gid]))
 
 
-def moved(client: ControllerClient, shard: int, gid: int) -> Goal:
+def move_goal(client: ControllerClient, shard: int, gid: int) -> Goal:
     """The group owns the shard."""
     return Goal(client, gid, lambda config: gid in config.shards[shard : shard + 1], partial(client.move, shard, gid))
 
@@ -60,14 +60,14 @@ def is_reached(goal: Goal, routing: Routing) -> bool:
     return goal.holds_in(routing.current) and (routing.next is None or goal.holds_in(routing.next))
 
 
-async def reach(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> None:
+async def reach_goal(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> None:
     """Return when the goal `is_reached`, whoever has asked for it. May be repeated. Raises as `carry_out`."""
     if is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
         return
     try:
         await carry_out(goal, deadline_s)
     except Refused as refusal:  # a change before this one may have done it
-        if says_cancelled(str(refusal)) or not is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
+        if is_cancelled_refusal(str(refusal)) or not is_reached(goal, await goal.client.routing(deadline_s=deadline_s)):
             raise
     else:
         await require_reached(goal, deadline_s)
@@ -78,17 +78,17 @@ async def finish_rebalancing(client: ControllerClient, gid: int, deadline_s: flo
     its own, which may take `deadline_s`. May be repeated, and run twice at once. Raises as `carry_out`."""
     try:
         config = await client.query(deadline_s=deadline_s)
-        if await was_cut_short(client, gid, config, deadline_s):
+        if await was_rebalance_cancelled(client, gid, config, deadline_s):
             while _lacks_shards(config, gid):
                 fullest = max(map(config.shards_of, config.groups), key=len)
-                await reach(moved(client, fullest[0], gid), deadline_s)
+                await reach_goal(move_goal(client, fullest[0], gid), deadline_s)
                 config = await client.query(deadline_s=deadline_s)
     except (Maybe, Refused, Unavailable) as error:
         kind = next(base for base in (Maybe, Refused, Unavailable) if isinstance(error, base))
         raise kind(f"group {gid} is a member, but may not have its share of the shards yet: {error}") from error
 
 
-async def was_cut_short(client: ControllerClient, gid: int, config: ShardConfig, deadline_s: float) -> bool:
+async def was_rebalance_cancelled(client: ControllerClient, gid: int, config: ShardConfig, deadline_s: float) -> bool:
     """Tell whether a member has had less than its share of the shards ever since a cancelled join or leave, up to `config`.
     It is False if an operator has moved the shards away on purpose."""
     if not _lacks_shards(config, gid):
@@ -117,15 +117,15 @@ async def carry_out(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
     Raises `Refused`. At the deadline it raises `Dropped` if the change will never begin, and otherwise `Maybe`.
     """
     client, request = goal.client, goal.client.request_id()
-    running = await _running_for(goal, deadline_s)
+    running = await _running_change_for(goal, deadline_s)
     try:
         if running:
-            return await _follow(goal, running, deadline_s)
+            return await _wait_for_change(goal, running, deadline_s)
         return await goal.ask(request=request, deadline_s=deadline_s)
     except (Maybe, KeyboardInterrupt, BaseExceptionGroup) as error:  # tidy: Ctrl-C goes on, with a text
         if not isinstance(cause := leaves(error)[0], Maybe | KeyboardInterrupt):
             raise
-        fate = _continues(running) if running else await _give_up(client, request)
+        fate = _still_running_error(running) if running else await _abandon_request(client, request)
         if isinstance(cause, KeyboardInterrupt):
             raise KeyboardInterrupt(f"change {fate} was carried out" if isinstance(fate, int) else str(fate)) from None
         if isinstance(fate, int):
@@ -133,7 +133,7 @@ async def carry_out(goal: Goal, deadline_s: float = CHANGE_DEADLINE_S) -> int:
         raise (fate if isinstance(fate, Refused) else type(fate)(f"timeout after {deadline_s:g} s: {fate}")) from error
 
 
-async def _running_for(goal: Goal, deadline_s: float) -> int:
+async def _running_change_for(goal: Goal, deadline_s: float) -> int:
     """The number of the running change if it leads to the goal, otherwise 0."""
     routing = await goal.client.routing(deadline_s=deadline_s)
     if routing.next is None or goal.holds_in(routing.current) or not goal.holds_in(routing.next):
@@ -143,7 +143,7 @@ async def _running_for(goal: Goal, deadline_s: float) -> int:
     return 0 if (await goal.client.status(deadline_s=deadline_s))["cancelled"] else routing.next.num
 
 
-async def _follow(goal: Goal, num: int, deadline_s: float) -> int:
+async def _wait_for_change(goal: Goal, num: int, deadline_s: float) -> int:
     """Wait for change `num`. A second request would wait in the queue, and begin again what an operator has cancelled."""
     with trio.move_on_after(deadline_s):
         while (await goal.client.query(deadline_s=None)).num < num:
@@ -153,16 +153,16 @@ async def _follow(goal: Goal, num: int, deadline_s: float) -> int:
         if not goal.holds_in(past.config) or (why and goal.addresses):  # a cancelled join may have moved some shards
             raise Refused(why or cancelled_text(num, ""))
         return num
-    raise _continues(num)
+    raise _still_running_error(num)
 
 
-def _continues(num: int, request: bytes = b"") -> Maybe:
+def _still_running_error(num: int, request: bytes = b"") -> Maybe:
     show = command("shardkv ctrl request", request.hex()) if request else "shardkv ctrl status"
     cancel = command("shardkv ctrl cancel", *([request.hex()] if request else []))
     return Maybe(f"change {num} continues: `{show}` shows it, `{cancel}` cancels it, and a rerun waits for it")
 
 
-async def _give_up(client: ControllerClient, request: bytes) -> int | KvError:
+async def _abandon_request(client: ControllerClient, request: bytes) -> int | KvError:
     """Stop waiting for a request, and cancel it if it is still queued. The controllers record that, so a late copy
     starts nothing. Returns the number of its configuration if it is done, or else the error that says what becomes of it."""
     show = command("shardkv ctrl request", request.hex())
@@ -177,7 +177,7 @@ async def _give_up(client: ControllerClient, request: bytes) -> int | KvError:
             await trio.sleep(POLL_S)  # it is its turn
             state, num, why = await client.request_state(request)
         if state is RequestState.RUNS:
-            return _continues(num, request)
+            return _still_running_error(num, request)
         if state is not RequestState.UNKNOWN:
             return Refused(why) if why else num
     return Maybe(f"it is not known whether the change has begun: `{show}` shows that")

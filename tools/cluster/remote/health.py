@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from shardkv.client.router import Routing
 from shardkv.peer.status import PATIENCE_S, UNHEARD_S, Follower, Member, Problem, failures_survived
 from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, running, state_word
-from shardkv.tools.cluster.remote.unfinished import Step
+from shardkv.tools.cluster.remote.unfinished import OperatorStep
 
 STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS, Problem.REFUSING})
 """With these a peer still votes, and stores what its leader sends."""
@@ -93,7 +93,7 @@ class GroupHealth:
         return any(found.keys() - ABSENT for found in self.problems.values())
 
 
-def members_told(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Member] | None:
+def reported_members(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Member] | None:
     """A group's members, as its leader knows them, or else the peer with the most recent log. None if no peer tells them.
     (A leader of an earlier release does not, but its group cannot change its members either.) The last change may not be
     committed.
@@ -117,11 +117,11 @@ def _is_majority(rows: Iterable[AnsweredRow], voters: frozenset[int]) -> bool:
 
 
 def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> GroupHealth:
-    """`rows` must have each member that `members_told` names. A peer is behind if it has not applied the index `goal`; by
+    """`rows` must have each member that `reported_members` names. A peer is behind if it has not applied the index `goal`; by
     default that is the leader's commit index."""
     members = [row for row in rows if row["state"] != "removed"]
     listed = [row["peer"] for row in members]
-    told = members_told(rows, listed) or [Member(peer, True, None) for peer in listed]
+    told = reported_members(rows, listed) or [Member(peer, True, None) for peer in listed]
     voters = frozenset(member.peer for member in told if member.votes) & {row["peer"] for row in members}
     learners = frozenset(member.peer for member in told if not member.votes)
     answering = running(members)
@@ -132,7 +132,7 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
     for row in answering:
         found = problems[row["peer"]] = dict(_own_problems(row, answering, len(voters)))
         if leader is not None and found.keys() <= STILL_COUNTS:
-            found.update(_as_follower(row, leader, leader["commit"] if goal is None else goal))
+            found.update(_follower_problems(row, leader, leader["commit"] if goal is None else goal))
     for peer in problems.keys() - voters - learners:  # no leader with the newest log sends it anything
         problems[peer][min(problems[peer].keys() & ABSENT, default=Problem.CUT_OFF)] = NOT_REMOVED
     return GroupHealth(gid, rows, voters, learners, leader, problems)
@@ -160,7 +160,7 @@ def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -
         )
 
 
-def _as_follower(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iterator[tuple[Problem, str]]:
+def _follower_problems(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iterator[tuple[Problem, str]]:
     """What is wrong between a peer and its leader. Each of the two may be the only one that knows."""
     seen = {one.peer: one.problem for one in (Follower(*told[:3]) for told in leader.get("followers", ()))}
     problem = seen.get(row["peer"])
@@ -211,7 +211,7 @@ class Health:
     """See `unserved_shards`."""
     unused: frozenset[int] = frozenset()
     """Groups that only a file names: they are not in the configuration, and nobody expects them to run."""
-    steps: Sequence[Step] = ()
+    steps: Sequence[OperatorStep] = ()
     """What is unfinished."""
     empty: dict[str, str] = field(default_factory=dict)
     """Why each peer that is empty or rescuing waits, by its name."""

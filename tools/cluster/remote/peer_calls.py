@@ -32,7 +32,7 @@ POLL_S = 0.5
 """The same for a caller that asks again through the same client, whose connection goes on being made."""
 
 
-class _Seen(TypedDict):
+class _BaseRow(TypedDict):
     """What is known of a peer without its answer."""
 
     name: str
@@ -47,12 +47,12 @@ class _Seen(TypedDict):
 
 
 @final
-class SilentRow(_Seen):
+class SilentRow(_BaseRow):
     """A peer that has not answered."""
 
 
 @final
-class AnsweredRow(_Seen, PeerStatus):
+class AnsweredRow(_BaseRow, PeerStatus):
     """A peer with its answer."""
 
 
@@ -75,7 +75,7 @@ def peer_row(gid: int, peer: int, address: str, status: PeerStatus | None, denie
     return seen if status is None else AnsweredRow({**status, **seen})
 
 
-def with_absent(shards: Sequence[list[Any]]) -> list[list[Any]]:
+def with_absent_shards(shards: Sequence[list[Any]]) -> list[list[Any]]:
     """A peer's `shards` with those that it has left out. It always tells the last one."""
     told = {row[0]: row for row in shards}
     return [told.get(shard) or [shard, "absent", 0, None, 0, 0, 0, 0] for shard in range(max(told, default=-1) + 1)]
@@ -107,7 +107,7 @@ def controller_client(rpc: RpcClient, controllers: Sequence[str]) -> ControllerC
     return ControllerClient(rpc, controllers)
 
 
-class _IsEmpty(CallFailed):
+class _PeerIsEmpty(CallFailed):
     def __init__(self, peer: EmptyPeer) -> None:
         super().__init__(peer.why, sent=True)
         self.peer = peer
@@ -117,7 +117,7 @@ async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float, *
     """The reply without its code. Raises `CallFailed`, also if the peer refuses."""
     body = await rpc.call(address, int(method), [*args], timeout_s=timeout_s)
     if (empty := empty_peer_in(body)) is not None:
-        raise _IsEmpty(empty)
+        raise _PeerIsEmpty(empty)
     if isinstance(body, list):
         if not body or body[0] != int(Code.OK):
             raise CallFailed(f"{address} answered {body!r:.100}", sent=True)
@@ -137,7 +137,7 @@ async def why_rescuing(rpc: RpcClient, address: str) -> str:
     try:
         await _status(rpc, address, PROBE_S)
     except CallFailed as failed:
-        if isinstance(failed, _IsEmpty) and failed.peer.state is Problem.RESCUING:
+        if isinstance(failed, _PeerIsEmpty) and failed.peer.state is Problem.RESCUING:
             return failed.peer.why
     return ""
 
@@ -146,7 +146,7 @@ async def _status(rpc: RpcClient, address: str, timeout_s: float, *, held: bool 
     return decode_status(await _ask(rpc, address, Method.PEER_STATUS, timeout_s, *[True] * held))
 
 
-async def wait_until_known(token: Token, addresses: Iterable[str]) -> None:
+async def wait_until_token_accepted(token: Token, addresses: Iterable[str]) -> None:
     """Until the peers at these addresses accept a new token, at most `TOKEN_S`. Those that do not answer are left out."""
     with trio.move_on_after(TOKEN_S):
         async with network(b"", token) as rpc:
@@ -178,7 +178,7 @@ async def peer_statuses(
     """The state of each peer that answers, by name. If a handshake is refused, by either side, the reason is
     put into `denied`. Raises `Denied` if that happens and no peer answers. A peer without a disk counts as one that does
     not; what it says is put into `empty`. Failed DNS lookups are put into `unresolved`.
-    With `held`, a peer may leave out absent shards (`with_absent`)."""
+    With `held`, a peer may leave out absent shards (`with_absent_shards`)."""
     found: dict[str, PeerStatus] = {}
     reasons = {} if denied is None else denied
 
@@ -189,7 +189,7 @@ async def peer_statuses(
         except TurnedAway as refusal:
             reasons[name] = str(refusal)
         except CallFailed as failed:
-            if isinstance(failed, _IsEmpty) and empty is not None:
+            if isinstance(failed, _PeerIsEmpty) and empty is not None:
                 empty[name] = failed.peer
             elif isinstance(failed, Unresolved) and unresolved is not None:
                 unresolved[name] = str(failed)

@@ -20,16 +20,16 @@ if TYPE_CHECKING:
     from shardkv.client.router import Routing
 
 
-async def present_group(manifest: Manifest, gid: int) -> tuple[str, ...]:
+async def current_addresses(manifest: Manifest, gid: int) -> tuple[str, ...]:
     """The addresses of a group of the file, for its join. The controllers are not asked: they may know another group
     with this number."""
     listed = manifest.groups[gid]
     async with network(manifest.cluster, manifest.token) as rpc:
         found = await find_members(rpc, gid, listed.addresses)
-    return (listed if found is None else as_told(found, listed.address_by_peer)).addresses
+    return (listed if found is None else merge_members(found, listed.address_by_peer)).addresses
 
 
-def as_told(found: GroupMembers, listed: Mapping[int, str], own: Mapping[int, str] | None = None) -> GroupSpec:
+def merge_members(found: GroupMembers, listed: Mapping[int, str], own: Mapping[int, str] | None = None) -> GroupSpec:
     """The group with these members. Addresses in `own` count before the group's, and those in `listed` after them. A member
     is left out if it has no address, or only one that is another's now."""
     members, own = found.membership, own or {}
@@ -51,7 +51,7 @@ def refuse_unlisted(folder: Path, manifest: Manifest, gid: int) -> None:
                 )
 
 
-async def catch_up(folder: Path) -> Routing | None:
+async def refresh_manifest(folder: Path) -> Routing | None:
     """Write the groups of the configuration and their members into `cluster.toml`. Returns what the controllers have said.
     None if they are silent, or if `shardkv up` runs the cluster: that has one file. The caller must hold the lock."""
     manifest = need_manifest(folder)
@@ -61,7 +61,7 @@ async def catch_up(folder: Path) -> Routing | None:
 
     async def ask(gid: int, there: Sequence[str]) -> None:
         if (found := await find_members(cluster.rpc, gid, there)) is not None:
-            told = as_told(found, groups[gid].address_by_peer if gid in groups else {})
+            told = merge_members(found, groups[gid].address_by_peer if gid in groups else {})
             groups[gid] = replace(told, created=gid in groups and groups[gid].created)
 
     async with open_cluster(manifest) as cluster:

@@ -21,7 +21,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.manifest import Manifest
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import PeerRow, network, peer_statuses, shut_down
-from shardkv.tools.cluster.remote.search import Search
+from shardkv.tools.cluster.remote.search import PeerSearch
 
 CONTROLLERS_S = 5.0
 """How long `serving_peers` waits for the controllers."""
@@ -46,9 +46,9 @@ class RunningCluster:
         """The client of the controllers. It finds them as a program's client does, and the highest epoch wins."""
         return ControllerClient(self.rpc, self.known.contacts)
 
-    async def search(self, only: int | None = None, *, quick: bool = False) -> Search:
-        """A finished `Search`."""
-        search = Search(self.rpc, self.known, quick=quick)
+    async def search(self, only: int | None = None, *, quick: bool = False) -> PeerSearch:
+        """A finished `PeerSearch`."""
+        search = PeerSearch(self.rpc, self.known, quick=quick)
         await search.run(only)
         return search
 
@@ -64,7 +64,7 @@ class RunningCluster:
         return await find_members(self.rpc, gid, there)
 
     async def peers(self) -> list[PeerRow]:
-        """The members of all groups that can be found, each with its state. Raises as `Search.require_answer`."""
+        """The members of all groups that can be found, each with its state. Raises as `PeerSearch.require_answer`."""
         found = await self.search()
         found.require_answer()
         return [row for gid in found.gids for row in found.rows(gid) if row["state"] != "removed"]

@@ -18,7 +18,7 @@ from shardkv.errors import Unavailable
 from shardkv.peer.members import GroupMembers, members_at
 from shardkv.peer.status import EmptyPeer, PeerStatus
 from shardkv.raftlog.net.base import Denied, RpcClient
-from shardkv.tools.cluster.remote.health import judge_group, members_told
+from shardkv.tools.cluster.remote.health import judge_group, reported_members
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     PROBE_S,
@@ -33,7 +33,7 @@ ROUTING_S = 2.0
 """How long the controllers may take to tell the configuration. They get twice as long if that may include an election."""
 
 
-class Told(NamedTuple):
+class ControllerView(NamedTuple):
     """What the controllers say, and the client that has reached them. `groups` has the addresses of all shard groups that
     they know, also of those outside the configuration."""
 
@@ -43,20 +43,20 @@ class Told(NamedTuple):
     groups: Mapping[int, Sequence[str]]
 
 
-async def told_by(client: api.ControllerClient, deadline_s: float) -> Told:
+async def fetch_controller_view(client: api.ControllerClient, deadline_s: float) -> ControllerView:
     """Ask the controllers. Raises `Unavailable`."""
     routing, overview = await client.routing(deadline_s=deadline_s), await api.overview(client, deadline_s)
     known = {gid: tuple(peers.values()) for gid, peers in overview.peers.items()} | dict(routing.addresses)
-    return Told(client, routing, overview, {gid: there for gid, there in known.items() if gid})
+    return ControllerView(client, routing, overview, {gid: there for gid, there in known.items() if gid})
 
 
-class Search:
+class PeerSearch:
     """Asks every peer once, and keeps the answers. A `quick` search is for a caller that repeats it: it waits for no
     election, and peers may leave out absent shards."""
 
     def __init__(self, rpc: RpcClient, known: KnownPeers, *, quick: bool) -> None:
         self._rpc, self._known, self._quick = rpc, known, quick
-        self.told: Told | None = None
+        self.told: ControllerView | None = None
         """None if the controllers have no leader."""
         self.gids: list[int] = []
         """All groups that anybody names."""
@@ -74,7 +74,7 @@ class Search:
         self.empty: dict[tuple[int, int], tuple[str, EmptyPeer]] = {}
         """The peers without a disk, each with the address where it has said so."""
         self._committed: dict[tuple[int, str], GroupMembers | None] = {}
-        """By group and address, for `_best`. None if that peer has not told them."""
+        """By group and address, for `_most_committed_peer`. None if that peer has not told them."""
 
     async def run(self, only: int | None) -> None:
         """Find the controllers, and then the members of all groups, or `only` of one."""
@@ -107,7 +107,7 @@ class Search:
             for address, status in statuses.items():
                 self._cluster = self._cluster or status["cluster"]
                 if status["cluster"] == self._cluster:  # another cluster may have got an old address
-                    self._note(address, status)
+                    self._record_status(address, status)
         for address, one in sorted(empty.items()):
             self._cluster = self._cluster or one.cluster
             if one.cluster == self._cluster:
@@ -117,7 +117,7 @@ class Search:
         self._denied |= denied
         return bool(new)
 
-    def _note(self, address: str, status: PeerStatus) -> None:
+    def _record_status(self, address: str, status: PeerStatus) -> None:
         """Renewed controllers have the names of the old ones, and greater incarnations."""
         answers = self.answers.setdefault(status["gid"], {})
         known = answers.setdefault(status["peer"], (address, status))
@@ -139,16 +139,16 @@ class Search:
         addresses = [*dict.fromkeys(row["address"] for row in (group.leader, *running(group.rows)) if row)]
         if group.leader is not None or (addresses and not self._quick and not group.is_down):
             with suppress(Unavailable):
-                self.told = await told_by(
+                self.told = await fetch_controller_view(
                     controller_client(self._rpc, addresses), ROUTING_S * (1 if self._quick else 2)
                 )
                 self._named |= self.told.groups
 
     async def _find_members(self, gids: Sequence[int]) -> None:
         """Look for the members that have not answered, wherever somebody says that they are."""
-        while await self._ask([address for gid in gids for address in self._hints(gid)]) or await self._ask_committed(
-            gids
-        ):
+        while await self._ask(
+            [address for gid in gids for address in self._addresses_to_try(gid)]
+        ) or await self._ask_committed(gids):
             pass
 
     async def _ask_committed(self, gids: Sequence[int]) -> bool:
@@ -157,22 +157,22 @@ class Search:
         async def ask(at: tuple[int, str]) -> None:
             self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], PROBE_S)).get(at[1])
 
-        new = [at for at in map(self._best, gids) if at[1] and at not in self._committed]
+        new = [at for at in map(self._most_committed_peer, gids) if at[1] and at not in self._committed]
         async with trio.open_nursery() as nursery:
             for at in new:
                 nursery.start_soon(ask, at)
         return bool(new)
 
-    def _best(self, gid: int) -> tuple[int, str]:
+    def _most_committed_peer(self, gid: int) -> tuple[int, str]:
         """The group, and the address of its peer that has committed the most; "" if none tells members."""
         telling = [
             (one["commit"], address) for address, one in self.answers.get(gid, {}).values() if one.get("members")
         ]
         return gid, max(telling, default=(0, ""))[1]
 
-    def _not_removed(self, gid: int) -> dict[int, str]:
+    def _remaining_peers(self, gid: int) -> dict[int, str]:
         """The committed members, and the peers that answer and are not known to be removed. With their addresses."""
-        answers, agreed = self.answers[gid], self._committed.get(self._best(gid))
+        answers, agreed = self.answers[gid], self._committed.get(self._most_committed_peer(gid))
         if agreed is None:
             return {peer: address for peer, (address, _) in answers.items()}
         members = agreed.membership
@@ -184,7 +184,7 @@ class Search:
             if peer >= members.next_id and members.is_near(status["incarnation"])
         }
 
-    def _hints(self, gid: int) -> list[str]:
+    def _addresses_to_try(self, gid: int) -> list[str]:
         answers = self.answers.get(gid, {})
         missing = {peer: address for peer, address in self._members(gid).items() if peer not in answers}
         told = [member for _, status in answers.values() for member in status.get("members", ())]
@@ -196,8 +196,8 @@ class Search:
         or as many as the controllers have addresses."""
         listed = self._known.listed.get(gid, {})
         answered = [peer_row(gid, peer, *answer, None) for peer, answer in self.answers.get(gid, {}).items()]
-        if (told := members_told(answered, [*listed, *(row["peer"] for row in answered)])) is not None:
-            members = self._not_removed(gid) | {member.peer: member.address or "" for member in told}
+        if (told := reported_members(answered, [*listed, *(row["peer"] for row in answered)])) is not None:
+            members = self._remaining_peers(gid) | {member.peer: member.address or "" for member in told}
             return {peer: listed.get(peer) or address for peer, address in members.items()}
         heard = {peer: address for (group, peer), (address, _) in self.empty.items() if group == gid}
         heard |= {row["peer"]: row["address"] for row in answered}

@@ -25,8 +25,8 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group, unserved_shards
 from shardkv.tools.cluster.remote.peer_calls import PROBE_S, running, state_word
 from shardkv.tools.cluster.remote.running import RunningCluster
-from shardkv.tools.cluster.remote.search import ROUTING_S, Told, told_by
-from shardkv.tools.cluster.remote.unfinished import Situation, Step, gid_in, unfinished
+from shardkv.tools.cluster.remote.search import ROUTING_S, ControllerView, fetch_controller_view
+from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid_in, unfinished
 from shardkv.tools.common.recovery_text import BegunRecovery
 
 AGAIN_S = 0.1
@@ -34,22 +34,24 @@ AGAIN_S = 0.1
 
 
 async def survey(cluster: RunningCluster, situation: Situation) -> Health:
-    """How the cluster is. `situation` is what its directory shows. Raises as `Search.require_answer`."""
-    health = await _settled(cluster, situation)
+    """How the cluster is. `situation` is what its directory shows. Raises as `PeerSearch.require_answer`."""
+    health = await _poll_until_settled(cluster, situation)
     found = [row["address"] for row in health.groups[0].members if row["address"]]
-    return await _read_shards(cluster.rpc, found if cluster.known.seeds else cluster.known.contacts, health)
+    return await _probe_shard_reads(cluster.rpc, found if cluster.known.seeds else cluster.known.contacts, health)
 
 
-async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bool) -> list[Step]:
+async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bool) -> list[OperatorStep]:
     """What is unfinished after `shardkv up`. If the cluster `is_up`, all groups lead. It asks only the controllers,
     unless they do not answer."""
     with suppress(KvError):  # then the directory must do
         if 0 not in situation.down:
-            situation = await _with_told(situation, await told_by(cluster.controllers, ROUTING_S))
+            situation = await _with_controller_view(
+                situation, await fetch_controller_view(cluster.controllers, ROUTING_S)
+            )
     if is_up and situation.num is None:
         # Controllers without a state elect a leader too, so only their statuses show that they never answer.
         with suppress(KvError):
-            health = await _round(cluster, situation, {})
+            health = await _poll_once(cluster, situation, {})
             if renewal := [step for step in health.steps if step.kind == "renew"]:
                 return renewal
     alive = frozenset(name for name, pid in cluster.known.pids.items() if pid is not None)
@@ -60,13 +62,13 @@ async def left_to_do(cluster: RunningCluster, situation: Situation, *, is_up: bo
 async def survey_group(cluster: RunningCluster, gid: int) -> GroupHealth:
     """How one group is; `GroupHealth.survives` says whether it can do without a peer. It waits for no other group. Raises
     `Unavailable` if neither the directory nor the controllers know the group."""
-    groups = (await _settled(cluster, Situation(), gid)).groups
+    groups = (await _poll_until_settled(cluster, Situation(), gid)).groups
     if gid not in groups:
         raise Unavailable(f"no peer of group {gid} is known")
     return groups[gid]
 
 
-async def _read_shards(rpc: RpcClient, controllers: Sequence[str], health: Health) -> Health:
+async def _probe_shard_reads(rpc: RpcClient, controllers: Sequence[str], health: Health) -> Health:
     """Add the shards that a new client with these `controllers` cannot read, though a group serves them. Peers are found in
     more ways than a client has: it knows only the addresses that the controllers tell."""
     routing = health.routing
@@ -99,7 +101,7 @@ async def _read_shards(rpc: RpcClient, controllers: Sequence[str], health: Healt
     return replace(health, unserved=dict(sorted(unserved.items())), unreadable=unreadable)
 
 
-async def _with_told(situation: Situation, told: Told) -> Situation:
+async def _with_controller_view(situation: Situation, told: ControllerView) -> Situation:
     """Add what the controllers know. Raises `Unavailable`."""
     made, retired = await api.repairs(told.client, ROUTING_S)
     status = await told.client.status(deadline_s=ROUTING_S) if retired & told.routing.addresses.keys() else {}
@@ -115,7 +117,7 @@ async def _with_told(situation: Situation, told: Told) -> Situation:
     )
 
 
-async def _settled(cluster: RunningCluster, situation: Situation, only: int | None = None) -> Health:
+async def _poll_until_settled(cluster: RunningCluster, situation: Situation, only: int | None = None) -> Health:
     """Ask until nothing is wrong that may pass, or for `PATIENCE_S`. Followers get that long to reach the first commit index
     that their leader tells. A shard is not served if it was not in any round."""
     goals: dict[int, int] = {}
@@ -123,7 +125,7 @@ async def _settled(cluster: RunningCluster, situation: Situation, only: int | No
     until, longer_s, pause_s = trio.current_time() + PATIENCE_S, 0.0, AGAIN_S
     while True:
         last = trio.current_time() >= until + longer_s
-        health = await _round(cluster, situation, goals)
+        health = await _poll_once(cluster, situation, goals)
         longer_s = max(longer_s, health.election_s())
         if health.routing is not None:
             unserved = set(health.unserved) if unserved is None else unserved & health.unserved.keys()
@@ -139,14 +141,14 @@ async def _settled(cluster: RunningCluster, situation: Situation, only: int | No
         pause_s = min(2 * pause_s, PROBE_S / 2)
 
 
-async def _round(cluster: RunningCluster, situation: Situation, goals: Mapping[int, int]) -> Health:
+async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mapping[int, int]) -> Health:
     """Ask every peer once."""
     found, retired = await cluster.search(quick=True), cluster.known.retired
     found.require_answer()
     routing, situation = None, replace(situation, members=frozenset())
     if found.told is not None:
         with suppress(Unavailable):
-            routing, situation = found.told.routing, await _with_told(situation, found.told)
+            routing, situation = found.told.routing, await _with_controller_view(situation, found.told)
     groups = {gid: judge_group(gid, found.rows(gid), goals.get(gid)) for gid in found.gids}
     known = routing is not None and routing.current.num > 0
     silent = {gid for gid, group in groups.items() if all(state_word(row) == "silent" for row in group.rows)}
@@ -155,10 +157,12 @@ async def _round(cluster: RunningCluster, situation: Situation, goals: Mapping[i
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
     health = replace(health, unresolved=found.unresolved, errors=situation.errors)
-    return replace(health, steps=unfinished(_completed(situation, health, retired, found.old)))
+    return replace(health, steps=unfinished(_complete_situation(situation, health, retired, found.old)))
 
 
-def _completed(told: Situation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]) -> Situation:
+def _complete_situation(
+    told: Situation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]
+) -> Situation:
     """Add what the peers show to what the directory and the controllers have `told`.
 
     `retired` are the groups that the directory lists as given up. `old` has the replaced controllers that answer, by address.
@@ -167,10 +171,10 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
     wanted = {
         gid: group for gid, group in health.groups.items() if gid == 0 or gid in told.members or gid not in retired
     }
-    return _with_peers(_with_groups(told, health, wanted), health, old)
+    return _with_peer_states(_with_group_states(told, health, wanted), health, old)
 
 
-def _with_groups(told: Situation, health: Health, groups: Mapping[int, GroupHealth]) -> Situation:
+def _with_group_states(told: Situation, health: Health, groups: Mapping[int, GroupHealth]) -> Situation:
     """Add which of the `groups` that should run have a leader, are only stopped, or may be lost."""
     down = frozenset(gid for gid, group in groups.items() if group.is_down)
     with_dead_peers = {gid for gid in down if _has_dead_peer(groups[gid])}
@@ -220,7 +224,7 @@ def _serves_a_shard(status: PeerStatus) -> bool:
     return any(shard[1] == "serving" for shard in status["shards"])
 
 
-def _with_peers(told: Situation, health: Health, old: Mapping[str, PeerStatus]) -> Situation:
+def _with_peer_states(told: Situation, health: Health, old: Mapping[str, PeerStatus]) -> Situation:
     """Add which peers run, which wait without a disk, and which answer though they were given up."""
     answering = running(row for group in health.groups.values() for row in group.rows)
     empty = [row for row in health.rows if row["state"] == "empty"]

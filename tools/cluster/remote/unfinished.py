@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.peer.rescue_marker import put_back_text
+from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.places import scan_advice, settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
@@ -96,7 +96,7 @@ class Situation:
     """Those of the controllers and the members, as far as they are known."""
 
 
-class Step(NamedTuple):
+class OperatorStep(NamedTuple):
     """Something unfinished. `kind` is a word for programs. `text` ends before the `commands`, if there are any. Unless it
     `is_due`, it is only advice: the trouble may pass, or is told in another way."""
 
@@ -114,7 +114,7 @@ class Step(NamedTuple):
         return f"{self.text}: {self.advice}" if self.commands else self.text
 
 
-def unfinished(now: Situation) -> list[Step]:
+def unfinished(now: Situation) -> list[OperatorStep]:
     """List what is unfinished, in the order in which it should be done. Later steps may show only when these are done."""
     steps = []
     if now.returned:
@@ -122,41 +122,46 @@ def unfinished(now: Situation) -> list[Step]:
         text = (
             f"peers that were given up answer: {peers}. Stop them, and keep them off: what clients write there is lost"
         )
-        steps.append(Step("returned", text))
+        steps.append(OperatorStep("returned", text))
     if now.rescuing:  # all other advice must wait, since it may stop these peers
         text = f"{', '.join(sorted(now.rescuing))}: still copying deleted files. Do not kill such a peer: it exits by itself"
-        return [*steps, Step("rescuing", text, is_due=False)]
+        return [*steps, OperatorStep("rescuing", text, is_due=False)]
     for name, copy in sorted(now.rescued.items()):
         if gid_in(name) not in now.retired:  # those must stay off
-            text = f"files of {name} were deleted or replaced. {put_back_text(copy)}"
-            steps.append(Step("rescued", text, is_due=False))
-    if (first := _first_keys(now)) is not None:
+            text = f"files of {name} were deleted or replaced. {put_back_advice(copy)}"
+            steps.append(OperatorStep("rescued", text, is_due=False))
+    if (first := _initial_data_advice(now)) is not None:
         return [*steps, first]
     if now.unresolved:
         text = (
-            f"{_named(now.unresolved)}: peers were not asked, because their DNS lookups failed, and they may well run. "
+            f"{_format_groups(now.unresolved)}: peers were not asked, because their DNS lookups failed, "
+            "and they may well run. "
         )
         text += "First check this machine's name service, and the addresses"
-        steps.append(Step("unresolved", text, is_due=False))
+        steps.append(OperatorStep("unresolved", text, is_due=False))
         if now.is_unseen:  # nothing suggests that a peer is lost
             return steps
-    steps += _starts(now)
-    steps += _without_logs(now)
-    steps += _without_disks(now)
-    if (procedure := _next_repair(now) or _upgrade(now)) is not None:
+    steps += _restart_steps(now)
+    steps += _lost_log_advice(now)
+    steps += _empty_peer_steps(now)
+    if (procedure := _next_repair(now) or _upgrade_advice(now)) is not None:
         steps.append(procedure)
     return steps
 
 
-def _starts(now: Situation) -> Iterator[Step]:
+def _restart_steps(now: Situation) -> Iterator[OperatorStep]:
     """Advise how the peers of `shardkv up` that do not run come back, unless their groups have lost the majority."""
     startable = sorted(now.dead - now.lost)
     if now.stopped or startable:
-        who = f"{_named(now.stopped)}: most peers do not run" if now.stopped else f"not running: {', '.join(startable)}"
+        who = (
+            f"{_format_groups(now.stopped)}: most peers do not run"
+            if now.stopped
+            else f"not running: {', '.join(startable)}"
+        )
         start = "Start them" if now.stopped or len(startable) > 1 else "Start it"
         if _peers_of(now.stopped, set(now.errors)) or now.errors.keys() & startable:  # the start alone may fail again
             start = f"Remove the cause of each error above, if you can. {start}"
-        yield Step(
+        yield OperatorStep(
             "stopped",
             who + (now.foreign or f". {start}"),
             [command("shardkv up --detach", dir=now.folder)],
@@ -167,10 +172,10 @@ def _starts(now: Situation) -> Iterator[Step]:
         if name in now.refused:
             text = f"if {name} cannot start from its disk,"
         replace = command("shardkv peer replace", name, dir=now.folder)
-        yield Step("replace", f"{text} give it a new disk, which its group fills", [replace], is_due=False)
+        yield OperatorStep("replace", f"{text} give it a new disk, which its group fills", [replace], is_due=False)
 
 
-def _without_logs(now: Situation) -> Iterator[Step]:
+def _lost_log_advice(now: Situation) -> Iterator[OperatorStep]:
     """Name the `lost` peers of groups without a majority, and what to try before a repair gives something up."""
     names = _peers_of(now.down - now.retired, set(now.lost))
     if not names:
@@ -181,41 +186,41 @@ def _without_logs(now: Situation) -> Iterator[Step]:
     texts = [f"{who}. If you can, put it back as it was, or mount its disk"]
     # A rebuild needs nothing of a controller's state.
     texts += [scan_advice(now.on_disk[name]) for name in names if name in now.with_state and gid_in(name)]
-    yield Step("lost", ". ".join(texts), is_due=False)
+    yield OperatorStep("lost", ". ".join(texts), is_due=False)
 
 
-def _next_repair(now: Situation) -> Step | None:
+def _next_repair(now: Situation) -> OperatorStep | None:
     """Return the first repair that is needed. A rebuild needs controllers, and a recovery needs a configuration."""
     if 0 in now.down:
-        return _first_start(now) or _renewal(now)
+        return _renewed_start_advice(now) or _renewal_step(now)
     is_empty = now.num == 0 and not now.members
     has_lost_configuration = is_empty and (now.due or now.has_a_past)  # a new cluster is empty, too
     came_back = now.leading & now.members & (now.left_out - now.retired)
     if has_lost_configuration or came_back:
-        return _rebuild(now)
+        return _rebuild_step(now)
     if lost := now.members & (now.left_out | now.retired | now.down):
-        return _recovery(now, lost)
+        return _recovery_advice(now, lost)
     return None
 
 
-def _upgrade(now: Situation) -> Step | None:
+def _upgrade_advice(now: Situation) -> OperatorStep | None:
     """Advise `shardkv upgrade` if the groups differ in their feature levels, or some have no identity."""
     gids_by_level: dict[int, list[int]] = {}
     for gid, level in now.levels.items():
         gids_by_level.setdefault(level, []).append(gid)
     if len(gids_by_level) > 1:
-        levels = ", ".join(f"{_named(gids)} at level {level}" for level, gids in sorted(gids_by_level.items()))
+        levels = ", ".join(f"{_format_groups(gids)} at level {level}" for level, gids in sorted(gids_by_level.items()))
         text = f"an upgrade was interrupted, or still runs ({levels}). When all peers run, finish it"
-        return Step("upgrade", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
+        return OperatorStep("upgrade", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
     if now.nameless:
-        text = f"{_named(now.nameless)}: no identity yet. If that stays, see that the peers with its shards run, then"
-        return Step("identity", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
+        text = f"{_format_groups(now.nameless)}: no identity yet. If that stays, see that the peers with its shards run, then"
+        return OperatorStep("identity", text, [command("shardkv upgrade", dir=now.folder)], is_due=False)
     return None
 
 
-def _without_disks(now: Situation) -> Iterator[Step]:
+def _empty_peer_steps(now: Situation) -> Iterator[OperatorStep]:
     if lost := frozenset(map(gid_in, now.empty)) & now.down - now.retired:
-        text = f"{_named(lost)}: too many peers are empty to heal. If you have their disks, put them back. "
+        text = f"{_format_groups(lost)}: too many peers are empty to heal. If you have their disks, put them back. "
         have_run = lost <= now.members | ({0} if now.has_a_past else set())
         text += "Otherwise: " if have_run else "If they have never run, start them with --found. Otherwise do not: "
         if now.empty.issuperset(now.controllers) and not now.running:
@@ -227,28 +232,28 @@ def _without_disks(now: Situation) -> Iterator[Step]:
                 f"`{command('kubectl delete pod -l', 'app=shardkv,group=' + str(gid))}`" for gid in waiting
             )
             text += f". On Kubernetes, a setting reaches waiting pods only if you apply it and then run {pods}"
-        yield Step("empty", text, is_due=False)
+        yield OperatorStep("empty", text, is_due=False)
 
 
-def _first_keys(now: Situation) -> Step | None:
+def _initial_data_advice(now: Situation) -> OperatorStep | None:
     """Once the controllers have a configuration, only the one file of a cluster of `up` can know of more to do."""
     kind = Origin.parse(now.source).kind if now.local or now.num == 0 else ""
     if now.due == "restore" or kind == "restore":
         text = "the restore was interrupted, or still runs. Finish it with the same backup"
-        return Step("restore", text, [command("shardkv restore BACKUP", dir=now.folder)])
+        return OperatorStep("restore", text, [command("shardkv restore BACKUP", dir=now.folder)])
     if kind == "folder":
         text = "the first `up --from` was interrupted, or still runs. Finish it with the same folder"
-        return Step("up", text, [command("shardkv up --detach --from FOLDER", dir=now.folder)])
+        return OperatorStep("up", text, [command("shardkv up --detach --from FOLDER", dir=now.folder)])
     return None
 
 
 def unfinished_copy(source: str) -> str:
     """Say how to finish the restore or the `up --from` of a cluster of `shardkv up` with this `Manifest.source`. A plain
     `shardkv up` is refused until then. Returns "" if there is no such work."""
-    return str(_first_keys(Situation(local=True, source=source)) or "")
+    return str(_initial_data_advice(Situation(local=True, source=source)) or "")
 
 
-def _first_start(now: Situation) -> Step | None:
+def _renewed_start_advice(now: Situation) -> OperatorStep | None:
     """None unless `ctrl renew` has just made the controllers. The rebuild may have been run from another copy of the files,
     so the text also covers controllers that have run."""
     if not now.unstarted:
@@ -268,12 +273,12 @@ def _first_start(now: Situation) -> Step | None:
         command("shardkv serve", settings_file(now.folder or Path(), name), new=name not in now.on_disk)
         for name in names
     ]
-    return Step("start", text + ". For the others" * bool(starts), starts, is_due=False)
+    return OperatorStep("start", text + ". For the others" * bool(starts), starts, is_due=False)
 
 
-def _renewal(now: Situation) -> Step:
+def _renewal_step(now: Situation) -> OperatorStep:
     """A survivor keeps its address. By that, old machines that come back, and clients, find the new controllers."""
-    blocked = _blocked(now, 0)
+    blocked = _why_blocked(now, 0)
     text = blocked or "the controllers have no majority. If their peers can start from their own disks, start them"
     text += ". "
     if not now.local:
@@ -282,34 +287,36 @@ def _renewal(now: Situation) -> Step:
         text += "If peers were exchanged, this cluster.toml may be old: take the newest. " * (not now.running)
     text += "Make new ones" if blocked else "If most are lost for good, make new ones"
     if now.local:
-        return Step("renew", text, [command("shardkv ctrl renew", dir=now.folder)], is_due=False)
+        return OperatorStep("renew", text, [command("shardkv ctrl renew", dir=now.folder)], is_due=False)
     at_hand = {*now.running, *now.on_disk, *now.empty}
     kept = [at if name in at_hand else NEW_ADDRESS for name, at in now.controllers.items()]
     renew = command("shardkv ctrl renew", ctrl=kept, dir=now.folder)
     text += f" ({NEW_ADDRESS} is on a new machine)" * (NEW_ADDRESS in kept)
-    return Step("renew", text, [*_stops(now, {0}), renew], is_due=False)
+    return OperatorStep("renew", text, [*_stop_commands(now, {0}), renew], is_due=False)
 
 
-def lost_to_rebuild(now: Situation) -> list[int]:
+def lost_groups_for_rebuild(now: Situation) -> list[int]:
     """Return the values of `ctrl rebuild --lost`: the shard groups for which it would wait in vain."""
     return sorted(now.down - now.retired - {0})
 
 
-def _rebuild(now: Situation) -> Step:
+def _rebuild_step(now: Situation) -> OperatorStep:
     text = "the controllers have no configuration, and wait for a rebuild"
     if now.num:
-        text = f"{_named(now.leading & now.left_out)} came back, but the last rebuild went on without that"
-    lost = lost_to_rebuild(now)
-    text += f". Start {_named(lost)} first, if the peers still have their disks, and leave out --lost" * bool(lost)
-    return Step("rebuild", text, [command("shardkv ctrl rebuild", lost=lost, dir=now.folder)])
+        text = f"{_format_groups(now.leading & now.left_out)} came back, but the last rebuild went on without that"
+    lost = lost_groups_for_rebuild(now)
+    text += f". Start {_format_groups(lost)} first, if the peers still have their disks, and leave out --lost" * bool(
+        lost
+    )
+    return OperatorStep("rebuild", text, [command("shardkv ctrl rebuild", lost=lost, dir=now.folder)])
 
 
-def _recovery(now: Situation, lost: frozenset[int]) -> Step:
+def _recovery_advice(now: Situation, lost: frozenset[int]) -> OperatorStep:
     """Advise how to finish or begin the recovery of the `lost` groups."""
     # A rebuild has gone on without the `left_out` groups, and a recovery has given up the `retired` ones. The others are
     # only down, and may come back.
     waiting = lost & (now.left_out | now.retired)
-    texts = [f"the shards of {_named(waiting)} wait for a recovery"] if waiting else []
+    texts = [f"the shards of {_format_groups(waiting)} wait for a recovery"] if waiting else []
     texts += [f"The {recovery.text} was interrupted, or still runs" for recovery in now.recoveries]
     cancels = [command("shardkv ctrl cancel", recovery.id, dir=now.folder) for recovery in now.recoveries]
     # A begun recovery goes on only with the same request. Unless that covers all lost groups, it must be cancelled.
@@ -320,21 +327,21 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
         again = command(
             "shardkv recover", *begun.lost, from_=copies, empty=begun.empty, to=list(begun.targets), dir=now.folder
         )
-        return Step("recover", ". ".join(texts), [*_stops(now, lost), again])
+        return OperatorStep("recover", ". ".join(texts), [*_stop_commands(now, lost), again])
 
     # For groups that are only down, say whether starting their peers can still help.
-    blocked = {gid: why for gid in sorted(lost - waiting) if (why := _blocked(now, gid))}
+    blocked = {gid: why for gid in sorted(lost - waiting) if (why := _why_blocked(now, gid))}
     texts += blocked.values()
     if unsure := lost - waiting - set(blocked):
-        texts.append(f"{_named(unsure)}: no majority. If the peers can start from their own disks, start them")
+        texts.append(f"{_format_groups(unsure)}: no majority. If the peers can start from their own disks, start them")
     sources, about_sources = _recovery_sources(now, lost)
     texts += about_sources
     texts.append("If most are lost for good, recover the shards" if unsure else "Recover the shards")
 
-    commands = [*_stops(now, lost), *cancels]
+    commands = [*_stop_commands(now, lost), *cancels]
     target = None
     if not now.members - lost:  # no member is left to take the shards
-        target, add_target = _target(now)
+        target, add_target = _recovery_target(now)
         commands += add_target
         # In a local cluster `recover` itself creates and starts the target. One with a leader runs already.
         if not now.local and target not in now.leading:
@@ -344,7 +351,7 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
             texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
     commands.append(command("shardkv recover", *sorted(lost), from_=sources, to=target, dir=now.folder))
     # While all the groups may come back, a recovery is only advice.
-    return Step("recover", ". ".join(texts), commands, is_due=bool(waiting))
+    return OperatorStep("recover", ". ".join(texts), commands, is_due=bool(waiting))
 
 
 def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word], list[str]]:
@@ -356,7 +363,7 @@ def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word],
     if without_survivor:
         sources.append("SURVIVOR_OR_BACKUP")
         texts.append(
-            f"If there is no intact copy and no backup of {_named(without_survivor)}, --empty gives up those keys"
+            f"If there is no intact copy and no backup of {_format_groups(without_survivor)}, --empty gives up those keys"
         )
     if refused := [name for name in survivors if name in now.refused]:  # the error need not come from its disk
         texts.append(f"If `recover` cannot read {' or '.join(refused)}, give it another copy or a backup instead")
@@ -370,23 +377,25 @@ def _recovery_sources(now: Situation, lost: frozenset[int]) -> tuple[list[Word],
     ]
 
 
-def _blocked(now: Situation, gid: int) -> str:
+def _why_blocked(now: Situation, gid: int) -> str:
     """Explain why this group cannot serve even if its peers run; "" if it may."""
     if gid in now.stateless:
         return (
-            f"{_named([gid])} cannot serve: the logs are compacted, and no peer has a state to send to the others. Unless "
+            f"{_format_groups([gid])} cannot serve: the logs are compacted, "
+            "and no peer has a state to send to the others. Unless "
             "you can put the newest state/ of one peer back, waiting does not help"
         )
     if not (names := _peers_of({gid}, set(now.blocking))):
         return ""
     return (
-        f"{_named([gid])} can elect no leader: {' and '.join(names)} lost log entries and may not vote until a leader has "
+        f"{_format_groups([gid])} can elect no leader: "
+        f"{' and '.join(names)} lost log entries and may not vote until a leader has "
         "sent them again, but the other voters are no majority. If you know of no further member, waiting does "
         "not help"
     )
 
 
-def _target(now: Situation) -> tuple[int, list[str]]:
+def _recovery_target(now: Situation) -> tuple[int, list[str]]:
     """The group that takes the shards if no member is left, and the command that makes it."""
     # A group that is neither a member nor given up saves adding one.
     if spare := now.groups - now.members - now.retired - {0}:
@@ -398,7 +407,7 @@ def _target(now: Situation) -> tuple[int, list[str]]:
     return gid, [] if now.local else [add]
 
 
-def _stops(now: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
+def _stop_commands(now: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
     return (command("shardkv peer stop", name, dir=now.folder) for name in _peers_of(gids, set(now.running)))
 
 
@@ -411,6 +420,6 @@ def gid_in(name: str) -> int:
     return (split_name(name) or (-1,))[0]
 
 
-def _named(gids: frozenset[int] | Sequence[int]) -> str:
+def _format_groups(gids: frozenset[int] | Sequence[int]) -> str:
     names = [f"group {gid}" if gid else "the controllers" for gid in sorted(gids)]
     return " and ".join(names)

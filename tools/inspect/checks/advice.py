@@ -7,9 +7,9 @@ from pathlib import Path
 
 from shardkv.places import split_name
 from shardkv.shell import command
-from shardkv.tools.inspect.checks.findings import listed
-from shardkv.tools.inspect.cluster.discovery import by_its_name, is_served, replace_command, start_command
-from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.checks.findings import join_words
+from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, is_run_by_serve, replace_command, start_command
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 
 OLD_COPY = (
     "a directory was put back from an old copy, a machine was restored, or a disk has lost writes that it had confirmed"
@@ -19,31 +19,32 @@ UP = "`shardkv up --detach --dir DIR`"
 REBUILD = "`shardkv ctrl rebuild --dir DIR`"
 
 
-def replacing(disk: Disk) -> str:
+def replace_disk_command(disk: InspectedDisk) -> str:
     """Return the command that gives a peer a new disk."""
     if disk.owner is not None and not disk.place.is_dir():
         return f"`{command('shardkv peer replace', disk.owner.name, dir='DIR')}`"
-    place = by_its_name(disk.place)
+    place = canonical_peer_path(disk.place)
     return replace_command(place, place.name if split_name(place.name) or disk.owner is None else disk.owner.name)
 
 
-def start_with_its_group(place: Path) -> str:
+def start_group_command(place: Path) -> str:
     """Return the command that starts the peer with this directory, and in a cluster of `shardkv up` also its group."""
-    return start_command(place) if is_served(place) else UP
+    return start_command(place) if is_run_by_serve(place) else UP
 
 
-def new_controllers(place: Path) -> str:
+def new_controllers_advice(place: Path) -> str:
     """Say how to go on without the controllers, as the second half of a sentence. `place` is the directory of one."""
     # A rebuild asks the shard groups, so they must run.
-    start = "start the new controllers as it says, and all other peers" if is_served(place) else UP
+    start = "start the new controllers as it says, and all other peers" if is_run_by_serve(place) else UP
     return (
         f"run `shardkv ctrl renew --dir DIR`, then {start}, then {REBUILD}. That loses the tokens "
         "of your programs, but no key."
     )
 
 
-def without_groups(advice: str, lost: Sequence[int]) -> str:
-    """Revise the rebuild that `new_controllers` has put into `advice`, so that it does not wait for the `lost` groups."""
+def exclude_lost_groups(advice: str, lost: Sequence[int]) -> str:
+    """Revise the rebuild that `new_controllers_advice` has put into `advice`, so that it does not wait for the `lost`
+    groups."""
     if not lost:
         return advice
     rebuild = command("shardkv ctrl rebuild", lost=list(lost), dir="DIR")
@@ -51,7 +52,7 @@ def without_groups(advice: str, lost: Sequence[int]) -> str:
     return revised.replace("but no key.", "but no key of a running group.")
 
 
-def from_a_copy(gid: int) -> str:
+def recover_group_advice(gid: int) -> str:
     """Say how to go on without a shard group. `gid` is below 1 if its number is unknown."""
     recover = command("shardkv recover", gid if gid > 0 else "GID", from_="SURVIVOR_OR_BACKUP", dir="DIR")
     return (
@@ -60,7 +61,7 @@ def from_a_copy(gid: int) -> str:
     )
 
 
-def way_on(gid: int, place: Path, replacement: str, intact: Sequence[str], size: int, *, whole: bool) -> str:
+def lost_disk_advice(gid: int, place: Path, replacement: str, intact: Sequence[str], size: int, *, whole: bool) -> str:
     """Say what to do if the disk at `place` is lost for good. The command `replacement` needs a majority of the `size`
     voters of group `gid`. `whole`: all disks of the cluster were read."""
     if 2 * len(intact) > size > 0:
@@ -68,10 +69,10 @@ def way_on(gid: int, place: Path, replacement: str, intact: Sequence[str], size:
     if gid == 0 and not whole and size not in (1, 2):  # the others may be intact elsewhere
         return (
             f"If it is lost, and the other controllers are a majority, start them and run {replacement}. If they are not, "
-            f"{new_controllers(place)}"
+            f"{new_controllers_advice(place)}"
         )
     if gid == 0:
-        return f"Without it the controllers have no majority. If it is lost, {new_controllers(place)}"
-    keep = f" Keep a copy of {listed(intact)}: `shardkv inspect scan` reads the keys there." if intact else ""
+        return f"Without it the controllers have no majority. If it is lost, {new_controllers_advice(place)}"
+    keep = f" Keep a copy of {join_words(intact)}: `shardkv inspect scan` reads the keys there." if intact else ""
     lost = "Without it the group has no majority, and cannot replace a peer: acknowledged writes may be lost."
     return f"{lost}{keep}"

@@ -1,4 +1,4 @@
-"""The wording of the findings about a whole cluster: those of `shard_check`, `what_is_next` and `verdict`."""
+"""The wording of the findings about a whole cluster: those of `shard_check`, `verdict.next_steps` and `run_checks`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Literal, NamedTuple, cast
 
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.inspect.checks.advice import new_controllers
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, Kind, listed
-from shardkv.tools.inspect.checks.replica_group import Group
+from shardkv.tools.inspect.checks.advice import new_controllers_advice
+from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, Kind, join_words
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import ClusterFolder
-from shardkv.tools.inspect.consistency_rules import RequiredStep
-from shardkv.tools.inspect.messages.disk_facts import Stage
-from shardkv.tools.inspect.text.formatting import named, safe
+from shardkv.tools.inspect.consistency_rules import RequiredMoveStep
+from shardkv.tools.inspect.messages.disk_facts import ControllerRecords
+from shardkv.tools.inspect.text.formatting import escape_unprintable, format_numbered
 
 ALL_BACK = "the directories of the whole group were put back from old copies"
 NEWEST = "Do not start the cluster. Keep copies. Put the newest directories of {0} back"
@@ -22,16 +22,16 @@ NEWEST = "Do not start the cluster. Keep copies. Put the newest directories of {
 # --- groups that are older than the others ----------------------------------------------------------------------------
 
 
-def old_group(group: Group, missed: list[tuple[int, RequiredStep]], with_controllers: bool) -> Finding:
+def stale_group(group: ReplicaGroup, missed: list[tuple[int, RequiredMoveStep]], with_controllers: bool) -> Finding:
     """Report a group that has missed these steps of shards."""
     reasons: dict[str, list[int]] = {}
     for shard, (num, gains, other) in missed:
         done = "gave it" if gains else "took from it"
         why = f"since change {num}, group {other} serves its" if other else f"change {num} is in force, and {done}"
         reasons.setdefault(why, []).append(shard)
-    evidence = [f"{why} {named('shard', shards)}" for why, shards in reasons.items()]
-    evidence.append(f"no state and no log of {listed(disk.label for disk in group.disks)} has that step")
-    moved = named("shard", [shard for shard, _ in missed])
+    evidence = [f"{why} {format_numbered('shard', shards)}" for why, shards in reasons.items()]
+    evidence.append(f"no state and no log of {join_words(disk.label for disk in group.disks)} has that step")
+    moved = format_numbered("shard", [shard for shard, _ in missed])
     text = f"it is older than the other groups: it has missed the moves of {moved}"
     cause = ALL_BACK + ("" if with_controllers else ", or a change was cancelled with --accept-loss")
     suspects = tuple(disk.label for disk in group.disks)
@@ -39,44 +39,44 @@ def old_group(group: Group, missed: list[tuple[int, RequiredStep]], with_control
     return Finding("fault", "old-group", group.place, text, suspects, tuple(evidence), cause, advice)
 
 
-def _newest_or_new(controllers: Group) -> str:
-    otherwise = new_controllers(controllers.disks[0].place)
+def _stale_controllers_advice(controllers: ReplicaGroup) -> str:
+    otherwise = new_controllers_advice(controllers.disks[0].place)
     return f"{NEWEST.format('the controllers')}. If those are lost, stop the controllers, and {otherwise}"
 
 
-def old_controllers(controllers: Group, posted: int, ahead: Mapping[int, int]) -> Finding:
+def stale_controllers(controllers: ReplicaGroup, posted: int, ahead: Mapping[int, int]) -> Finding:
     """Report controllers that know no change after `posted`. `ahead` has the last change of each group that does."""
     text = f"the controllers are older than the groups: they know no change after {posted}"
     evidence = tuple(f"group {gid} has done a step of change {num}" for gid, num in ahead.items())
     cause = ALL_BACK if posted else "the controllers are new"
-    advice = _newest_or_new(controllers) if posted else ""
+    advice = _stale_controllers_advice(controllers) if posted else ""
     return Finding("fault", "old-group", controllers.place, text, controllers.labels, evidence, cause, advice)
 
 
-def controllers_before_rebuild(controllers: Group, later: Sequence[int]) -> Finding:
+def controllers_before_rebuild(controllers: ReplicaGroup, later: Sequence[int]) -> Finding:
     """Report controllers whose epoch is lower than that of the groups `later`."""
     text = "the controllers are older than the last rebuild: the groups refuse them"
     evidence = tuple(f"group {gid} has obeyed controllers of a later epoch" for gid in later)
     suspects = tuple(disk.label for disk in controllers.disks)
-    advice = _newest_or_new(controllers)
+    advice = _stale_controllers_advice(controllers)
     return Finding("fault", "old-group", controllers.place, text, suspects, evidence, ALL_BACK, advice)
 
 
 # --- changes and service ----------------------------------------------------------------------------------------------
 
 
-def repair(place: str, kind: str, num: int, text: str) -> Finding:
-    """Report an item of `Stage.repairs`."""
-    return Finding("note", cast("Kind", kind), place, f"configuration {num}: {safe(text)}")
+def recorded_repair(place: str, kind: str, num: int, text: str) -> Finding:
+    """Report an item of `ControllerRecords.repairs`."""
+    return Finding("note", cast("Kind", kind), place, f"configuration {num}: {escape_unprintable(text)}")
 
 
-def unfinished_change(place: str, stage: Stage, progress: Mapping[tuple[int, str], list[int]]) -> Finding:
+def unfinished_change(place: str, stage: ControllerRecords, progress: Mapping[tuple[int, str], list[int]]) -> Finding:
     """Report a change that is posted, but not in force. `progress` has its shards, by group and state."""
     evidence = tuple(
-        f"in the stored state of group {gid}: {named('shard', shards)} {state}"
+        f"in the stored state of group {gid}: {format_numbered('shard', shards)} {state}"
         for (gid, state), shards in progress.items()
     )
-    moves = f": it moves {named('shard', stage.open)}" if stage.open else ""
+    moves = f": it moves {format_numbered('shard', stage.open)}" if stage.open else ""
     text = f"change {stage.posted} is {'cancelled, but not over' if stage.cancelled else 'not finished'}{moves}"
     advice = "Nothing is lost. The controllers finish it when all groups run: see `shardkv ctrl status --dir DIR`."
     if stage.retired & stage.groups.keys():  # a recovery waits for the operator
@@ -84,9 +84,11 @@ def unfinished_change(place: str, stage: Stage, progress: Mapping[tuple[int, str
     return Finding("note", "unfinished-change", place, text, (), evidence, advice=advice)
 
 
-def cancelled_change(place: str, stage: Stage) -> Finding:
+def cancelled_change(place: str, stage: ControllerRecords) -> Finding:
     """Report a cancelled change that is over."""
-    stayed = f": {named('shard', stage.open)} did not move" if stage.open else ", after all its shards had moved"
+    stayed = (
+        f": {format_numbered('shard', stage.open)} did not move" if stage.open else ", after all its shards had moved"
+    )
     advice = "`shardkv inspect config-history DIR` shows when. The note stays until the next change."
     return Finding("note", "cancelled-change", place, f"change {stage.posted} was cancelled{stayed}", advice=advice)
 
@@ -99,26 +101,26 @@ OUTAGES = {
 }
 
 
-class Outage(NamedTuple):
+class UnservedReason(NamedTuple):
     """The reason why a shard has no service. `number` is the group or the change that its text in `OUTAGES` names."""
 
     why: Literal["lost", "down", "moving", "stuck"]
     number: int = 0
 
 
-def not_served(shards: Sequence[int], outage: Outage) -> Finding:
+def unserved_shards(shards: Sequence[int], outage: UnservedReason) -> Finding:
     """Report shards that have no service for one reason."""
     why = OUTAGES[outage.why].format(number=outage.number)
-    return Finding("note", "not-served", TOGETHER, f"{named('shard', shards)} cannot be served {why}")
+    return Finding("note", "not-served", TOGETHER, f"{format_numbered('shard', shards)} cannot be served {why}")
 
 
-def no_new_clients(lacking: Literal["majority", "configuration"]) -> Finding:
+def controllers_unavailable(lacking: Literal["majority", "configuration"]) -> Finding:
     """Report that the controllers cannot tell a client where the shards are."""
     text = f"no shard can be served to a new client while the controllers have no {lacking}"
     return Finding("note", "not-served", TOGETHER, text)
 
 
-def old_level(level: int) -> Finding:
+def old_feature_level(level: int) -> Finding:
     """Report that the cluster's feature level can be raised."""
     advice = "When all peers run this release, and you will not go back: `shardkv upgrade --dir DIR`."
     return Finding("note", "level", TOGETHER, f"it is at level {level}, and this release offers {LEVEL}", advice=advice)
@@ -133,18 +135,18 @@ def unreadable_manifest(folder: ClusterFolder) -> Finding:
     return Finding("unchecked", "unreadable", str(folder.path / MANIFEST_FILE), text)
 
 
-def not_read(path: Path) -> Finding:
+def folder_not_read(path: Path) -> Finding:
     """Report a folder with further peers inside a cluster's directory."""
     text = "it has more directories of peers, which were not read"
     return Finding("note", "not-read", str(path), text, advice="If its peers belong to the cluster, name it, too.")
 
 
-def not_compared(group: Group) -> Finding:
+def group_not_compared(group: ReplicaGroup) -> Finding:
     """Report a group that `shard_check` had to skip."""
     text = "too few of its peers vote and have a state: it was not compared with the other groups"
     return Finding("unchecked", "not-compared", group.place, text, advice="Start the group, and ask again.")
 
 
-def compacted_gap(group: Group, last: int) -> str:
+def compacted_gap(group: ReplicaGroup, last: int) -> str:
     """Say that the entries up to index `last` were not compared."""
     return f"{group.place}: entries 1..{last} are compacted on some peers, so a fork among them may go unseen"

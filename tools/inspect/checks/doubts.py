@@ -1,6 +1,6 @@
 """The disks at hand, and the reasons why an answer from them may be wrong or incomplete.
 
-Every question takes these *doubts* from `DisksAtHand`, which finds them with the verdict's own checks, but without
+Every question takes these *doubts* from `AvailableDisks`, which finds them with the verdict's own checks, but without
 reading each record. A question adds only what it meets while it reads: compacted and corrupt entries.
 """
 
@@ -19,25 +19,25 @@ from shardkv.places import split_name
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.checks.findings import Finding
-from shardkv.tools.inspect.checks.member_check import Members, sort_out
-from shardkv.tools.inspect.checks.peer_check import own_log, relapses
-from shardkv.tools.inspect.checks.replica_check import contradict, cross_check
-from shardkv.tools.inspect.checks.replica_group import Group, Log
-from shardkv.tools.inspect.checks.shard_check import in_force, knows_shard, reached, shard_check
-from shardkv.tools.inspect.cluster.collect_facts import read_again
-from shardkv.tools.inspect.cluster.discovery import Scope
-from shardkv.tools.inspect.cluster.event_log import LastWords, of_these_disks
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, groups_of
-from shardkv.tools.inspect.cluster.peer_cache import Peers
+from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, classify_disks
+from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_starts
+from shardkv.tools.inspect.checks.replica_check import compare_replicas, have_forked
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.checks.shard_check import committed_config, knows_shard, last_change_reached, shard_check
+from shardkv.tools.inspect.cluster.collect_facts import refresh_facts
+from shardkv.tools.inspect.cluster.discovery import InspectScope
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary, ignore_disk_replacements
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, group_histories
+from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.peer_traces import readable_traces
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand
-from shardkv.tools.inspect.consistency_rules import required_steps
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
+from shardkv.tools.inspect.consistency_rules import required_move_steps
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.disk_facts import CHANGES_MAX, Facts
+from shardkv.tools.inspect.messages.disk_facts import CHANGES_MAX, DiskFacts
 from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
-from shardkv.tools.inspect.text.formatting import Row, key_meant
+from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
 Kind = Literal["unread", "minority", "no-group", "other-groups", "fork", "old", "loss", "diverged", "behind"]
 """
@@ -72,7 +72,7 @@ class Doubt(NamedTuple):
         return self.text if self.kind == "unread" else f"not known: {self.text}"
 
 
-class _Moves(NamedTuple):
+class _ShardMoves(NamedTuple):
     """The controllers' `last` change, 0 if none is known, and the (change, shard, old group, new group) of all moves."""
 
     last: int
@@ -83,10 +83,10 @@ class _Moves(NamedTuple):
         return {new for _, moved, _, new in self.rows if shard in (None, moved)} - {NOBODY}
 
 
-class DisksAtHand(Peers):
-    """The peers of one command, their answers, and the doubts. Each method `of_...` selects those of a question."""
+class AvailableDisks(PeerCache):
+    """The peers of one command, their answers, and the doubts. Each `..._doubts` selects those of a question."""
 
-    def __init__(self, scope: Scope, cluster: str | None = None) -> None:
+    def __init__(self, scope: InspectScope, cluster: str | None = None) -> None:
         super().__init__(scope, cluster)
         self._forks: dict[int, list[tuple[str, str]]] = {}
 
@@ -97,15 +97,15 @@ class DisksAtHand(Peers):
 
         # The survey comes first, so that running controllers know each change of which it shows a step.
         controllers = [place for place in self.disks if self.heads[place].gid == 0]
-        return configurations(groups_of(readable_traces(controllers)))
+        return configurations(group_histories(readable_traces(controllers)))
 
     @cached_property
-    def _members(self) -> Members:
-        return sort_out(list(self.disks.values()), self.scope)
+    def _members(self) -> ClassifiedDisks:
+        return classify_disks(list(self.disks.values()), self.scope)
 
     @cached_property
-    def _moves(self) -> _Moves:
-        known = in_force(self._members.groups.get(0))
+    def _moves(self) -> _ShardMoves:
+        known = committed_config(self._members.groups.get(0))
         # The survey usually has them all, which saves reading the controllers' logs.
         if known and 0 < known.stage.current <= CHANGES_MAX:
             stages = (stage for facts in self.facts_of(0) for stage in facts.stages or ())
@@ -113,7 +113,7 @@ class DisksAtHand(Peers):
             # Its moves come from the stored list of configurations, which may lack the last one.
             given = {shard: new for _, shard, _, new in known.changes}
             if latest == known.stage.current and given == dict(enumerate(known.stage.owners)):
-                return _Moves(known.stage.current, known.changes)
+                return _ShardMoves(known.stage.current, known.changes)
         owners: dict[int, int] = {}
         moves = []
         for config in self.configurations:
@@ -121,48 +121,48 @@ class DisksAtHand(Peers):
                 if gid != (old := owners.get(shard, NOBODY)):
                     moves.append((config.num, shard, old, gid))
                     owners[shard] = gid
-        return _Moves(self.configurations[-1].num if self.configurations else 0, moves)
+        return _ShardMoves(self.configurations[-1].num if self.configurations else 0, moves)
 
-    def facts_of(self, gid: int) -> list[Facts]:
+    def facts_of(self, gid: int) -> list[DiskFacts]:
         """Return the facts of a group's disks."""
         return [facts for place in self.places_of(gid) if (facts := self.disks[place].facts)]
 
     # --- the questions -----------------------------------------------------------------------------------------------
 
-    def of_group(self, gid: int) -> list[Doubt]:
+    def group_doubts(self, gid: int) -> list[Doubt]:
         """Return the doubts about the entries of one of `gids`."""
-        return [*self.unread([gid]), *self.faults(gid), *self._minority(gid)]
+        return [*self.unread([gid]), *self.faults(gid), *self._minority_doubts(gid)]
 
-    def of_writes(self) -> list[Doubt]:
+    def write_doubts(self) -> list[Doubt]:
         """Return the doubts about the writes to all keys."""
         gids = [gid for gid in self.gids if gid]
         owners = self._moves.owners()
         doubts = self.unread({*gids, *owners} if self._moves.last else None)
         for gid in gids:
-            doubts += [*self.faults(gid), *self._minority(gid)]
+            doubts += [*self.faults(gid), *self._minority_doubts(gid)]
         for gid in sorted(owners.difference(gids)):
             text = f"the writes of group {gid}: it has or had shards, and none of its peers can be read here"
             doubts.append(Doubt("no-group", gid, text))
-        return [*doubts, *self._other_groups()]
+        return [*doubts, *self._unknown_group_doubts()]
 
-    def of_shard(self, shard: int, serving: int | None = None, given_to: int | None = None) -> list[Doubt]:
+    def shard_doubts(self, shard: int, serving: int | None = None, given_to: int | None = None) -> list[Doubt]:
         """Return the doubts about the writes to one shard.
 
         A caller that has replayed the logs adds the group that is `serving` it at their end, or that it was `given_to`.
         """
         owners = self._moves.owners(shard)
         gids = [gid for gid in self.gids if gid]
-        involved = owners | {gid for gid in gids if gid in (serving, given_to) or self.may_have_had(gid, shard)}
-        serving = serving or self._serving(shard)
+        involved = owners | {gid for gid in gids if gid in (serving, given_to) or self.may_have_had_shard(gid, shard)}
+        serving = serving or self._serving_group(shard)
         doubts = self.unread(involved if self._moves.last else None)
         for gid in gids:
             # If no disk serves the shard, it may have arrived in any group since that group's disks ended.
             if gid in involved or serving is None:
                 doubts += self.faults(gid)
             if serving in (gid, None) or self._lacks_a_move(gid, shard):
-                doubts += self._minority(gid)
+                doubts += self._minority_doubts(gid)
         if self._moves.last:
-            doubts += self._other_groups(shard)
+            doubts += self._unknown_group_doubts(shard)
         else:
             text = "no controller at hand has a configuration, so other groups may have had the shard too"
             doubts.append(Doubt("other-groups", None, text))
@@ -171,40 +171,40 @@ class DisksAtHand(Peers):
             doubts.append(Doubt("no-group", gid, f"{who} to group {gid}, and none of its peers can be read here"))
         return doubts
 
-    def of_cluster(self, gid: int | None = None) -> list[Doubt]:
+    def cluster_doubts(self, gid: int | None = None) -> list[Doubt]:
         """Return the doubts about the entries of all groups, or of group `gid`."""
-        doubts = [doubt for one in self.gids if gid in (None, one) for doubt in self.of_group(one)]
-        doubts += [*self.unread(), *self.of_writes()] if gid is None and self.gids else []
+        doubts = [doubt for one in self.gids if gid in (None, one) for doubt in self.group_doubts(one)]
+        doubts += [*self.unread(), *self.write_doubts()] if gid is None and self.gids else []
         return list(dict.fromkeys(doubts))
 
-    def of_given(self, gid: int | None = None) -> list[Doubt]:
-        """Return those of `of_cluster`. But who names single peers is not told that the others are absent."""
+    def given_peer_doubts(self, gid: int | None = None) -> list[Doubt]:
+        """Return those of `cluster_doubts`. But who names single peers is not told that the others are absent."""
         if self.scope.folders:
-            return self.of_cluster(gid)
+            return self.cluster_doubts(gid)
         if len(self.scope.places) == len(self.heads) == 1:
-            return doubts_of_peer(AtHand(self.scope.places[0]))
+            return doubts_of_peer(PeerWithSiblings(self.scope.places[0]))
         return [doubt for one in self.gids if gid in (None, one) for doubt in self.faults(one)]
 
-    def of_log(self, gid: int | None, wanted: Row) -> list[Doubt]:
-        """Return the doubts about the entries of a cluster that meet `wanted`, the conditions of `listing.Wanted`."""
+    def log_doubts(self, gid: int | None, wanted: Row) -> list[Doubt]:
+        """Return the doubts about the entries of a cluster that meet `wanted`, the conditions of `dump_log.EntryFilter`."""
         if gid is not None or not any(self.gids) or all(wanted[name] is None for name in ("key", "prefix", "shard")):
-            doubts = self.of_cluster(gid)
-        elif (shard := self._shard_in(wanted)) is not None:
-            doubts = self.of_shard(shard)
+            doubts = self.cluster_doubts(gid)
+        elif (shard := self._filtered_shard(wanted)) is not None:
+            doubts = self.shard_doubts(shard)
         else:
-            doubts = self.of_writes()
+            doubts = self.write_doubts()
         if wanted["last"] is None:
             return doubts
         # Unread voters can only have later entries.
         complete = {gid for gid in self.gids if wanted["last"] <= self.group(gid).commitment().last.index}
         return [doubt for doubt in doubts if doubt.kind != "minority" or doubt.gid not in complete]
 
-    def _shard_in(self, wanted: Row) -> int | None:
+    def _filtered_shard(self, wanted: Row) -> int | None:
         if wanted["shard"] is not None:
             return int(wanted["shard"])
         key, count = bytes.fromhex(wanted["key"] or ""), wanted["shards"] or self.shards
         # A text such as "0xff" stands for two keys.
-        return shard_of(key, count) if key and count and key_meant(key) == key else None
+        return shard_of(key, count) if key and count and parse_displayed_key(key) == key else None
 
     # --- what is absent ----------------------------------------------------------------------------------------------
 
@@ -216,25 +216,29 @@ class DisksAtHand(Peers):
             doubts.append(Doubt("unread", _gid_of(place), error.message, error.exit_code != UNREACHABLE))
         return [doubt for doubt in doubts if gids is None or doubt.gid in (None, *gids) or doubt.is_damage]
 
-    def _minority(self, gid: int) -> Iterator[Doubt]:
-        for text in self.group(gid).unread_majority():
+    def _minority_doubts(self, gid: int) -> Iterator[Doubt]:
+        for text in self.group(gid).unread_majority_warning():
             missed = self._first_missed_change(gid)
             proof = f", and what was read is stale: it lacks a move of change {missed}" if missed else ""
             yield Doubt("minority", gid, text + proof)
 
     def _first_missed_change(self, gid: int) -> int:
         """Return the first change in force whose move the disks of a shard group certainly lack, or 0."""
-        known, facts = in_force(self._members.groups.get(0)), self.facts_of(gid)
+        known, facts = committed_config(self._members.groups.get(0)), self.facts_of(gid)
         # A running peer may only have been read early, and a log without its state does not show compacted moves.
         if not known or not facts or any(one.running or one.shards is None for one in facts):
             return 0
         if gid in known.stage.retired:  # its shards were taken without it
             return 0
-        steps = required_steps(known.changes, known.stage.current, {}).get(gid, {}).items()
-        missed = (step.num for shard, step in steps if step.is_missed(reached(facts, shard), knows_shard(facts, shard)))
+        steps = required_move_steps(known.changes, known.stage.current, {}).get(gid, {}).items()
+        missed = (
+            step.num
+            for shard, step in steps
+            if step.is_missed(last_change_reached(facts, shard), knows_shard(facts, shard))
+        )
         return min(missed, default=0)
 
-    def _other_groups(self, shard: int | None = None) -> Iterator[Doubt]:
+    def _unknown_group_doubts(self, shard: int | None = None) -> Iterator[Doubt]:
         """Yield a doubt if the configurations may not name all groups, or all that have had `shard`."""
         if not self._moves.last:
             if all(head.without_state == OWN_MACHINE for head in self.heads.values()):  # such a group has no cluster
@@ -250,7 +254,7 @@ class DisksAtHand(Peers):
 
     # --- where a shard is --------------------------------------------------------------------------------------------
 
-    def may_have_had(self, gid: int, shard: int) -> bool:
+    def may_have_had_shard(self, gid: int, shard: int) -> bool:
         """Return whether a disk of this group has a trace of the shard, or none has a state that would show one."""
         facts = self.facts_of(gid)
         return knows_shard(facts, shard) or all(one.shards is None for one in facts)
@@ -259,23 +263,27 @@ class DisksAtHand(Peers):
         """Return the last change of which a disk has a step: for this shard, or for any."""
         facts = [one for gid in self.gids if gid for one in self.facts_of(gid)]
         shards = {number for one in facts for number in (*(one.shards or ()), *one.moves)}
-        return max((reached(facts, number)[0] for number in shards if shard in (None, number)), default=0)
+        return max((last_change_reached(facts, number)[0] for number in shards if shard in (None, number)), default=0)
 
-    def _ends_serving(self, gid: int, shard: int) -> bool:
+    def _serves_at_end(self, gid: int, shard: int) -> bool:
         """Return whether a stored state serves the shard, and no disk of the group has a later step."""
         facts = self.facts_of(gid)
         records = (record for one in facts if (record := (one.shards or {}).get(shard)))
-        return any(record.state == "serving" and record.num == reached(facts, shard)[0] for record in records)
+        return any(
+            record.state == "serving" and record.num == last_change_reached(facts, shard)[0] for record in records
+        )
 
-    def _serving(self, shard: int) -> int | None:
-        latest = (gid for gid in self.gids if reached(self.facts_of(gid), shard)[0] == self._last_change(shard))
-        return next((gid for gid in latest if self._ends_serving(gid, shard)), None)
+    def _serving_group(self, shard: int) -> int | None:
+        latest = (
+            gid for gid in self.gids if last_change_reached(self.facts_of(gid), shard)[0] == self._last_change(shard)
+        )
+        return next((gid for gid in latest if self._serves_at_end(gid, shard)), None)
 
     def _lacks_a_move(self, gid: int, shard: int) -> bool:
         """Return whether a group's disks end before it got or lost a shard that another group serves."""
         moves = (num for num, moved, old, new in self._moves.rows if moved == shard and gid in (old, new))
-        done = reached(self.facts_of(gid), shard)
-        return self._ends_serving(gid, shard) or any(done < (num, True) for num in moves)
+        done = last_change_reached(self.facts_of(gid), shard)
+        return self._serves_at_end(gid, shard) or any(done < (num, True) for num in moves)
 
     # --- what is wrong -----------------------------------------------------------------------------------------------
 
@@ -299,58 +307,62 @@ class DisksAtHand(Peers):
             for name, place in history.places.items():
                 disk = self.disks[place]
                 if disk.facts and disk.facts.shape:
-                    logs[name] = Log(disk, disk.facts, disk.facts.shape)
+                    logs[name] = PeerLog(disk, disk.facts, disk.facts.shape)
             # Positions show a fork even if the two sides have no entry in common any more.
-            pairs = [(one, other) for one, other in combinations(logs, 2) if contradict(logs[one], logs[other])]
+            pairs = [(one, other) for one, other in combinations(logs, 2) if have_forked(logs[one], logs[other])]
             self._forks[gid] = list(dict.fromkeys([*history.diverged(by_checksums=gid not in self.agreeing), *pairs]))
         return self._forks[gid]
 
     @cached_property
     def _mismatches(self) -> list[Doubt]:
-        doubts = list(mismatches(self._members, self.words))
+        doubts = list(mismatch_doubts(self._members, self.words))
         if doubts and any(head.running for head in self.heads.values()):
-            read_again(self.disks.values())  # a running peer may lack something only because it was read early
-            doubts = list(mismatches(self._members, self.words))
+            refresh_facts(self.disks.values())  # a running peer may lack something only because it was read early
+            doubts = list(mismatch_doubts(self._members, self.words))
         return doubts
 
 
-def mismatches(
-    members: Members, words: Mapping[Path, LastWords | None], explained: Collection[int] = ()
+def mismatch_doubts(
+    members: ClassifiedDisks, words: Mapping[Path, EventLogSummary | None], explained: Collection[int] = ()
 ) -> Iterator[Doubt]:
     """Yield a doubt for each group of which the verdict says that it has lost entries, or that its states differ.
 
     `words` are the peers' logs of events, read before their disks. Of the `explained` groups, only these count.
     """
-    known = in_force(members.groups.get(0))
+    known = committed_config(members.groups.get(0))
     # A group that was given up has missed its moves, and that is no news.
     in_use = {gid: group for gid, group in members.groups.items() if not known or gid not in known.stage.retired}
     missed = list(shard_check(in_use, known))
     for gid, group in members.groups.items():
-        events = of_these_disks(words, group.disks)
-        compared = [] if gid in explained else list(cross_check(group))
+        events = ignore_disk_replacements(words, group.disks)
+        compared = [] if gid in explained else list(compare_replicas(group))
         # A finding about the whole group is a fork or a majority's loss, so it counts by itself.
         of_all = [finding for finding in compared if finding.place == group.place]
         # The relapse of one peer is a note. Only that of a majority can lose writes.
-        losses = [finding for finding in relapses(group, events) if finding.severity != "note"]
+        losses = [finding for finding in stale_disk_starts(group, events) if finding.severity != "note"]
         losses += [finding for finding in of_all if finding.kind != "diverged"]
         old = [finding for finding in missed if finding.place == group.place and gid not in explained]
-        old += _old_majority(group, compared, events)
-        yield from _first("old", group, f"the later writes of group {gid}", old)
-        yield from _first("loss", group, f"which writes group {gid} has lost", losses)
+        old += _stale_majority_findings(group, compared, events)
+        yield from _doubt_from_first_finding("old", group, f"the later writes of group {gid}", old)
+        yield from _doubt_from_first_finding("loss", group, f"which writes group {gid} has lost", losses)
         diverged = (finding for finding in of_all if finding.kind == "diverged")
-        yield from _first("diverged", group, f"which state of group {gid} is right", diverged)
+        yield from _doubt_from_first_finding("diverged", group, f"which state of group {gid} is right", diverged)
 
 
-def _old_majority(group: Group, compared: list[Finding], events: Mapping[Path, LastWords | None]) -> list[Finding]:
+def _stale_majority_findings(
+    group: ReplicaGroup, compared: list[Finding], events: Mapping[Path, EventLogSummary | None]
+) -> list[Finding]:
     """Return the findings that single disks are old copies, if those are a majority."""
-    findings = [finding for disk in group.disks for finding in own_log(disk, events[disk.place])]
+    findings = [finding for disk in group.disks for finding in event_log_findings(disk, events[disk.place])]
     old = [finding for finding in findings + compared if finding.kind == "rolled-back" and finding.place != group.place]
     # While only a minority went back, another peer still has each committed write. If no disk names the voters,
-    # `spare` is -1, and one peer is enough.
-    return old if len({finding.place for finding in old}) > max(group.spare, 0) else []
+    # `fault_tolerance` is -1, and one peer is enough.
+    return old if len({finding.place for finding in old}) > max(group.fault_tolerance, 0) else []
 
 
-def _first(kind: Kind, group: Group, what: str, findings: Iterable[Finding]) -> Iterator[Doubt]:
+def _doubt_from_first_finding(
+    kind: Kind, group: ReplicaGroup, what: str, findings: Iterable[Finding]
+) -> Iterator[Doubt]:
     if finding := next(iter(findings), None):
         where = "" if finding.place == group.place else f"{Path(finding.place).name}: "
         yield Doubt(kind, group.gid, f"{what}: {where}{finding.text}")
@@ -361,7 +373,7 @@ def _gid_of(place: Path) -> int | None:
     return name[0] if name else None
 
 
-def remarks(doubts: Iterable[Doubt]) -> list[str]:
+def format_doubts(doubts: Iterable[Doubt]) -> list[str]:
     """Return the doubts as sentences, for a command that has named the directories which it could not read."""
     return [doubt.sentence for doubt in doubts if doubt.kind != "unread"]
 
@@ -369,17 +381,17 @@ def remarks(doubts: Iterable[Doubt]) -> list[str]:
 # --- one peer --------------------------------------------------------------------------------------------------------
 
 
-def doubts_of_peer(peer: AtHand, last: int | None = None) -> list[Doubt]:
+def doubts_of_peer(peer: PeerWithSiblings, last: int | None = None) -> list[Doubt]:
     """Return what the directories beside a peer show: that it is behind, or that its group is forked or old.
 
     Absent peers are no doubt here. With `last`, the question is only about the entries up to that index.
     """
-    if not peer.others or peer.head is None or peer.head.store == "kvsrv":
+    if not peer.siblings or peer.summary is None or peer.summary.store == "kvsrv":
         return []
-    disks = DisksAtHand(Scope((peer.place, *peer.others), (), (), ()), peer.head.cluster)
+    disks = AvailableDisks(InspectScope((peer.place, *peer.siblings), (), (), ()), peer.summary.cluster)
     if peer.place not in disks.heads or disks.is_renewed_since(peer.place):
         return []
-    gid = peer.head.gid
+    gid = peer.summary.gid
     # The peer's own disk is intact, and what it says about itself is right.
     doubts = [doubt._replace(is_damage=False) for doubt in disks.faults(gid)]
     history = disks.group(gid)
@@ -387,13 +399,13 @@ def doubts_of_peer(peer: AtHand, last: int | None = None) -> list[Doubt]:
     if own is None or any(doubt.kind == "fork" for doubt in doubts):
         return doubts
     proof = history.commitment(*(name for name, at in history.places.items() if not disks.is_renewed_since(at)))
-    has = proof.through(own)
+    has = proof.committed_through(own)
     wanted = proof.last.index if last is None else min(last, proof.last.index)
-    is_behind = has < wanted and _stays_without(peer.place, peer.head.cluster, gid, own, proof.last)
+    is_behind = has < wanted and _keeps_lacking_entry(peer.place, peer.summary.cluster, gid, own, proof.last)
     # The first peer to stop in an orderly shutdown misses an election, which changes no key.
     if is_behind and _may_have_commands(history, has + 1, wanted):
         text = (
-            f"the newest writes of group {gid}: {peer.head.name} is behind, for the disks beside it have committed "
+            f"the newest writes of group {gid}: {peer.summary.name} is behind, for the disks beside it have committed "
             f"entries up to {proof.last.index}. Give the cluster's directory"
         )
         doubts.append(Doubt("behind", gid, text))
@@ -403,14 +415,14 @@ def doubts_of_peer(peer: AtHand, last: int | None = None) -> list[Doubt]:
 def _may_have_commands(history: GroupHistory, first: int, last: int) -> bool:
     """Return whether a command is among these committed entries, or no log can tell."""
     for name, log in history.shapes.items():
-        if log.first.index < first and last <= history.commitment().through(log):
+        if log.first.index < first and last <= history.commitment().committed_through(log):
             with suppress(Unreadable):
                 blocks = log_lines(history.places[name], "count", first=first, last=last, kind="command", limit=1)
                 return any(block["counts"] for block in list(blocks))
     return True
 
 
-def _stays_without(place: Path, cluster: str, gid: int, log: LogShape, entry: LogId) -> bool:
+def _keeps_lacking_entry(place: Path, cluster: str, gid: int, log: LogShape, entry: LogId) -> bool:
     """Return whether a peer lacks a committed entry, and is not just about to receive it."""
     for pause in CATCH_UP_PAUSES_S:
         if not log.running or log.holds(entry) is not False:

@@ -1,4 +1,4 @@
-"""The verdict on a cluster, a peer or a folder, as values. `verdict.judge` makes it."""
+"""The verdict on a cluster, a peer or a folder, as values. `run_checks.judge` makes it."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Finding:
 
 
 @dataclass(frozen=True)
-class SeenPeer:
+class InspectedPeer:
     """A place that the verdict has read. `name` is that of its directory, and `gid` and `peer` are what its disk says.
     `last` is the (term, index) at which its log ends, and `committed` its last index that is certainly committed.
     `crashes` counts the runs in its journal that ended without a clean stop. What could not be read is None."""
@@ -78,7 +78,7 @@ class Verdict:
     result: Result
     cluster: str | None
     configuration: int | None
-    peers: tuple[SeenPeer, ...]
+    peers: tuple[InspectedPeer, ...]
     findings: tuple[Finding, ...]
     gaps: tuple[str, ...] = ()
     incidents: tuple[Incident, ...] = ()
@@ -89,7 +89,7 @@ class Verdict:
         return tuple(sorted({name for found in self.findings if found.severity == "fault" for name in found.suspects}))
 
 
-def listed(names: Iterable[object], word: str = "and") -> str:
+def join_words(names: Iterable[object], word: str = "and") -> str:
     """Join words as in a sentence: "a, b and c"."""
     *first, last = [*map(str, names)] or [""]
     return f"{', '.join(first)} {word} {last}" if first else last

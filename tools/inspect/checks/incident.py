@@ -51,7 +51,7 @@ class Incident:
     finding: str | None = None
 
 
-def ranked(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
+def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
     """Sort the worst first: by kind, then those without an end, then by keys or duration."""
 
     def rank(one: Incident) -> tuple[int, bool, int]:

@@ -15,59 +15,59 @@ from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.checks import member_findings
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_check import fork_between
-from shardkv.tools.inspect.checks.replica_group import Group, Log
-from shardkv.tools.inspect.checks.shard_check import InForce
-from shardkv.tools.inspect.cluster.discovery import ClusterFolder, Scope
-from shardkv.tools.inspect.messages.disk_facts import Disk, Owner
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.checks.shard_check import CommittedConfig
+from shardkv.tools.inspect.cluster.discovery import ClusterFolder, InspectScope
+from shardkv.tools.inspect.messages.disk_facts import DiskOwner, InspectedDisk
 
-Owned = Sequence[tuple[Disk, Owner]]
+Owned = Sequence[tuple[InspectedDisk, DiskOwner]]
 
 
-class Old(NamedTuple):
-    """A disk that is no member's. It was `replaced` or `removed`, as `who` says; is that of a controller from before a
+class OldDisk(NamedTuple):
+    """A disk that is no member's. It was "replaced" or "removed", as `who` says; is that of a controller from before a
     `renewal`; or only has the name of a disk that was set `aside`."""
 
-    disk: Disk
+    disk: InspectedDisk
     why: Literal["replaced", "removed", "renewal", "aside"]
     who: str = ""
 
 
 @dataclass
-class Members:
+class ClassifiedDisks:
     """The disks sorted into the groups of one cluster, and what is wrong with the others.
 
     `twins` and `forks` are by group. `forks` has the first fork that a twin shows.
     """
 
     cluster: str | None = None
-    groups: dict[int, Group] = field(default_factory=dict)
+    groups: dict[int, ReplicaGroup] = field(default_factory=dict)
     findings: list[Finding] = field(default_factory=list)
-    old: list[Old] = field(default_factory=list)
-    twins: dict[int, list[Disk]] = field(default_factory=dict)
+    old: list[OldDisk] = field(default_factory=list)
+    twins: dict[int, list[InspectedDisk]] = field(default_factory=dict)
     forks: dict[int, Finding] = field(default_factory=dict)
 
 
-def sort_out(disks: Sequence[Disk], scope: Scope) -> Members:
+def classify_disks(disks: Sequence[InspectedDisk], scope: InspectScope) -> ClassifiedDisks:
     """Sort disks into members, twins and old disks, and report foreign, copied, misplaced and replaced ones."""
     # An unreadable disk has no owner. `scope.aside` are those that a replacement or a removal has set aside.
     owned = [(disk, disk.owner) for disk in disks if disk.owner is not None and disk.place not in scope.aside]
     # Only a folder with a readable `cluster.toml` names its cluster.
     in_manifest = next((folder.cluster for folder in scope.folders if folder.cluster), None)
-    members = Members(_main_cluster(owned, in_manifest))
-    members.findings += _foreign(owned, members.cluster, in_manifest)
+    members = ClassifiedDisks(_main_cluster(owned, in_manifest))
+    members.findings += _foreign_disks(owned, members.cluster, in_manifest)
 
     ours = [(disk, owner) for disk, owner in owned if owner.cluster == members.cluster]
     aside = [disk for disk in disks if disk.place in scope.aside]
-    old, refusals = _find_old(ours, aside, members.cluster, scope.folders)
+    old, refusals = _find_old_disks(ours, aside, members.cluster, scope.folders)
     in_use = [(disk, owner) for disk, owner in ours if disk.place not in old]
     _form_groups(members, in_use)
-    members.findings += _copies(ours, members.forks)
-    members.findings += _misplaced(ours, scope.lost)
+    members.findings += _duplicate_disks(ours, members.forks)
+    members.findings += _misplaced_disks(ours, scope.lost)
 
     for disk, owner in ours:
         # A replaced disk is a fault only if its peer is still a member, and would start on it.
         needs_newer_disk = disk.place in refusals and old[disk.place].why != "removed"
-        if needs_newer_disk and _is_in_the_way(disk, owner, in_use, scope):
+        if needs_newer_disk and _would_start_on_old_disk(disk, owner, in_use, scope):
             members.findings.append(refusals[disk.place])
         elif disk.place in old:
             members.old.append(old[disk.place])
@@ -83,32 +83,32 @@ def _main_cluster(owned: Owned, in_manifest: str | None) -> str | None:
     return max(counts, key=counts.__getitem__, default=in_manifest)
 
 
-def _form_groups(members: Members, in_use: Owned) -> None:
+def _form_groups(members: ClassifiedDisks, in_use: Owned) -> None:
     """Choose one disk for each peer, and fill in `groups`, `twins` and `forks`."""
-    chosen: dict[tuple[int, int], Disk] = {}
-    for disk, owner in sorted(in_use, key=lambda pair: _rank(*pair)):
+    chosen: dict[tuple[int, int], InspectedDisk] = {}
+    for disk, owner in sorted(in_use, key=lambda pair: _rank_disk(*pair)):
         chosen[owner.gid, owner.peer] = disk  # the highest rank comes last, and stays
     for gid in sorted({gid for gid, _ in chosen}):
-        members.groups[gid] = Group(gid, [chosen[key] for key in sorted(chosen) if key[0] == gid])
+        members.groups[gid] = ReplicaGroup(gid, [chosen[key] for key in sorted(chosen) if key[0] == gid])
     for disk, owner in in_use:
         member = chosen[owner.gid, owner.peer]
         # The owner includes the incarnation, so an earlier disk of the same peer is no twin.
         is_twin = member is not disk and member.owner == owner
         if is_twin:
             members.twins.setdefault(owner.gid, []).append(disk)
-            # `cross_check` sees only the chosen disks, and would miss a fork that only a twin shows.
-            if owner.gid not in members.forks and (fork := _fork_of_twin(disk, owner.gid, in_use)):
+            # `replica_check` sees only the chosen disks, and would miss a fork that only a twin shows.
+            if owner.gid not in members.forks and (fork := _fork_of_duplicate(disk, owner.gid, in_use)):
                 members.forks[owner.gid] = fork
 
 
-def _rank(disk: Disk, owner: Owner) -> tuple[int, bool, tuple[int, int]]:
+def _rank_disk(disk: InspectedDisk, owner: DiskOwner) -> tuple[int, bool, tuple[int, int]]:
     """Rank a disk among those of its peer: by incarnation, then by having the peer's name, then by its log."""
     # A disk without a readable log has no `shape`, and ranks like an empty one.
     log_end = disk.facts.shape.last if disk.facts and disk.facts.shape else (0, 0)
     return owner.incarnation, disk.label == owner.name, log_end
 
 
-def _fork_of_twin(twin: Disk, gid: int, in_use: Owned) -> Finding | None:
+def _fork_of_duplicate(twin: InspectedDisk, gid: int, in_use: Owned) -> Finding | None:
     for other, owner in in_use:
         if owner.gid == gid and other is not twin and (fork := fork_between(twin, other)):
             return fork
@@ -118,9 +118,9 @@ def _fork_of_twin(twin: Disk, gid: int, in_use: Owned) -> Finding | None:
 # --- disks in the wrong place -----------------------------------------------------------------------------------------
 
 
-def _foreign(owned: Owned, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
+def _foreign_disks(owned: Owned, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
     """Report disks of several clusters, or of another cluster than `cluster.toml` names."""
-    by_cluster: dict[str, list[Disk]] = {}
+    by_cluster: dict[str, list[InspectedDisk]] = {}
     for disk, owner in owned:
         by_cluster.setdefault(owner.cluster, []).append(disk)
     if len(by_cluster) > 1:
@@ -134,17 +134,19 @@ def _foreign(owned: Owned, main: str | None, in_manifest: str | None) -> Iterato
         yield member_findings.foreign_manifest(in_manifest, main, tuple(disk.label for disk, _ in owned))
 
 
-def _copies(owned: Owned, forked: Container[int]) -> Iterator[Finding]:
+def _duplicate_disks(owned: Owned, forked: Container[int]) -> Iterator[Finding]:
     """Report each further copy of a disk. The one that has its peer's name counts as the original."""
-    originals: dict[Owner, Disk] = {}
+    originals: dict[DiskOwner, InspectedDisk] = {}
     for disk, owner in sorted(owned, key=lambda pair: pair[0].label != pair[1].name):
         original = originals.setdefault(owner, disk)
         if original is not disk:
             suspects, advice = _choose_between_copies(original, disk, owner, is_forked=owner.gid in forked)
-            yield member_findings.copies(original, disk, owner, suspects, advice)
+            yield member_findings.duplicate_disks(original, disk, owner, suspects, advice)
 
 
-def _choose_between_copies(original: Disk, copy: Disk, owner: Owner, *, is_forked: bool) -> tuple[tuple[str, ...], str]:
+def _choose_between_copies(
+    original: InspectedDisk, copy: InspectedDisk, owner: DiskOwner, *, is_forked: bool
+) -> tuple[tuple[str, ...], str]:
     """Decide which of two copies has to move. Return the suspects and the advice."""
     original_is_home = original.label == owner.name
     suspects = (copy.label,) if original_is_home else (original.label, copy.label)
@@ -154,45 +156,45 @@ def _choose_between_copies(original: Disk, copy: Disk, owner: Owner, *, is_forke
         if _is_newer(new, old) and new.label in suspects:  # moving the suspects away would give up the newer copy
             # If the older one has the peer's name, the newer one has to move too: into its place.
             to_move = (old.label, new.label) if original_is_home else (old.label,)
-            return to_move, member_findings.keep_newer(old, new, owner)
-    return suspects, member_findings.move_either(suspects)
+            return to_move, member_findings.keep_newer_advice(old, new, owner)
+    return suspects, member_findings.move_either_advice(suspects)
 
 
-def _is_newer(one: Disk, other: Disk) -> bool:
+def _is_newer(one: InspectedDisk, other: InspectedDisk) -> bool:
     ours, theirs = (disk.facts.shape if disk.facts else None for disk in (one, other))
     # A peer's term never goes back, so a copy with a later log but an earlier term is not the newer one.
     return bool(ours and theirs and ours.term >= theirs.term and (ours.last, ours.term) > (theirs.last, theirs.term))
 
 
-def _misplaced(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
+def _misplaced_disks(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
     """Report the disks that have to move to their peers' directories."""
     at_home = {owner for disk, owner in owned if disk.place.name == owner.name}
     for disk, owner in owned:
         home = disk.place.parent / owner.name
         # A copy may have any name but another peer's, unless its own peer looks for its directory in vain.
-        # If the peer has its disk at home, this is either that one, or a copy that `_copies` reports.
+        # If the peer has its disk at home, this is either that one, or a copy that `_duplicate_disks` reports.
         if (split_name(disk.place.name) or home in lost) and owner not in at_home:
-            yield member_findings.misplaced(disk, owner, home)
+            yield member_findings.misplaced_disk(disk, owner, home)
 
 
 # --- old disks --------------------------------------------------------------------------------------------------------
 
 
-def _find_old(
-    ours: Owned, aside: Sequence[Disk], cluster: str | None, folders: Sequence[ClusterFolder]
-) -> tuple[dict[Path, Old], dict[Path, Finding]]:
+def _find_old_disks(
+    ours: Owned, aside: Sequence[InspectedDisk], cluster: str | None, folders: Sequence[ClusterFolder]
+) -> tuple[dict[Path, OldDisk], dict[Path, Finding]]:
     """Return the old disks, and for each replaced one the fault to report if it is in the way."""
     # A disk that was set aside takes part if it is of this cluster, so that it can get a more exact reason than its name.
     owned = [*ours, *((disk, disk.owner) for disk in aside if disk.owner and disk.owner.cluster == cluster)]
-    renewed = {old.disk.place: old for old in _renewed(owned)}
+    renewed = {old.disk.place: old for old in _superseded_controller_disks(owned)}
     # Disks from before a renewal know nothing of the present controllers, so their memberships are ignored.
     since_renewal = [(disk, owner) for disk, owner in owned if disk.place not in renewed]
-    refusals = dict(_replaced(owned, _newest_incarnations(since_renewal, folders, cluster)))
+    refusals = dict(_replaced_disks(owned, _newest_incarnations(since_renewal, folders, cluster)))
 
     # Of several reasons for one disk, the last one stays.
-    reasons = [Old(disk, "aside") for disk in aside]
-    reasons += [Old(disk, "replaced") for disk, _ in owned if disk.place in refusals]
-    reasons += _removed(since_renewal)
+    reasons = [OldDisk(disk, "aside") for disk in aside]
+    reasons += [OldDisk(disk, "replaced") for disk, _ in owned if disk.place in refusals]
+    reasons += _removed_peer_disks(since_renewal)
     reasons += renewed.values()
     return {old.disk.place: old for old in reasons}, refusals
 
@@ -215,7 +217,7 @@ def _newest_incarnations(
     return newest
 
 
-def _replaced(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
+def _replaced_disks(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[tuple[Path, Finding]]:
     """Yield the place and the fault of each undamaged disk whose peer has a greater incarnation by now."""
     for disk, owner in owned:
         own = owner.incarnation
@@ -224,19 +226,19 @@ def _replaced(owned: Owned, newest: Mapping[str, tuple[int, str]]) -> Iterator[t
         if number > own and not disk.damage:
             # Only controllers (group 0) are renewed. A replacement's incarnation would be within `NEAR` of a member's.
             by_renewal = number - own >= NEAR and owner.gid == 0
-            yield disk.place, member_findings.replaced(disk, owner, own, number, source, by_renewal=by_renewal)
+            yield disk.place, member_findings.replaced_disk(disk, owner, own, number, source, by_renewal=by_renewal)
 
 
-def _removed(owned: Owned) -> Iterator[Old]:
+def _removed_peer_disks(owned: Owned) -> Iterator[OldDisk]:
     """Yield the disks of the peers whose removal some disk of their group has committed."""
     for disk, owner in owned:
         for witness, its_owner in owned:
             if its_owner.gid == owner.gid and witness.facts and witness.facts.has_removed(owner.peer):
-                yield Old(disk, "removed", witness.label)
+                yield OldDisk(disk, "removed", witness.label)
                 break
 
 
-def _renewed(owned: Owned) -> Iterator[Old]:
+def _superseded_controller_disks(owned: Owned) -> Iterator[OldDisk]:
     """Yield the disks of controllers from before the last renewal.
 
     New controllers have the names of the old ones, and incarnations far above those of the last members. Their logs have
@@ -254,14 +256,14 @@ def _renewed(owned: Owned) -> Iterator[Old]:
         is_related = any(abs(ours - theirs) < NEAR for ours, theirs in product(incarnations, present))
         # An unrelated disk with greater incarnations is newer than that membership, not older.
         if not is_related and min(incarnations) < min(present):
-            yield Old(disk, "renewal")
+            yield OldDisk(disk, "renewal")
 
 
-def _voter_incarnations(disk: Disk) -> list[int]:
+def _voter_incarnations(disk: InspectedDisk) -> list[int]:
     return [number for _, number in disk.facts.members] if disk.facts else []
 
 
-def _is_in_the_way(old: Disk, owner: Owner, in_use: Owned, scope: Scope) -> bool:
+def _would_start_on_old_disk(old: InspectedDisk, owner: DiskOwner, in_use: Owned, scope: InspectScope) -> bool:
     """Tell whether the peer would start on this old disk.
 
     A peer that has moved to another machine leaves behind a disk with its name, which is not in the way.
@@ -278,15 +280,18 @@ def _is_in_the_way(old: Disk, owner: Owner, in_use: Owned, scope: Scope) -> bool
 # --- members that are not there ---------------------------------------------------------------------------------------
 
 
-def absent(
-    disks: Sequence[Disk], scope: Scope, groups: Mapping[int, Group], known: InForce | None
+def absent_members(
+    disks: Sequence[InspectedDisk],
+    scope: InspectScope,
+    groups: Mapping[int, ReplicaGroup],
+    known: CommittedConfig | None,
 ) -> Iterator[Finding]:
     """Report the members without a disk: as lost if they belong in a directory that was given, otherwise as not seen."""
     # `known` is None if no controller can be read. A retired group was given up, so its disks are not missed.
     retired = known.stage.retired if known else frozenset()
     configured = known.stage.groups if known else {}
     sizes = _group_sizes(groups, configured, retired)
-    present = _names_at_hand(disks, groups)
+    present = _present_names(disks, groups)
     missing: list[str] = []
     for gid, size in sorted(sizes.items()):
         missing += [name for name in _expected_names(gid, size, groups, scope) if name not in present]
@@ -300,7 +305,7 @@ def absent(
         lost |= {whole.path / name: name for name in unseen if gid_in(name) in needed}
         unseen = []
     for path, name in sorted(lost.items()):
-        yield member_findings.lost(
+        yield member_findings.lost_disk(
             path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0), whole=whole is not None
         )
 
@@ -310,10 +315,12 @@ def absent(
     # One that is at hand but unreadable, or lost, has a finding of its own.
     controllers_unseen = lacks_controllers and not any(gid_in(name) == 0 for name in (*present, *lost.values()))
     if unseen or controllers_unseen:
-        yield member_findings.not_seen(unseen, controllers=controllers_unseen)
+        yield member_findings.peers_not_seen(unseen, controllers=controllers_unseen)
 
 
-def _group_sizes(groups: Mapping[int, Group], configured: Mapping[int, int], retired: Container[int]) -> dict[int, int]:
+def _group_sizes(
+    groups: Mapping[int, ReplicaGroup], configured: Mapping[int, int], retired: Container[int]
+) -> dict[int, int]:
     """Return how many voters each group in use has: by its own disks, or else by the configuration."""
     sizes = {gid: group.size for gid, group in groups.items()}
     for gid, size in configured.items():
@@ -321,7 +328,7 @@ def _group_sizes(groups: Mapping[int, Group], configured: Mapping[int, int], ret
     return {gid: size for gid, size in sizes.items() if gid not in retired}
 
 
-def _names_at_hand(disks: Sequence[Disk], groups: Mapping[int, Group]) -> set[str]:
+def _present_names(disks: Sequence[InspectedDisk], groups: Mapping[int, ReplicaGroup]) -> set[str]:
     """Return the names of directories and of owners: an unreadable disk has no owner, and a copy may have any name."""
     names = {disk.label for disk in disks} | {disk.place.name for disk in disks}
     for group in groups.values():
@@ -329,11 +336,11 @@ def _names_at_hand(disks: Sequence[Disk], groups: Mapping[int, Group]) -> set[st
     return names
 
 
-def _expected_names(gid: int, size: int, groups: Mapping[int, Group], scope: Scope) -> list[str]:
+def _expected_names(gid: int, size: int, groups: Mapping[int, ReplicaGroup], scope: InspectScope) -> list[str]:
     """Name the voters of a group, from the best source that knows any."""
     # `needed` are the voters by the group's own logs, except those that an open change adds or removes.
-    if gid in groups and groups[gid].needed:
-        return [peer_name(gid, peer) for peer in sorted(groups[gid].needed)]
+    if gid in groups and groups[gid].stable_voters:
+        return [peer_name(gid, peer) for peer in sorted(groups[gid].stable_voters)]
     if in_manifests := [name for folder in scope.folders for name in folder.incarnations if gid_in(name) == gid]:
         return in_manifests
     if in_settings := [name for name, _ in scope.expected.values() if gid_in(name) == gid]:
@@ -342,7 +349,11 @@ def _expected_names(gid: int, size: int, groups: Mapping[int, Group], scope: Sco
 
 
 def _lost_directories(
-    scope: Scope, groups: Mapping[int, Group], present: Container[str], missing: Container[str], retired: Container[int]
+    scope: InspectScope,
+    groups: Mapping[int, ReplicaGroup],
+    present: Container[str],
+    missing: Container[str],
+    retired: Container[int],
 ) -> dict[Path, str]:
     """Return the voters' directories that are empty or that a file names in vain, each with its peer's name."""
     # `scope.lost` are empty, or named in vain by `cluster.toml`. That is no loss if the disk is at hand in another place.
@@ -359,29 +370,29 @@ def _lost_directories(
     return lost
 
 
-def _may_vote(name: str, groups: Mapping[int, Group], incarnation: int | None = None) -> bool:
+def _may_vote(name: str, groups: Mapping[int, ReplicaGroup], incarnation: int | None = None) -> bool:
     """Tell whether to believe a file that names a voter. The disks may show it as removed, replaced or a learner."""
     gid, peer = split_name(name) or (-1, -1)
     # No disk names the voters, so nothing contradicts the file.
-    if gid not in groups or not groups[gid].needed:
+    if gid not in groups or not groups[gid].stable_voters:
         return True
     incarnations = (number for log in groups[gid].logs for voter, number in log.facts.members if voter == peer)
     # Only settings give an incarnation. If the logs know a greater one, the file is that of a replaced disk.
-    return peer in groups[gid].needed and (incarnation is None or incarnation >= max(incarnations, default=0))
+    return peer in groups[gid].stable_voters and (incarnation is None or incarnation >= max(incarnations, default=0))
 
 
-def made_again(group: Group) -> Iterator[Finding]:
+def recreated_disks(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the new disks of members that the group knows with another disk."""
     # `later` is the last reading of each log: a running peer may have finished forming since the first.
-    refused = [(log, witness) for log in group.later if (witness := _who_refuses(log, group))]
+    refused = [(log, witness) for log in group.reread_logs if (witness := _peer_refusing_disk(log, group))]
     refused_labels = {log.label for log, _ in refused}
     # A refused disk has no damage, but is no part of the majority that a replacement needs.
-    intact = [label for label in group.intact if label not in refused_labels]
+    intact = [label for label in group.intact_voters if label not in refused_labels]
     for log, witness in refused:
-        yield member_findings.made_again(group, log, witness.label, intact)
+        yield member_findings.recreated_disk(group, log, witness.label, intact)
 
 
-def _who_refuses(log: Log, group: Group) -> Log | None:
+def _peer_refusing_disk(log: PeerLog, group: ReplicaGroup) -> PeerLog | None:
     """Find a peer that has bootstrapped the group without this disk, by the rule of `membership.next_disk_ids`."""
     peer = log.shape.peer
     ids = log.facts.disk_ids

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.tools.cluster.remote.unfinished import gid_in
-from shardkv.tools.inspect.checks.advice import BY_HAND, replacing, way_on
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, listed
-from shardkv.tools.inspect.checks.peer_check import able_voters
-from shardkv.tools.inspect.checks.replica_group import Group, Log
+from shardkv.tools.inspect.checks.advice import BY_HAND, lost_disk_advice, replace_disk_command
+from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, join_words
+from shardkv.tools.inspect.checks.peer_check import usable_voters
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import replace_command
-from shardkv.tools.inspect.messages.disk_facts import Disk, Owner
-from shardkv.tools.inspect.text.formatting import counted
+from shardkv.tools.inspect.messages.disk_facts import DiskOwner, InspectedDisk
+from shardkv.tools.inspect.text.formatting import pluralize
 
 KEEP_BOTH = (
     "Keep both: their group has two histories, and "
@@ -21,14 +21,16 @@ KEEP_BOTH = (
 )
 
 
-def mixed_clusters(by_cluster: Mapping[str, Sequence[Disk]], suspects: tuple[str, ...]) -> Finding:
+def mixed_clusters(by_cluster: Mapping[str, Sequence[InspectedDisk]], suspects: tuple[str, ...]) -> Finding:
     """Report disks of several clusters."""
     parts = []
     for cluster, disks in sorted(by_cluster.items()):
         places = ", ".join(str(disk.place) for disk in disks)
         parts.append(f"{places} of cluster {cluster[:8]}")
     text = f"peers of {len(by_cluster)} clusters are mixed: {'; '.join(parts)}"
-    advice = f"Move {listed(suspects)} elsewhere, and put the cluster's own directories back: no other can start here."
+    advice = (
+        f"Move {join_words(suspects)} elsewhere, and put the cluster's own directories back: no other can start here."
+    )
     return Finding("fault", "foreign", TOGETHER, text, suspects, (), BY_HAND, advice)
 
 
@@ -39,7 +41,9 @@ def foreign_manifest(in_manifest: str | None, on_disks: str | None, suspects: tu
     return Finding("fault", "foreign", TOGETHER, text, suspects, (), BY_HAND, advice)
 
 
-def copies(original: Disk, copy: Disk, owner: Owner, suspects: tuple[str, ...], advice: str) -> Finding:
+def duplicate_disks(
+    original: InspectedDisk, copy: InspectedDisk, owner: DiskOwner, suspects: tuple[str, ...], advice: str
+) -> Finding:
     """Report two copies of one disk. `advice` says which to keep."""
     first, second = sorted((original.place, copy.place))
     text = f"{first} and {second} are copies of one disk, of peer {owner.peer} of group {owner.gid}"
@@ -49,12 +53,12 @@ def copies(original: Disk, copy: Disk, owner: Owner, suspects: tuple[str, ...], 
     return Finding("fault", "copy", TOGETHER, text, suspects, (), BY_HAND, advice)
 
 
-def move_either(labels: Sequence[str]) -> str:
+def move_either_advice(labels: Sequence[str]) -> str:
     """Advise giving up any one of these copies."""
-    return f"Move {listed(labels, 'or')} elsewhere."
+    return f"Move {join_words(labels, 'or')} elsewhere."
 
 
-def keep_newer(old: Disk, new: Disk, owner: Owner) -> str:
+def keep_newer_advice(old: InspectedDisk, new: InspectedDisk, owner: DiskOwner) -> str:
     """Advise running the newer of two copies."""
     if new.place.name == owner.name:  # it may be where it belongs
         step = f"Run only that one, and keep {old.label} out of the cluster's directory."
@@ -63,14 +67,16 @@ def keep_newer(old: Disk, new: Disk, owner: Owner) -> str:
     return f"{new.label} is the newer one. {step}"
 
 
-def misplaced(disk: Disk, owner: Owner, home: Path) -> Finding:
+def misplaced_disk(disk: InspectedDisk, owner: DiskOwner, home: Path) -> Finding:
     """Report a disk that belongs at `home`."""
     advice = f"If it is that peer's newest directory, move it to {home}. Inspect again before you start it."
     text = f"it has the disk of {owner.name}"
     return Finding("fault", "misplaced", str(disk.place), text, (disk.label,), (), BY_HAND, advice)
 
 
-def replaced(disk: Disk, owner: Owner, own: int, newest: int, source: str, *, by_renewal: bool) -> Finding:
+def replaced_disk(
+    disk: InspectedDisk, owner: DiskOwner, own: int, newest: int, source: str, *, by_renewal: bool
+) -> Finding:
     """Report a disk of incarnation `own`, whose peer has the incarnation `newest` according to `source`."""
     text = f"it is a disk of {owner.name} that was replaced"
     evidence = (f"it has incarnation {own}, and {source} says {newest}",)
@@ -79,28 +85,31 @@ def replaced(disk: Disk, owner: Owner, own: int, newest: int, source: str, *, by
         advice = "Move it elsewhere. Put the new controller's directory there, or make it with `shardkv serve --new`."
     else:
         cause = "the old directory was put back, or `shardkv peer replace` was interrupted"
-        advice = f"Its group refuses it. Move it elsewhere and put the newer directory back, or run {replacing(disk)}."
+        advice = (
+            "Its group refuses it. Move it elsewhere and put the newer directory back, "
+            f"or run {replace_disk_command(disk)}."
+        )
     return Finding("fault", "replaced", str(disk.place), text, (disk.label,), evidence, cause, advice)
 
 
-def lost(path: Path, name: str, group: Group | None, size: int, *, whole: bool) -> Finding:
+def lost_disk(path: Path, name: str, group: ReplicaGroup | None, size: int, *, whole: bool) -> Finding:
     """Report the empty or missing directory of a voter. `size` is 0 if the number of voters is unknown. `whole`: it
     belongs in a whole cluster."""
     text = f"the directory of {name} is {'empty' if path.is_dir() else 'missing'}"
-    left = [] if group is None else group.intact
-    voters = f" has {counted(size, 'voter')}" if size else ""
-    evidence = f"group {gid_in(name)}{voters}; intact: {listed(left) or 'no peer'}"
-    if_lost = way_on(
-        gid_in(name), path, replace_command(path, name), able_voters(group) if group else (), size, whole=whole
+    left = [] if group is None else group.intact_voters
+    voters = f" has {pluralize(size, 'voter')}" if size else ""
+    evidence = f"group {gid_in(name)}{voters}; intact: {join_words(left) or 'no peer'}"
+    if_lost = lost_disk_advice(
+        gid_in(name), path, replace_command(path, name), usable_voters(group) if group else (), size, whole=whole
     )
     advice = f"If you have it, put it back as it was. {if_lost}"
     cause = "it was deleted or moved, or its disk is not mounted"
     return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)
 
 
-def not_seen(names: Sequence[str], *, controllers: bool) -> Finding:
+def peers_not_seen(names: Sequence[str], *, controllers: bool) -> Finding:
     """Report peers that may be intact elsewhere."""
-    unseen = [listed(names)] if names else []
+    unseen = [join_words(names)] if names else []
     if controllers:
         unseen.append("the controllers")
     text = f"not at hand, and so not compared: {'; '.join(unseen)}"
@@ -108,11 +117,13 @@ def not_seen(names: Sequence[str], *, controllers: bool) -> Finding:
     return Finding("unchecked", "not-seen", TOGETHER, text, advice=advice)
 
 
-def made_again(group: Group, log: Log, witness: str, intact: Sequence[str]) -> Finding:
+def recreated_disk(group: ReplicaGroup, log: PeerLog, witness: str, intact: Sequence[str]) -> Finding:
     """Report a new disk that stands in for a member's lost one."""
     text = f"the disk of {peer_name(group.gid, log.shape.peer)} is missing: this is a new one, which its group refuses"
     evidence = (f"{witness} has bootstrapped the group without this disk",)
     cause = "the peer was started with `serve --new` after its directory was lost, or while its disk was not mounted"
-    if_lost = way_on(group.gid, log.disk.place, replacing(log.disk), intact, group.size, whole=False)
+    if_lost = lost_disk_advice(
+        group.gid, log.disk.place, replace_disk_command(log.disk), intact, group.size, whole=False
+    )
     advice = f"If you have the old directory, put it back as it was. {if_lost}"
     return Finding("fault", "missing", str(log.disk.place), text, (log.label,), evidence, cause, advice)

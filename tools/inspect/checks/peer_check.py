@@ -13,29 +13,34 @@ from shardkv.raftlog.types import REPAIRED, ZERO
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.checks import peer_findings
-from shardkv.tools.inspect.checks.advice import new_controllers, replacing, start_with_its_group, way_on
+from shardkv.tools.inspect.checks.advice import (
+    lost_disk_advice,
+    new_controllers_advice,
+    replace_disk_command,
+    start_group_command,
+)
 from shardkv.tools.inspect.checks.findings import Finding, Kind
-from shardkv.tools.inspect.checks.replica_group import Group, Log
-from shardkv.tools.inspect.cluster.discovery import by_its_name, has_settings, is_folder, is_served
-from shardkv.tools.inspect.cluster.event_log import LastWords, Relapse
-from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, has_settings, is_folder, is_run_by_serve
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary, StaleDiskStart
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 
 # --- damage -----------------------------------------------------------------------------------------------------------
 
 
-def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
+def damage_findings(disk: InspectedDisk, group: ReplicaGroup | None, whole: bool) -> Iterator[Finding]:
     """Report what `verify` has found in one directory, with all damage as one finding. `whole`: it is in a whole cluster."""
     place = str(disk.place)
     damages = disk.damage
     # These are a half-installed snapshot, or an empty state behind a compacted log. The peer mends both when it runs.
     left_by_crash = [text for text in disk.problems if text not in damages]
     yield from (Finding("note", "needs-snapshot", place, text) for text in left_by_crash)
-    yield from _cut_entries(disk, group)
+    yield from _cut_entry_notes(disk, group)
     # past/ keeps compacted entries. Damage there is only a note: a power cut can cause it, and the peer needs none of it.
     if disk.facts and disk.facts.past_damage:
-        yield peer_findings.corrupt_past(disk, disk.facts.past_damage)
+        yield peer_findings.corrupt_undo_log(disk, disk.facts.past_damage)
     if not damages:
-        yield from _reservations(disk)
+        yield from _undamaged_disk_warnings(disk)
         return
     gone = _missing_databases(disk)
     if not disk.opened and not gone:  # it is out of reach, and may well be intact
@@ -45,44 +50,44 @@ def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
     yield peer_findings.damaged(disk, kind, cause, _choose_advice(disk, group, kind, whole))
 
 
-def _reservations(disk: Disk) -> Iterator[Finding]:
+def _undamaged_disk_warnings(disk: InspectedDisk) -> Iterator[Finding]:
     """Report why a disk without damage may still not be fine."""
     # A peer makes such a copy if its files are deleted, moved or replaced while it runs.
     if (copy := rescued_copy(disk.place)) is not None:
         if is_marked(copy):  # the copy is the peer's newest disk, and not the files that were read
-            yield peer_findings.rescued(disk, copy)
+            yield peer_findings.rescued_copy(disk, copy)
         else:
-            yield peer_findings.unread_copy(disk, copy)
+            yield peer_findings.unread_rescued_copy(disk, copy)
     if disk.facts is None:
         # Only a running peer of an older release tells neither damage nor facts.
         yield peer_findings.older_release(disk)
     elif disk.facts.own_machine:
         # The state of a user's own state machine is checked only by its checksums.
-        yield peer_findings.own_machine(disk)
+        yield peer_findings.custom_state_machine(disk)
 
 
-def _cut_entries(disk: Disk, group: Group | None) -> Iterator[Finding]:
+def _cut_entry_notes(disk: InspectedDisk, group: ReplicaGroup | None) -> Iterator[Finding]:
     """Name each file in which a repair has saved entries."""
     # A peer whose log was cut is recovering until a leader has filled it, and only then a voter again.
     caught_up = disk.facts is not None and disk.facts.mode == "voter" and not disk.damage
     for file in cut_files(disk.place):
         # No check reads the file, so the cluster is not fine while acknowledged writes may be only there.
-        only_copy = group is not None and _no_log_replaces_cut(disk, group)
+        only_copy = group is not None and _are_cut_entries_unreplicated(disk, group)
         yield peer_findings.cut_entries(disk, file, caught_up=caught_up, only_copy=only_copy)
 
 
-def _no_log_replaces_cut(disk: Disk, group: Group) -> bool:
+def _are_cut_entries_unreplicated(disk: InspectedDisk, group: ReplicaGroup) -> bool:
     """Tell whether the peer still lacks entries that may be committed, and that no log of its group has."""
     if disk.facts is None or disk.facts.mode != "recovering":
         return False
     # `counts` leaves out recovering and forming peers, whose logs may lack anything.
-    voters = [log for log in group.later if log.shape.counts and not group.learns(log.shape.peer)]
+    voters = [log for log in group.reread_logs if log.shape.counts and not group.is_non_voter(log.shape.peer)]
     has_majority = 2 * len(voters) > group.size  # one of a majority has each committed entry
     # `recover_to` is how far the log must reach again. Any log that is as up to date can fill it.
-    return not has_majority and all(log.shape.last < disk.facts.recover_to for log in group.later)
+    return not has_majority and all(log.shape.last < disk.facts.recover_to for log in group.reread_logs)
 
 
-def _missing_databases(disk: Disk) -> list[str]:
+def _missing_databases(disk: InspectedDisk) -> list[str]:
     """Return the databases of a peer that have no file, if that is why it cannot be opened."""
     folders = [name for name in ("log", "state") if is_folder(disk.place / name)]
     # A directory that has lost both databases is still known by a peer's name, server-GID-PEER.
@@ -97,22 +102,22 @@ def _missing_databases(disk: Disk) -> list[str]:
     return [name for name in needed if not (disk.place / name / DATA_FILE).is_file()]
 
 
-def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> str:
+def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, whole: bool) -> str:
     """Choose the advice for a damaged disk, by where else its data may be."""
-    has_peer_name = split_name(by_its_name(disk.place).name) is not None
+    has_peer_name = split_name(canonical_peer_path(disk.place).name) is not None
     # The peer saved this copy when its files were deleted or replaced, so it may have everything.
     if copy := rescued_copy(disk.place):
-        return peer_findings.put_back(copy)
+        return peer_findings.restore_copy_advice(copy)
     if group is None and whole and not has_peer_name:  # a damaged stray copy is no reason to restore a backup
         return peer_findings.STRAY_COPY
 
     state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
-    salvage = peer_findings.salvage(disk, state_only=state_only)
+    salvage = peer_findings.salvage_command(disk, state_only=state_only)
     # A folder of `shardkv.open` and a kvsrv never had a log. But an unreadable state (no owner) cannot say whether it had
     # one, and then a peer's name suggests that it did.
     is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
     is_controller = _is_controller(disk)
-    last_resort = peer_findings.without_its_group(disk, is_controller=is_controller, state_only=state_only)
+    last_resort = peer_findings.sole_copy_advice(disk, is_controller=is_controller, state_only=state_only)
     if is_folder_or_kvsrv:
         return f"{peer_findings.ONLY_PEER} {last_resort}" if is_controller else f"{peer_findings.ONLY_DISK} {salvage}"
     # All its fellow members would be here, so none of them can be read.
@@ -120,56 +125,63 @@ def _choose_advice(disk: Disk, group: Group | None, kind: Kind, whole: bool) -> 
         return f"{peer_findings.GROUP_UNREADABLE} {last_resort}"
     # The other controllers may be intact elsewhere. If they are not, what is left on this disk is of no use.
     if group is None and is_controller:
-        return f"{peer_findings.PUT_FILES_BACK} {way_on(0, disk.place, replacing(disk), (), 0, whole=False)}"
+        return (
+            f"{peer_findings.PUT_FILES_BACK} "
+            f"{lost_disk_advice(0, disk.place, replace_disk_command(disk), (), 0, whole=False)}"
+        )
     # It was given without its group, whose other disks may be intact elsewhere. A group of one voter has no others.
     if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
         return f"{peer_findings.INSPECT_THE_GROUP} {salvage}"
     # With a size of 0, no disk names the voters, so no other is known. A whole log needs no other to make the state again.
-    can_replay = only_its_state(disk) and disk.facts is not None and not disk.facts.base
+    can_replay = is_only_state_damaged(disk) and disk.facts is not None and not disk.facts.base
     if group.size <= 1 and not can_replay:
         return f"{peer_findings.ONLY_PEER} {last_resort}"
     return _choose_advice_in_group(disk, group, kind, whole)
 
 
-def _is_controller(disk: Disk) -> bool:
+def _is_controller(disk: InspectedDisk) -> bool:
     """Tell by its owner, or by its name if it is unreadable, whether a disk is that of a controller."""
     if disk.owner is not None:
         # A folder of `shardkv.open` has group 0 too, and a cluster id of zeros.
         return disk.owner.gid == 0 and any(bytes.fromhex(disk.owner.cluster))
-    return gid_in(by_its_name(disk.place).name) == 0
+    return gid_in(canonical_peer_path(disk.place).name) == 0
 
 
-def _choose_advice_in_group(disk: Disk, group: Group, kind: Kind, whole: bool) -> str:
+def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: Kind, whole: bool) -> str:
     """Choose the advice for a damaged disk whose group has other voters."""
-    if_lost = way_on(group.gid, disk.place, replacing(disk), able_voters(group), group.size, whole=whole)
-    if only_its_state(disk):
+    if_lost = lost_disk_advice(
+        group.gid, disk.place, replace_disk_command(disk), usable_voters(group), group.size, whole=whole
+    )
+    if is_only_state_damaged(disk):
         # A whole log can make the state again. A compacted one needs another peer's snapshot.
         is_compacted = disk.facts and disk.facts.base
-        if is_compacted and all(_stateless(log) for log in group.logs):
-            otherwise = "" if group.gid else f" Otherwise {new_controllers(disk.place)}"
+        if is_compacted and all(_needs_snapshot(log) for log in group.logs):
+            otherwise = "" if group.gid else f" Otherwise {new_controllers_advice(disk.place)}"
             return peer_findings.PUT_STATE_BACK + otherwise
-        return f"{peer_findings.START_FOR_NEW_STATE} {start_with_its_group(disk.place)}."
+        return f"{peer_findings.START_FOR_NEW_STATE} {start_group_command(disk.place)}."
     # A start can repair corrupt records, but not the other kinds: missing files, or log/ and state/ that do not match.
     if kind == "damaged":
         return f"{peer_findings.START_FOR_REPAIR} {if_lost}"
     return f"{peer_findings.PUT_FILES_BACK} {if_lost}"
 
 
-def only_its_state(disk: Disk) -> bool:
+def is_only_state_damaged(disk: InspectedDisk) -> bool:
     """Tell whether a disk is damaged, but its log is not."""
     if gone := _missing_databases(disk):
         return gone == ["state"]
     return bool(disk.damage) and all(disk.kind_of(text) in ("state", "old-state") for text in disk.damage)
 
 
-def able_voters(group: Group) -> list[str]:
+def usable_voters(group: ReplicaGroup) -> list[str]:
     """Return the labels of the voters that can start and vote: the intact ones, and those that will get a new state."""
-    with_logs = [log for log in group.logs if only_its_state(log.disk) and not group.learns(log.shape.peer)]
+    with_logs = [
+        log for log in group.logs if is_only_state_damaged(log.disk) and not group.is_non_voter(log.shape.peer)
+    ]
     # A compacted log needs the snapshot of an intact peer.
-    return [*group.intact, *(log.label for log in with_logs if group.intact or not log.facts.base)]
+    return [*group.intact_voters, *(log.label for log in with_logs if group.intact_voters or not log.facts.base)]
 
 
-def _stateless(log: Log) -> bool:
+def _needs_snapshot(log: PeerLog) -> bool:
     """Tell whether a peer needs a snapshot from another one."""
     # The entries up to `base` are compacted, so the log cannot bring an older or unusable state up to date.
     if log.facts.applied is not None:
@@ -177,23 +189,23 @@ def _stateless(log: Log) -> bool:
     # `log` may be a second reading. Only the first, `disk.facts`, has verified the disk, so it must lack the state too.
     unusable = log.disk.facts is not None and log.disk.facts.applied is None
     # A damaged disk is read without its state wherever the damage is, so a missing `applied` alone proves nothing.
-    return log.facts.base > 0 and unusable and only_its_state(log.disk)
+    return log.facts.base > 0 and unusable and is_only_state_damaged(log.disk)
 
 
-def no_state_left(group: Group) -> Iterator[Finding]:
+def no_state_left(group: ReplicaGroup) -> Iterator[Finding]:
     """Report a group in which each peer waits for a snapshot that none can send."""
-    stateless = [log.label for log in group.later if _stateless(log)]
-    if group.size and len(stateless) >= max(group.size, len(group.later)):
+    stateless = [log.label for log in group.reread_logs if _needs_snapshot(log)]
+    if group.size and len(stateless) >= max(group.size, len(group.reread_logs)):
         yield peer_findings.no_state(group, stateless)
 
 
 # --- the log of events ------------------------------------------------------------------------------------------------
 
 
-def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
+def event_log_findings(disk: InspectedDisk, words: EventLogSummary | None) -> Iterator[Finding]:
     """Report why a peer died, and whether its disk is older than its log of events, which must have been read first."""
     facts = disk.facts
-    place = by_its_name(disk.place)
+    place = canonical_peer_path(disk.place)
     death_is_logged = words is not None and words.dead
     # `failed` are the databases whose last commit failed, which ends a peer. A logged death is reported below instead.
     if facts is not None and facts.failed and not death_is_logged:
@@ -210,10 +222,10 @@ def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
         yield peer_findings.died(disk, place, words)
     # The log was found by the directory's name, so it says nothing about another peer's disk in that directory.
     if disk.owner is not None and disk.owner.name == place.name:
-        yield from _older_than_events(disk, words)
+        yield from _older_than_event_log(disk, words)
 
 
-def _older_than_events(disk: Disk, words: LastWords) -> Iterator[Finding]:
+def _older_than_event_log(disk: InspectedDisk, words: EventLogSummary) -> Iterator[Finding]:
     """Report an undamaged disk that would vote, and has forgotten a start or a term."""
     facts = disk.facts
     # Without a log there are no numbers to compare, and a damaged disk has its own finding.
@@ -224,49 +236,54 @@ def _older_than_events(disk: Disk, words: LastWords) -> Iterator[Finding]:
     if not facts.shape.counts or not facts.boot:
         return
     if words.boot > facts.boot:
-        yield peer_findings.fewer_starts(disk, facts.boot, words)
+        yield peer_findings.forgotten_starts(disk, facts.boot, words)
     # A copy made during the last run has the right `boot`. With a greater one, the disk is newer than the log of events.
     elif words.boot == facts.boot and words.term > facts.shape.term:
-        yield peer_findings.earlier_term(disk, facts.shape.term, words)
+        yield peer_findings.term_behind_event_log(disk, facts.shape.term, words)
 
 
-def without_logs(disks: Iterable[Disk], words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+def missing_event_logs(
+    disks: Iterable[InspectedDisk], words: Mapping[Path, EventLogSummary | None]
+) -> Iterator[Finding]:
     """Report peers without a log of events: it was deleted, or the output of `shardkv serve` goes elsewhere."""
 
-    def should_have_one(disk: Disk) -> bool:
+    def should_have_one(disk: InspectedDisk) -> bool:
         has_run = disk.facts is not None and disk.facts.boot > 0
-        return is_served(disk.place) or (has_run and has_settings(disk.place))
+        return is_run_by_serve(disk.place) or (has_run and has_settings(disk.place))
 
     if bare := [disk for disk in disks if words[disk.place] is None and should_have_one(disk)]:
-        yield peer_findings.without_logs(bare)
+        yield peer_findings.missing_event_logs(bare)
 
 
-def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+def stale_disk_starts(group: ReplicaGroup, words: Mapping[Path, EventLogSummary | None]) -> Iterator[Finding]:
     """Report peers that have run on an old copy. The disk has gone on since, so only their logs of events still show it.
 
     A relapse that is `ahead` is in doubt: it may have been a new disk whose first start was not logged.
     """
     relapsed = [(disk, events) for disk in group.disks if (events := words[disk.place]) and events.relapses]
-    if together := _simultaneous_relapses(relapsed, group.size):  # no peer can have filled another, so writes are lost
-        yield peer_findings.all_relapsed(group, together, in_doubt=any(relapse.ahead for _, _, relapse in together))
+    # No peer can have filled another, so writes are lost.
+    if together := _simultaneous_stale_starts(relapsed, group.size):
+        yield peer_findings.all_on_stale_disks(
+            group, together, in_doubt=any(relapse.ahead for _, _, relapse in together)
+        )
         return
     # A majority may have elected a leader before one of them was filled again. The disks agree either way.
     # A size of 0 means that no disk names the voters.
     if group.size and 2 * len(relapsed) > group.size:
-        certain = sum(_has_certain_relapse(events) for _, events in relapsed)
+        certain = sum(_has_certain_stale_start(events) for _, events in relapsed)
         suspects = tuple(disk.label for disk, _ in relapsed)
-        yield peer_findings.most_relapsed(group, suspects, in_doubt=2 * certain <= group.size)
+        yield peer_findings.majority_on_stale_disks(group, suspects, in_doubt=2 * certain <= group.size)
     for disk, events in relapsed:
-        yield peer_findings.relapsed(disk, events.relapses[-1])
+        yield peer_findings.started_on_stale_disk(disk, events.relapses[-1])
 
 
-def _has_certain_relapse(events: LastWords) -> bool:
+def _has_certain_stale_start(events: EventLogSummary) -> bool:
     return not all(relapse.ahead for relapse in events.relapses)
 
 
-def _simultaneous_relapses(
-    relapsed: Sequence[tuple[Disk, LastWords]], size: int
-) -> list[tuple[Disk, LastWords, Relapse]]:
+def _simultaneous_stale_starts(
+    relapsed: Sequence[tuple[InspectedDisk, EventLogSummary]], size: int
+) -> list[tuple[InspectedDisk, EventLogSummary, StaleDiskStart]]:
     """Return the latest relapses before which all `size` peers were down at one moment, if there are any."""
     starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.relapses]
     # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of one.
@@ -282,46 +299,48 @@ def _simultaneous_relapses(
 # --- what crashes leave -----------------------------------------------------------------------------------------------
 
 
-def _was_cut_off(log: Log) -> bool:
+def _ended_uncleanly(log: PeerLog) -> bool:
     # A disk that has never been started has an empty journal.
     return bool(log.facts.journal) and not log.facts.running and log.facts.journal[-1].name != "stop"
 
 
-def crashes(groups: Iterable[Group], places: int, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+def crash_notes(
+    groups: Iterable[ReplicaGroup], places: int, words: Mapping[Path, EventLogSummary | None]
+) -> Iterator[Finding]:
     """Report the peers that neither run, nor have stopped in good order, nor have ended their last run with an error."""
     # A start that died before it `ran` is not in the journal, so it does not explain how the last run there has ended.
     died = {place for place, events in words.items() if events and events.dead and events.deaths[-1].ran}
     crashed = []
     for group in groups:
         for log in group.logs:
-            # `failed` names the databases whose last commit failed. `own_log` reports both kinds of error.
+            # `failed` names the databases whose last commit failed. `event_log_findings` reports both kinds of error.
             ended_with_error = log.disk.place in died or log.facts.failed
-            if _was_cut_off(log) and not ended_with_error:
+            if _ended_uncleanly(log) and not ended_with_error:
                 crashed.append(log.label)
     if crashed:
         yield peer_findings.crashed(crashed, places)
 
 
-def or_copied_live(fault: Finding, groups: Iterable[Group]) -> Finding:
+def allow_for_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Finding:
     """Add a harmless explanation to a rollback if none of its suspects has stopped in good order.
 
     A copy of a running peer looks like a crashed one, and lacks what the later copies have. Nothing tells them apart.
     """
-    unstopped = {log.label for group in groups for log in group.logs if _was_cut_off(log)}
+    unstopped = {log.label for group in groups for log in group.logs if _ended_uncleanly(log)}
     if fault.kind in ("rolled-back", "old-group") and fault.advice and unstopped >= set(fault.suspects):
-        return peer_findings.or_copied_live(fault)
+        return peer_findings.add_live_copy_hint(fault)
     return fault
 
 
-def notes(group: Group) -> Iterator[Finding]:
+def notes(group: ReplicaGroup) -> Iterator[Finding]:
     """Report what is normal after crashes, but may answer a question."""
     for log in group.logs:
-        for kind, text in (*_standing(log, group), *_journal(log)):
+        for kind, text in (*_describe_replica_status(log, group), *_describe_journal_trouble(log)):
             yield Finding("note", kind, str(log.disk.place), text)
-    yield from (*_learners(group), *_open_removals(group))
+    yield from (*_learner_notes(group), *_pending_removals(group))
 
 
-def _learners(group: Group) -> Iterator[Finding]:
+def _learner_notes(group: ReplicaGroup) -> Iterator[Finding]:
     """Report each learner, or the change of it that is not known to be committed."""
     # None of the group's logs can be read.
     if (newest := group.newest) is None:
@@ -330,36 +349,36 @@ def _learners(group: Group) -> Iterator[Finding]:
     at_stored_commit = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
     # A peer of an older release does not tell the learners at the end of its log.
     latest = at_stored_commit if newest.facts.last_learners is None else dict(newest.facts.last_learners)
-    committed = latest if _has_settled_members(group, newest) else at_stored_commit
+    committed = latest if _is_membership_committed(group, newest) else at_stored_commit
     for peer in sorted(latest | committed):
         name = peer_name(group.gid, peer)
         if peer in latest and peer in committed:
             yield peer_findings.learner(group, name, logs.get(peer))
         elif peer in latest:
-            yield peer_findings.open_change(group, newest, "addition", name)
+            yield peer_findings.pending_member_change(group, newest, "addition", name)
         # It is no learner at the end of the log, so it has either become a voter or left.
         elif peer in dict(newest.shape.voters):
-            yield peer_findings.open_change(group, newest, "promotion", name)
+            yield peer_findings.pending_member_change(group, newest, "promotion", name)
         else:
-            yield peer_findings.open_change(group, newest, "removal", name)
+            yield peer_findings.pending_member_change(group, newest, "removal", name)
 
 
-def _open_removals(group: Group) -> Iterator[Finding]:
+def _pending_removals(group: ReplicaGroup) -> Iterator[Finding]:
     """Report each removal of a voter that is not known to be committed."""
     newest = group.newest
-    if newest is not None and not _has_settled_members(group, newest):
-        for peer in sorted(group.voters - group.needed):
-            yield peer_findings.open_change(group, newest, "removal", peer_name(group.gid, peer))
+    if newest is not None and not _is_membership_committed(group, newest):
+        for peer in sorted(group.voters - group.stable_voters):
+            yield peer_findings.pending_member_change(group, newest, "removal", peer_name(group.gid, peer))
 
 
-def _has_settled_members(group: Group, log: Log) -> bool:
+def _is_membership_committed(group: ReplicaGroup, log: PeerLog) -> bool:
     """Tell whether a log's last change of members is committed. The stored commit index lags, so all logs are asked."""
     # A peer of an older release does not tell the index. Then its whole log must be committed.
     at = log.facts.members_at
-    return group.commitment.through(log.shape) >= (log.shape.last.index if at is None else at)
+    return group.commitment.committed_through(log.shape) >= (log.shape.last.index if at is None else at)
 
 
-def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:
+def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tuple[Kind, str]]:
     """Say why a peer does not vote, and how the end of its log differs from what is committed."""
     shape = log.shape
     commitment = group.commitment
@@ -367,27 +386,31 @@ def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:
     if log.facts.mode == "forming":
         yield "forming", peer_findings.FORMING
     elif log.facts.mode == "recovering":
-        yield "recovering", peer_findings.recovering(log.facts.recover_to)
+        yield "recovering", peer_findings.describe_recovering(log.facts.recover_to)
     if log.facts.running:  # its log goes on, and was read at another moment than the others
         return
-    first_open = commitment.through(shape) + 1
+    first_open = commitment.committed_through(shape) + 1
     if shape.holds(commitment.last) is False:  # None would mean that it has compacted the entry
-        yield "behind", peer_findings.behind(shape.last, commitment.last)
+        yield "behind", peer_findings.describe_lag(shape.last, commitment.last)
     if first_open <= shape.last.index:
         # If the first entry of the tail can never be committed, neither can those after it.
         # The tail is not compacted, so it has a position: `ZERO` is only for the type checker.
-        is_doomed = commitment.of(shape.position(first_open) or ZERO) == "no"
-        yield peer_findings.tail(first_open, shape.last.index, is_doomed=is_doomed)
+        is_doomed = commitment.commit_status(shape.position(first_open) or ZERO) == "no"
+        yield peer_findings.describe_uncommitted_tail(first_open, shape.last.index, is_doomed=is_doomed)
 
 
-def _journal(log: Log) -> Iterator[tuple[Kind, str]]:
+def _describe_journal_trouble(log: PeerLog) -> Iterator[tuple[Kind, str]]:
     """Say what trouble the journal has recorded since the peer's last start."""
     last_run = [line for line in log.facts.journal if line.boot == log.facts.boot]
     if about_space := [line for line in last_run if line.name in ("no space", "space again")]:
-        yield "no-space", peer_findings.journal_line(about_space[-1])  # the last line says whether the shortage is over
+        # The last line says whether the shortage is over.
+        yield (
+            "no-space",
+            peer_findings.describe_journal_line(about_space[-1]),
+        )
     for line in last_run:
         # The rest of such a name says what was repaired. Unlike a shortage, each repair or rollback is a note of its own.
         if line.name.startswith(REPAIRED):
-            yield "repaired", peer_findings.journal_line(line)
+            yield "repaired", peer_findings.describe_journal_line(line)
         elif line.name == "went back in time":
-            yield "went-back", peer_findings.journal_line(line)
+            yield "went-back", peer_findings.describe_journal_line(line)

@@ -6,20 +6,20 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.peer.rescue_marker import put_back_text
+from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.places import log_file
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.shell import command
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.checks import replica_findings
-from shardkv.tools.inspect.checks.advice import BY_HAND, OLD_COPY, from_a_copy, new_controllers
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, Kind, listed
-from shardkv.tools.inspect.checks.replica_group import Group, Log
-from shardkv.tools.inspect.cluster.discovery import by_its_name, is_served, start_command
-from shardkv.tools.inspect.cluster.event_log import LastWords, Relapse
-from shardkv.tools.inspect.messages.disk_facts import Disk, Line, Problem
+from shardkv.tools.inspect.checks.advice import BY_HAND, OLD_COPY, new_controllers_advice, recover_group_advice
+from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, Kind, join_words
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, is_run_by_serve, start_command
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary, StaleDiskStart
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine, Problem
 from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
-from shardkv.tools.inspect.text.formatting import clock, counted, position
+from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
 
 EVIDENCE_MAX = 10
 
@@ -40,7 +40,7 @@ START_FOR_NEW_STATE = (
 START_FOR_REPAIR = "Keep a copy. Start it with its group: it repairs what it safely can, or refuses to start."
 
 
-def damaged(disk: Disk, kind: Kind, cause: str, advice: str) -> Finding:
+def damaged(disk: InspectedDisk, kind: Kind, cause: str, advice: str) -> Finding:
     """Report a disk's first damage, with the rest as evidence."""
     first, *rest = disk.damage
     evidence = rest[:EVIDENCE_MAX]
@@ -54,7 +54,7 @@ def kind_and_cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
     if gone:
         return (
             "missing",
-            f"{listed(f'{kind}/' for kind in gone)} was deleted, or the directory was not copied completely",
+            f"{join_words(f'{kind}/' for kind in gone)} was deleted, or the directory was not copied completely",
         )
     if problem == "two-peers":
         return "mixed", BY_HAND
@@ -63,58 +63,58 @@ def kind_and_cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
     return "damaged", "the disk, or a copy that was interrupted or made while the peer ran"
 
 
-def salvage(disk: Disk, *, state_only: bool) -> str:
+def salvage_command(disk: InspectedDisk, *, state_only: bool) -> str:
     """Name the command that gets at what is left on a disk."""
     if state_only:  # which `repair` refuses
         return f"`{command('shardkv inspect scan', disk.place)}` shows the keys that are readable."
     return f"`{command('shardkv inspect repair', disk.place, 'NEW')}` copies what is readable."
 
 
-def without_its_group(disk: Disk, *, is_controller: bool, state_only: bool) -> str:
+def sole_copy_advice(disk: InspectedDisk, *, is_controller: bool, state_only: bool) -> str:
     """Name the way that loses least if no other peer has the data of a damaged disk."""
     if is_controller:  # the shard groups can tell what matters of it
-        return f"If you have its newest files, put them back. Otherwise {new_controllers(disk.place)}"
-    gid = disk.owner.gid if disk.owner else gid_in(by_its_name(disk.place).name)
-    return f"First see what is left here: {salvage(disk, state_only=state_only)} {from_a_copy(gid)}"
+        return f"If you have its newest files, put them back. Otherwise {new_controllers_advice(disk.place)}"
+    gid = disk.owner.gid if disk.owner else gid_in(canonical_peer_path(disk.place).name)
+    return f"First see what is left here: {salvage_command(disk, state_only=state_only)} {recover_group_advice(gid)}"
 
 
-def put_back(copy: Path) -> str:
+def restore_copy_advice(copy: Path) -> str:
     """Advise putting a rescued copy back."""
-    return f"{put_back_text(copy)}."
+    return f"{put_back_advice(copy)}."
 
 
-def rescued(disk: Disk, copy: Path) -> Finding:
+def rescued_copy(disk: InspectedDisk, copy: Path) -> Finding:
     """Report a peer whose newest disk is a rescued copy."""
     text = "its files were deleted, moved or replaced while it ran"
-    return Finding("fault", "missing", str(disk.place), text, (disk.label,), advice=put_back(copy))
+    return Finding("fault", "missing", str(disk.place), text, (disk.label,), advice=restore_copy_advice(copy))
 
 
-def unread_copy(disk: Disk, copy: Path) -> Finding:
+def unread_rescued_copy(disk: InspectedDisk, copy: Path) -> Finding:
     """Report a rescued copy that is not known to be the peer's newest disk."""
     text = f"{copy.name} was not read, and the peer does not start while that copy is there"
-    return Finding("note", "mixed", str(disk.place), text, advice=put_back(copy))
+    return Finding("note", "mixed", str(disk.place), text, advice=restore_copy_advice(copy))
 
 
-def corrupt_past(disk: Disk, text: str) -> Finding:
+def corrupt_undo_log(disk: InspectedDisk, text: str) -> Finding:
     """Report damage in the recent past."""
     advice = "The peer does not need past/, and its group's other peers may have that history."
     return Finding("note", "unreadable", str(disk.place / "past"), text, advice=advice)
 
 
-def older_release(disk: Disk) -> Finding:
+def older_release(disk: InspectedDisk) -> Finding:
     """Report a running peer that cannot tell its facts."""
     text = "it runs an older release, which tells only its damage and its committed entries"
     advice = "Give its directory instead of its address."
     return Finding("unchecked", "not-compared", str(disk.place), text, advice=advice)
 
 
-def own_machine(disk: Disk) -> Finding:
+def custom_state_machine(disk: InspectedDisk) -> Finding:
     """Report a peer that runs a user's state machine."""
     text = f"{OWN_MACHINE}: only its log and checksums were checked"
     return Finding("unchecked", "not-compared", str(disk.place), text)
 
 
-def cut_entries(disk: Disk, file: Path, *, caught_up: bool, only_copy: bool) -> Finding:
+def cut_entries(disk: InspectedDisk, file: Path, *, caught_up: bool, only_copy: bool) -> Finding:
     """Report a file in which a repair has saved entries."""
     if caught_up:
         worth = "The peer has caught up with a leader since, and does not need the file."
@@ -129,11 +129,11 @@ def cut_entries(disk: Disk, file: Path, *, caught_up: bool, only_copy: bool) -> 
     return Finding("note", "repaired", str(disk.place), text, advice=advice)
 
 
-def no_state(group: Group, stateless: Sequence[str]) -> Finding:
+def no_state(group: ReplicaGroup, stateless: Sequence[str]) -> Finding:
     """Report a group that has lost all its states."""
     text = "no peer has a state that its log continues: what was compacted is lost"
     cause = "state/ was lost on all peers"
-    otherwise = from_a_copy(group.gid) if group.gid else new_controllers(group.disks[0].place)
+    otherwise = recover_group_advice(group.gid) if group.gid else new_controllers_advice(group.disks[0].place)
     advice = f"Keep copies. Put the newest state/ of one peer back. Otherwise {otherwise}"
     return Finding("fault", "no-state", group.place, text, tuple(stateless), (), cause, advice)
 
@@ -143,11 +143,11 @@ def no_state(group: Group, stateless: Sequence[str]) -> Finding:
 UNLESS_NEW_DISKS = ", unless they were new disks whose first start is not in the log"
 
 
-def failed_commit(disk: Disk, databases: Sequence[str], *, in_folder: bool) -> Finding:
+def failed_commit(disk: InspectedDisk, databases: Sequence[str], *, in_folder: bool) -> Finding:
     """Report databases whose last commit has failed. `in_folder`: they are those of `shardkv.open`."""
     from shardkv.store.data_file import FAILED_FILE  # which imports LMDB
 
-    text = f"it ended with an error: a commit to {listed(f'{name}/' for name in databases)} failed"
+    text = f"it ended with an error: a commit to {join_words(f'{name}/' for name in databases)} failed"
     evidence = tuple(f"{disk.place / name / FAILED_FILE} says so" for name in databases)
     cause = "its disk was full, or could not be written"
     if in_folder:  # only a note, since its program has got the error
@@ -157,16 +157,16 @@ def failed_commit(disk: Disk, databases: Sequence[str], *, in_folder: bool) -> F
     return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, cause, advice)
 
 
-def unreadable_events(disk: Disk, words: LastWords) -> Finding:
+def unreadable_events(disk: InspectedDisk, words: EventLogSummary) -> Finding:
     """Report a log of events that cannot be read."""
     text = f"it cannot be read, so {disk.label} was not compared with it: {words.unreadable}"
     return Finding("unchecked", "unreadable", str(words.file), text)
 
 
-def died(disk: Disk, place: Path, words: LastWords) -> Finding:
+def died(disk: InspectedDisk, place: Path, words: EventLogSummary) -> Finding:
     """Report the error with which a peer has ended. `place` is its directory, under the peer's name."""
     death = words.deaths[-1]
-    evidence = (f"{words.file} says so at {clock(death.time_ms)}",)
+    evidence = (f"{words.file} says so at {format_time(death.time_ms)}",)
     advice = f"Remove the cause, then run {start_command(place)}."
     if disk.damage and not death.ran:  # another start would be refused again
         advice = "See the fault of its disk above."
@@ -174,37 +174,39 @@ def died(disk: Disk, place: Path, words: LastWords) -> Finding:
     return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, advice=advice)
 
 
-def fewer_starts(disk: Disk, starts: int, words: LastWords) -> Finding:
+def forgotten_starts(disk: InspectedDisk, starts: int, words: EventLogSummary) -> Finding:
     """Report a disk that knows fewer starts than the log of events."""
-    text = f"it went back in time: its disk knows only {counted(starts, 'start')} of {words.boot}"
-    return replica_findings.went_back(disk, text, _last_start(words))
+    text = f"it went back in time: its disk knows only {pluralize(starts, 'start')} of {words.boot}"
+    return replica_findings.peer_rolled_back(disk, text, _last_start(words))
 
 
-def earlier_term(disk: Disk, term: int, words: LastWords) -> Finding:
+def term_behind_event_log(disk: InspectedDisk, term: int, words: EventLogSummary) -> Finding:
     """Report a disk that is in an earlier term than the log of events."""
     return replica_findings.forgotten_term(
         disk, term, words.term, f"{_last_start(words)}, and term {words.term} after that"
     )
 
 
-def _last_start(words: LastWords) -> str:
-    return f"{words.file} has its start number {words.boot} at {clock(words.time_ms)}"
+def _last_start(words: EventLogSummary) -> str:
+    return f"{words.file} has its start number {words.boot} at {format_time(words.time_ms)}"
 
 
-def without_logs(bare: Sequence[Disk]) -> Finding:
+def missing_event_logs(bare: Sequence[InspectedDisk]) -> Finding:
     """Report peers without a log of events, with the first as an example."""
-    place = by_its_name(bare[0].place)
-    text = f"{counted(len(bare), 'peer')} without a log of events: errors, and starts on old copies, may not show"
+    place = canonical_peer_path(bare[0].place)
+    text = f"{pluralize(len(bare), 'peer')} without a log of events: errors, and starts on old copies, may not show"
     advice = f"Keep all that `shardkv serve` prints, for {place.name} in {log_file(place.parent, place.name)}."
-    if not is_served(place):
+    if not is_run_by_serve(place):
         advice = f"If you have moved {log_file(place.parent, place.name)} away, put it back."
     return Finding("note", "no-log", TOGETHER, text, advice=advice)
 
 
-def all_relapsed(group: Group, starts: Sequence[tuple[Disk, LastWords, Relapse]], *, in_doubt: bool) -> Finding:
+def all_on_stale_disks(
+    group: ReplicaGroup, starts: Sequence[tuple[InspectedDisk, EventLogSummary, StaleDiskStart]], *, in_doubt: bool
+) -> Finding:
     """Report that a whole group was started on old copies."""
     evidence = {
-        disk.label: f"{events.file} says at {clock(relapse.time_ms)}: {relapse.text}"
+        disk.label: f"{events.file} says at {format_time(relapse.time_ms)}: {relapse.text}"
         for disk, events, relapse in starts
     }
     doubt = UNLESS_NEW_DISKS if in_doubt else ""
@@ -219,7 +221,7 @@ def all_relapsed(group: Group, starts: Sequence[tuple[Disk, LastWords, Relapse]]
     )
 
 
-def most_relapsed(group: Group, suspects: tuple[str, ...], *, in_doubt: bool) -> Finding:
+def majority_on_stale_disks(group: ReplicaGroup, suspects: tuple[str, ...], *, in_doubt: bool) -> Finding:
     """Report that a majority was started on old copies."""
     doubt = UNLESS_NEW_DISKS if in_doubt else ""
     text = f"most of its peers were started on old copies{doubt}: no disk shows whether acknowledged writes were lost"
@@ -227,9 +229,9 @@ def most_relapsed(group: Group, suspects: tuple[str, ...], *, in_doubt: bool) ->
     return Finding("unchecked", "went-back", group.place, text, suspects, advice=advice)
 
 
-def relapsed(disk: Disk, relapse: Relapse) -> Finding:
+def started_on_stale_disk(disk: InspectedDisk, relapse: StaleDiskStart) -> Finding:
     """Report that one peer was started on an old copy."""
-    text = f"at {clock(relapse.time_ms)} it was started on an old copy: {relapse.text}"
+    text = f"at {format_time(relapse.time_ms)} it was started on an old copy: {relapse.text}"
     if relapse.ahead:
         text += ", unless that was a new disk whose first start is not in its log"
     return Finding("note", "went-back", str(disk.place), text)
@@ -242,18 +244,18 @@ FORMING = "it is new, and does not vote until all peers of its group have answer
 
 def crashed(labels: Sequence[str], places: int) -> Finding:
     """Report the peers that have crashed, out of `places` in all."""
-    who = f"all {places} peers" if len(labels) == places > 1 else listed(labels)
+    who = f"all {places} peers" if len(labels) == places > 1 else join_words(labels)
     return Finding("note", "crashed", TOGETHER, f"{who} crashed or got killed: no stop is recorded")
 
 
-def or_copied_live(fault: Finding) -> Finding:
+def add_live_copy_hint(fault: Finding) -> Finding:
     """Add to a fault that its suspects may only be copies of running peers."""
     cause = f"{fault.cause}. Or nothing is lost, and these are copies of running peers from different moments"
     advice = f"{fault.advice} If they are such copies, inspect the cluster itself, or copy it while it is stopped."
     return replace(fault, cause=cause, advice=advice)
 
 
-def learner(group: Group, name: str, log: Log | None) -> Finding:
+def learner(group: ReplicaGroup, name: str, log: PeerLog | None) -> Finding:
     """Report a learner. `log` is None if its disk is not at hand."""
     if log is None:
         place = group.place
@@ -268,7 +270,7 @@ def learner(group: Group, name: str, log: Log | None) -> Finding:
     return Finding("note", "learner", place, text, advice=advice)
 
 
-def open_change(group: Group, newest: Log, change: str, name: str) -> Finding:
+def pending_member_change(group: ReplicaGroup, newest: PeerLog, change: str, name: str) -> Finding:
     """Report the "addition", "promotion" or "removal" of a peer that is not known to be committed."""
     text = f"the {change} of {name} is in the log of {newest.label}, but it is not known to be committed"
     keep = "" if change == "addition" else f"Keep the files of {name}: the group may still need it. "
@@ -280,19 +282,19 @@ def open_change(group: Group, newest: Log, change: str, name: str) -> Finding:
     return Finding("note", "undecided", group.place, text, advice=f"{keep}Start the peers of the group, and {then}.")
 
 
-def recovering(recover_to: LogId) -> str:
+def describe_recovering(recover_to: LogId) -> str:
     """Say what a recovering peer waits for."""
     if recover_to == ZERO:
         return "it went back in time and knows it: it does not vote until its group has filled it again"
-    return f"it does not vote until it has the entries up to {position(recover_to)}"
+    return f"it does not vote until it has the entries up to {format_position(recover_to)}"
 
 
-def behind(last: LogId, committed: LogId) -> str:
+def describe_lag(last: LogId, committed: LogId) -> str:
     """Say that a log lacks committed entries."""
-    return f"it is behind: its log ends at {position(last)}, and {position(committed)} is committed"
+    return f"it is behind: its log ends at {format_position(last)}, and {format_position(committed)} is committed"
 
 
-def tail(first: int, last: int, *, is_doomed: bool) -> tuple[Kind, str]:
+def describe_uncommitted_tail(first: int, last: int, *, is_doomed: bool) -> tuple[Kind, str]:
     """Describe the entries at the end of a log that are not known to be committed."""
     entries = f"entries {first} to {last} are" if first < last else f"entry {first} is"
     if is_doomed:
@@ -303,14 +305,14 @@ def tail(first: int, last: int, *, is_doomed: bool) -> tuple[Kind, str]:
     return "undecided", f"it is unknown whether its {entries} committed"
 
 
-def journal_line(line: Line) -> str:
+def describe_journal_line(line: JournalLine) -> str:
     """Describe a journal's line about disk space, a rollback or a repair."""
     match line.name:
         case "no space":
-            return f"it has been short of disk space since {clock(line.time_ms)}: make room"
+            return f"it has been short of disk space since {format_time(line.time_ms)}: make room"
         case "space again":
-            return f"it was short of disk space until {clock(line.time_ms)}"
+            return f"it was short of disk space until {format_time(line.time_ms)}"
         case "went back in time":
-            return f"at {clock(line.time_ms)} its leader showed it that it had gone back in time"
+            return f"at {format_time(line.time_ms)} its leader showed it that it had gone back in time"
         case repair:
             return f"at its last start it {repair}"

@@ -11,7 +11,7 @@ it that holds at every moment:
 A peer that knows what it has lost is recovering and does not vote, so it is no suspect.
 
 Running peers are read at different moments, and one may lack something only because it was read early. So a check takes
-what has happened from `group.logs`, the first reading, and what a peer lacks from `group.later`, the second.
+what has happened from `group.logs`, the first reading, and what a peer lacks from `group.reread_logs`, the second.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from shardkv.places import peer_name
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.tools.inspect.checks import replica_findings
 from shardkv.tools.inspect.checks.findings import Finding
-from shardkv.tools.inspect.checks.replica_group import Group, Log
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
-from shardkv.tools.inspect.consistency_rules import contradiction
-from shardkv.tools.inspect.messages.disk_facts import Disk, Line
+from shardkv.tools.inspect.consistency_rules import log_contradiction
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine
 
 
-def cross_check(group: Group) -> Iterator[Finding]:
+def compare_replicas(group: ReplicaGroup) -> Iterator[Finding]:
     """Yield the faults of a group, with at most one fork."""
     forks = list(_different_entries(group)) or list(_different_histories(group))
-    forks += [*_two_leaders(group), *_seen_forks(group)]
+    forks += [*_two_leaders(group), *_journaled_forks(group)]
     if forks:  # they are signs of one event, which would also explain different states
         yield replica_findings.merge_forks(forks)
     else:
@@ -47,10 +47,10 @@ def cross_check(group: Group) -> Iterator[Finding]:
     yield from lost
     yield from forgotten
     if not lost and not forgotten:
-        yield from _lost_election(group)
+        yield from _forgotten_election(group)
 
 
-def lacks_what_it_had(group: Group, old: Disk) -> bool:
+def group_lost_entries_of(group: ReplicaGroup, old: InspectedDisk) -> bool:
     """Tell whether a disk that is no member has a committed entry that the group has lost."""
     shape = old.facts.shape if old.facts else None
     # Without a readable log it proves nothing, and a new peer commits entry 1 by itself.
@@ -59,9 +59,9 @@ def lacks_what_it_had(group: Group, old: Disk) -> bool:
     # A shape has a position at its own commit index, so ZERO is only for the type.
     committed = shape.position(shape.commit) or ZERO
     # `holds` is None if the entry is compacted. A recovering or forming peer does not count: it may lack anything.
-    lacking = [log for log in group.later if log.shape.holds(committed) is False and log.shape.counts]
+    lacking = [log for log in group.reread_logs if log.shape.holds(committed) is False and log.shape.counts]
     # "no" means that the group has committed other entries in its place.
-    if group.leave_no_majority(lacking) or group.commitment.of(committed) == "no":
+    if group.lacks_majority_without(lacking) or group.commitment.commit_status(committed) == "no":
         return True
     # The positions show no loss, but after a fork one position can have different contents.
     for disk in group.disks:
@@ -75,13 +75,13 @@ def lacks_what_it_had(group: Group, old: Disk) -> bool:
 # --- a peer that went back in time ------------------------------------------------------------------------------------
 
 
-def _stored_commits(group: Group) -> list[tuple[LogId, Log]]:
+def _stored_commits(group: ReplicaGroup) -> list[tuple[LogId, PeerLog]]:
     """Return the position that each peer has stored as committed, the greatest first."""
     commits = [(log.shape.position(log.shape.commit) or ZERO, log) for log in group.logs]
     return sorted(commits, key=lambda commit: commit[0], reverse=True)
 
 
-def _knows_its_loss(log: Log, at: LogId) -> bool:
+def _is_recovering_entry(log: PeerLog, at: LogId) -> bool:
     """Tell whether the peer may have had this entry, and will not vote until it has it again."""
     facts = log.facts
     if facts.mode == "recovering":
@@ -91,20 +91,22 @@ def _knows_its_loss(log: Log, at: LogId) -> bool:
     return bool(log.disk.damage) and facts.highest >= at
 
 
-def _lost_entries(group: Group) -> Iterator[Finding]:
+def _lost_entries(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the greatest stored commit that is no longer on a majority."""
     for at, witness in _stored_commits(group):
         # `holds` is None if the entry is compacted, which proves no loss.
-        lacking = [log for log in group.later if log.shape.holds(at) is False and not _knows_its_loss(log, at)]
+        lacking = [
+            log for log in group.reread_logs if log.shape.holds(at) is False and not _is_recovering_entry(log, at)
+        ]
         # A recovering peer that is still among them has never had the entry, so it was not part of its majority.
         suspects = [log for log in lacking if log.shape.counts]  # neither recovering nor forming
         # A minority may only lag. And a fault needs a suspect: a peer that would vote without the entry.
-        if group.leave_no_majority(lacking) and suspects and at.index > 1:  # a new peer makes entry 1 itself
+        if group.lacks_majority_without(lacking) and suspects and at.index > 1:  # a new peer makes entry 1 itself
             yield replica_findings.lost_entries(group, at, witness, lacking, suspects)
             return
 
 
-def _terms_taken(group: Group, log: Log) -> Iterator[tuple[int, str]]:
+def _proven_terms(group: ReplicaGroup, log: PeerLog) -> Iterator[tuple[int, str]]:
     """Yield the terms that a peer must have stored, as a leader or a candidate, each with its proof."""
     peer = log.shape.peer
     journal = log.facts.journal
@@ -123,24 +125,24 @@ def _terms_taken(group: Group, log: Log) -> Iterator[tuple[int, str]]:
                 yield line.term, replica_findings.proof_by_journal(other, line)
 
 
-def _forgotten_terms(group: Group) -> Iterator[Finding]:
+def _forgotten_terms(group: ReplicaGroup) -> Iterator[Finding]:
     """Report each peer that would vote, and is in an earlier term than it has been in."""
-    for log in group.later:
-        term, proof = max(_terms_taken(group, log), default=(0, ""))
+    for log in group.reread_logs:
+        term, proof = max(_proven_terms(group, log), default=(0, ""))
         if log.shape.counts and term > log.shape.term:
-            yield replica_findings.forgotten_term(log.disk, log.shape.term, term, proof, log.standing())
+            yield replica_findings.forgotten_term(log.disk, log.shape.term, term, proof, log.describe_log_end())
 
 
-def _lost_election(group: Group) -> Iterator[Finding]:
+def _forgotten_election(group: ReplicaGroup) -> Iterator[Finding]:
     """Report if no majority has stored the term of the newest entry, although one has elected its leader."""
     if (witness := group.newest) is None:
         return
-    lacking = [log for log in group.later if log.shape.counts and log.shape.term < witness.shape.last.term]
-    if group.leave_no_majority(lacking):
-        yield replica_findings.lost_election(group, witness, lacking)
+    lacking = [log for log in group.reread_logs if log.shape.counts and log.shape.term < witness.shape.last.term]
+    if group.lacks_majority_without(lacking):
+        yield replica_findings.forgotten_election(group, witness, lacking)
 
 
-def revise_rollback_advice(group: Group, findings: Sequence[Finding]) -> list[Finding]:
+def revise_rollback_advice(group: ReplicaGroup, findings: Sequence[Finding]) -> list[Finding]:
     """Return the findings, without the advice to replace a rolled-back peer if the group has no majority to do that."""
     places = {str(disk.place) for disk in group.disks}
     rolled_back = {finding.place for finding in findings if finding.kind == "rolled-back"} & places
@@ -150,8 +152,8 @@ def revise_rollback_advice(group: Group, findings: Sequence[Finding]) -> list[Fi
     missing = {finding.place for finding in findings if finding.kind == "missing"} - places
     voters = {peer_name(group.gid, peer) for peer in group.voters}
     missing_voters = sum(Path(place).name in voters for place in missing)
-    # `spare` is the largest minority, so the rest are a majority and can replace these peers.
-    if len(unfit) + missing_voters <= group.spare:
+    # `fault_tolerance` is the largest minority, so the rest are a majority and can replace these peers.
+    if len(unfit) + missing_voters <= group.fault_tolerance:
         return list(findings)
 
     sound = [disk.label for disk in group.disks if str(disk.place) not in unfit]
@@ -165,7 +167,7 @@ def revise_rollback_advice(group: Group, findings: Sequence[Finding]) -> list[Fi
 # --- two histories ----------------------------------------------------------------------------------------------------
 
 
-def contradict(one: Log, other: Log) -> bool:
+def have_forked(one: PeerLog, other: PeerLog) -> bool:
     """Tell whether two logs of a group have forked: a term has two leaders, or they have committed different entries."""
     leaders = dict(one.facts.leaders)
     if any(leaders.get(term, peer) != peer for term, peer in other.facts.leaders):
@@ -177,19 +179,19 @@ def contradict(one: Log, other: Log) -> bool:
     return False
 
 
-def fork_between(one: Disk, other: Disk) -> Finding | None:
-    """Look for a fork between two disks that `cross_check` does not see together, because one is a twin."""
+def fork_between(one: InspectedDisk, other: InspectedDisk) -> Finding | None:
+    """Look for a fork between two disks that `compare_replicas` does not see together, because one is a twin."""
     assert one.owner is not None
-    pair = Group(one.owner.gid, (one, other))
+    pair = ReplicaGroup(one.owner.gid, (one, other))
     fork = next(_different_entries(pair), None)
-    if fork is None and len(pair.logs) == 2 and contradict(*pair.logs):
-        return _fork(pair, pair.labels, replica_findings.contradicting_logs(one, other))
+    if fork is None and len(pair.logs) == 2 and have_forked(*pair.logs):
+        return _fork_finding(pair, pair.labels, replica_findings.contradicting_logs(one, other))
     return fork
 
 
-def _fork(group: Group, involved: Sequence[str], sign: replica_findings.ForkSign) -> Finding:
+def _fork_finding(group: ReplicaGroup, involved: Sequence[str], sign: replica_findings.ForkEvidence) -> Finding:
     """Choose the suspects for a sign of a fork. The peers that are `involved` in it need not be those that went back."""
-    culprits = dict(_restarted_in_the_past(group))
+    culprits = dict(_restarts_in_old_term(group))
     if culprits:
         suspects = tuple(culprits)
     elif len(involved) < 2:  # one peer against the rest: either side may be at fault
@@ -197,10 +199,10 @@ def _fork(group: Group, involved: Sequence[str], sign: replica_findings.ForkSign
     else:
         suspects = tuple(label for label in group.labels if label in involved)
     witness = next((log for log in group.logs if log.label in involved), None)
-    return replica_findings.fork(group, sign, suspects, culprits.values(), witness)
+    return replica_findings.forked_group(group, sign, suspects, culprits.values(), witness)
 
 
-def _restarted_in_the_past(group: Group) -> Iterator[tuple[str, str]]:
+def _restarts_in_old_term(group: ReplicaGroup) -> Iterator[tuple[str, str]]:
     """Yield (label, proof) for the peers that started in an old term after an election, and then chose a second leader.
 
     That compares the clocks of different peers, so it only names suspects, and never proves a fork.
@@ -213,23 +215,23 @@ def _restarted_in_the_past(group: Group) -> Iterator[tuple[str, str]]:
                     continue
                 # Such a start alone is normal for a peer that was down during the election.
                 had_two_leaders = len(_leaders_of(group).get(election.term, ())) > 1
-                if had_two_leaders and _chose_another(log, election.term, leader):
+                if had_two_leaders and _chose_other_leader(log, election.term, leader):
                     yield log.label, replica_findings.proof_by_restart(log, start, leader, election.term)
 
 
-def _start_in_older_term(log: Log, election: Line) -> Line | None:
+def _start_in_older_term(log: PeerLog, election: JournalLine) -> JournalLine | None:
     """Find the peer's first start after an election at which it was still in an earlier term."""
     after = [line for line in log.facts.journal if line.time_ms >= election.time_ms]
     return next((line for line in after if line.name == "start" and line.term < election.term), None)
 
 
-def _chose_another(log: Log, term: int, leader: Log) -> bool:
+def _chose_other_leader(log: PeerLog, term: int, leader: PeerLog) -> bool:
     # A candidate votes for itself. Its line has no `peer`, so it always counts.
     votes = (line for line in log.facts.journal if line.term == term and line.name in ("vote", "candidate"))
     return any(line.peer != leader.shape.peer for line in votes)
 
 
-def _leaders_of(group: Group) -> dict[int, dict[int, str]]:
+def _leaders_of(group: ReplicaGroup) -> dict[int, dict[int, str]]:
     """Map each term to its leaders, and each of those to the source that says so."""
     leaders: dict[int, dict[int, str]] = {}
     for log in group.logs:
@@ -242,40 +244,42 @@ def _leaders_of(group: Group) -> dict[int, dict[int, str]]:
     return leaders
 
 
-def _two_leaders(group: Group) -> Iterator[Finding]:
+def _two_leaders(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the first term that had two leaders."""
     for term, leaders in sorted(_leaders_of(group).items()):
         if len(leaders) > 1:
-            yield _fork(group, group.labels, replica_findings.two_leaders(term, leaders))
+            yield _fork_finding(group, group.labels, replica_findings.two_leaders(term, leaders))
             return
 
 
-def _seen_forks(group: Group) -> Iterator[Finding]:
+def _journaled_forks(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the forks that peers have noticed while they ran."""
     for log in group.logs:
         if lines := [line for line in log.facts.journal if line.name == "forked"]:
-            yield _fork(group, [log.label], replica_findings.seen_fork(log, lines[-1]))
+            yield _fork_finding(group, [log.label], replica_findings.journaled_fork(log, lines[-1]))
 
 
-def _different_histories(group: Group) -> Iterator[Finding]:
-    """Report the first `contradiction` that the positions in the logs show."""
-    terms = {log.label: log.shape.term for log in group.later}
+def _different_histories(group: ReplicaGroup) -> Iterator[Finding]:
+    """Report the first `log_contradiction` that the positions in the logs show."""
+    terms = {log.label: log.shape.term for log in group.reread_logs}
     for at, witness in _stored_commits(group):
         for log in group.logs:
             if log.shape.holds(at) is not False:
                 continue
             theirs = log.shape.position(log.shape.commit) or ZERO
             both_committed = theirs.index >= at.index or theirs.term > at.term
-            rule = contradiction(at.term, terms.get(witness.label, math.inf), log.shape.last.term, both_committed)
+            rule = log_contradiction(at.term, terms.get(witness.label, math.inf), log.shape.last.term, both_committed)
             if rule == "both committed":
-                yield _fork(group, [witness.label], replica_findings.different_commits(witness, at, log, theirs))
+                yield _fork_finding(
+                    group, [witness.label], replica_findings.different_commits(witness, at, log, theirs)
+                )
                 return
             if rule == "later leader":  # in the same term the log may only be shorter: see `_different_entries`
-                yield _fork(group, [witness.label], replica_findings.leader_without_entry(witness, at, log))
+                yield _fork_finding(group, [witness.label], replica_findings.leader_without_entry(witness, at, log))
                 return
 
 
-def _different_entries(group: Group) -> Iterator[Finding]:
+def _different_entries(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the first index at which two peers differ and must not, and the peers that differ from most."""
     if not group.history.conflicts:
         return
@@ -287,19 +291,21 @@ def _different_entries(group: Group) -> Iterator[Finding]:
     commits_differ = len({digest_of[disk.label] for disk in committers} - {b""}) > 1
     # If the commits agree, the conflict is between entries of one term, which must be equal even if uncommitted.
     compared = committers if commits_differ else group.disks
-    versions: dict[bytes, list[Disk]] = {}
+    versions: dict[bytes, list[InspectedDisk]] = {}
     for disk in compared:
         if digest := digest_of[disk.label]:
             versions.setdefault(digest, []).append(disk)
     most, *others = sorted(versions.values(), key=len, reverse=True)
     odd = list(chain.from_iterable(others))
-    # With one label, `_fork` clears no peer: the larger side may be the one that went back.
-    yield _fork(group, [odd[0].label], replica_findings.different_entries(index, odd, most, committed=commits_differ))
+    # With one label, `_fork_finding` clears no peer: the larger side may be the one that went back.
+    yield _fork_finding(
+        group, [odd[0].label], replica_findings.different_entries(index, odd, most, committed=commits_differ)
+    )
 
 
-def _different_states(group: Group) -> Iterator[Finding]:
+def _different_states(group: ReplicaGroup) -> Iterator[Finding]:
     """Report undamaged peers that have applied the same entries, and have different states."""
-    states: dict[LogId, dict[str, list[Log]]] = {}
+    states: dict[LogId, dict[str, list[PeerLog]]] = {}
     for log in group.logs:
         # An unusable state has no position, and that of a user's own state machine has no hash here.
         # Damage has its own finding, and would explain a difference.
@@ -312,4 +318,4 @@ def _different_states(group: Group) -> Iterator[Finding]:
         # Only a majority of the voters shows which state is right. Without one, all are suspects.
         has_majority = 2 * sum(log.shape.peer in group.voters for log in most) > group.size
         suspects = chain.from_iterable(others if has_majority else by_hash.values())
-        yield replica_findings.diverged(group, at, by_hash, suspects)
+        yield replica_findings.diverged_states(group, at, by_hash, suspects)

@@ -8,16 +8,16 @@ from functools import cached_property
 from typing import NamedTuple
 
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
-from shardkv.tools.inspect.messages.commit_proof import Commitment, LogShape
-from shardkv.tools.inspect.messages.disk_facts import Disk, Facts
-from shardkv.tools.inspect.text.formatting import clock, position
+from shardkv.tools.inspect.messages.commit_proof import CommitProof, LogShape
+from shardkv.tools.inspect.messages.disk_facts import DiskFacts, InspectedDisk
+from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 
-class Log(NamedTuple):
+class PeerLog(NamedTuple):
     """A disk with its facts as of one moment."""
 
-    disk: Disk
-    facts: Facts
+    disk: InspectedDisk
+    facts: DiskFacts
     shape: LogShape
 
     @property
@@ -25,18 +25,20 @@ class Log(NamedTuple):
         """Its name for people."""
         return self.disk.label
 
-    def standing(self) -> str:
+    def describe_log_end(self) -> str:
         """Say where its log ends, and when it last wrote to its journal."""
-        seen = f"; its journal ends at {clock(self.facts.journal[-1].time_ms)}" if self.facts.journal else ""
-        return f"{self.label} is in term {self.shape.term}, and its log ends at {position(self.shape.last)}{seen}"
+        seen = f"; its journal ends at {format_time(self.facts.journal[-1].time_ms)}" if self.facts.journal else ""
+        return (
+            f"{self.label} is in term {self.shape.term}, and its log ends at {format_position(self.shape.last)}{seen}"
+        )
 
 
 @dataclass(frozen=True)
-class Group:
+class ReplicaGroup:
     """The disks of a group's members that are at hand, one for each peer."""
 
     gid: int
-    disks: Sequence[Disk]
+    disks: Sequence[InspectedDisk]
 
     @property
     def place(self) -> str:
@@ -44,17 +46,17 @@ class Group:
         return f"group {self.gid}"
 
     @cached_property
-    def logs(self) -> list[Log]:
-        """The logs at the first reading, which show what has happened: see `Disk`."""
-        return [Log(disk, disk.facts, disk.facts.shape) for disk in self.disks if disk.facts and disk.facts.shape]
+    def logs(self) -> list[PeerLog]:
+        """The logs at the first reading, which show what has happened: see `InspectedDisk`."""
+        return [PeerLog(disk, disk.facts, disk.facts.shape) for disk in self.disks if disk.facts and disk.facts.shape]
 
     @property
-    def later(self) -> list[Log]:
+    def reread_logs(self) -> list[PeerLog]:
         """The logs at the last reading, which show what a peer lacks."""
-        return [Log(disk, disk.later, disk.later.shape) for disk in self.disks if disk.later and disk.later.shape]
+        return [PeerLog(disk, disk.later, disk.later.shape) for disk in self.disks if disk.later and disk.later.shape]
 
     @property
-    def newest(self) -> Log | None:
+    def newest(self) -> PeerLog | None:
         """The most up-to-date of `logs`."""
         return max(self.logs, key=lambda log: log.shape.last, default=None)
 
@@ -64,7 +66,7 @@ class Group:
         return tuple(disk.label for disk in self.disks)
 
     @cached_property
-    def electorates(self) -> list[frozenset[int]]:
+    def voter_sets(self) -> list[frozenset[int]]:
         """The voters as they are known to be committed, and those at the end of the newest log. They differ while a change
         of the members is open. Empty if no disk says it."""
         agreed = max((log for log in self.logs if log.facts.members), key=lambda log: log.shape.commit, default=None)
@@ -79,18 +81,20 @@ class Group:
     @property
     def voters(self) -> frozenset[int]:
         """The voters that are known to be committed."""
-        return self.electorates[0] if self.electorates else frozenset()
+        return self.voter_sets[0] if self.voter_sets else frozenset()
 
     @property
-    def needed(self) -> frozenset[int]:
+    def stable_voters(self) -> frozenset[int]:
         """The voters that no open change adds or removes. The stored commit index lags, so such a change may be over."""
-        return frozenset.intersection(*self.electorates) if self.electorates else frozenset()
+        return frozenset.intersection(*self.voter_sets) if self.voter_sets else frozenset()
 
     @property
-    def intact(self) -> list[str]:
+    def intact_voters(self) -> list[str]:
         """The labels of the voters without damage."""
         return [
-            disk.label for disk in self.disks if not disk.damage and not (disk.owner and self.learns(disk.owner.peer))
+            disk.label
+            for disk in self.disks
+            if not disk.damage and not (disk.owner and self.is_non_voter(disk.owner.peer))
         ]
 
     @property
@@ -98,17 +102,17 @@ class Group:
         """How many voters it has; 0 if no disk says it."""
         return len(self.voters)
 
-    def learns(self, peer: int) -> bool:
+    def is_non_voter(self, peer: int) -> bool:
         """Tell whether the voters are known, and this peer is none of them."""
         return bool(self.voters) and peer not in self.voters
 
-    def leave_no_majority(self, logs: Sequence[Log]) -> bool:
+    def lacks_majority_without(self, logs: Sequence[PeerLog]) -> bool:
         """Tell whether the voters without these peers are no majority, before an open change and after it."""
         peers = {log.shape.peer for log in logs}
-        return bool(peers) and all(2 * len(voters - peers) <= len(voters) for voters in self.electorates)
+        return bool(peers) and all(2 * len(voters - peers) <= len(voters) for voters in self.voter_sets)
 
     @property
-    def spare(self) -> int:
+    def fault_tolerance(self) -> int:
         """How many voters may lack what a majority has."""
         return (self.size - 1) // 2
 
@@ -118,6 +122,6 @@ class Group:
         return GroupHistory.of(self.gid, self.disks)
 
     @property
-    def commitment(self) -> Commitment:
+    def commitment(self) -> CommitProof:
         """What is committed."""
         return self.history.commitment()

@@ -13,19 +13,19 @@ from typing import NamedTuple
 
 from shardkv.tools.inspect.checks import cluster_findings
 from shardkv.tools.inspect.checks.findings import Finding
-from shardkv.tools.inspect.checks.replica_group import Group
-from shardkv.tools.inspect.consistency_rules import RequiredStep, required_steps
-from shardkv.tools.inspect.messages.disk_facts import Facts, Shard, Stage
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.consistency_rules import RequiredMoveStep, required_move_steps
+from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFacts, ShardFacts
 
 
-class InForce(NamedTuple):
+class CommittedConfig(NamedTuple):
     """The controllers' records as of their last entry that is certainly committed, and the moves up to there."""
 
-    stage: Stage
+    stage: ControllerRecords
     changes: tuple[tuple[int, int, int, int], ...]
 
 
-def in_force(controllers: Group | None) -> InForce | None:
+def committed_config(controllers: ReplicaGroup | None) -> CommittedConfig | None:
     """Return the controllers' newest committed records, or None if no controller's state can be read."""
     if controllers is None:
         return None
@@ -34,12 +34,13 @@ def in_force(controllers: Group | None) -> InForce | None:
         if disk.facts is None:
             continue
         for number, stage in enumerate(disk.facts.stages or ()):
-            if number == 0 or controllers.commitment.of(stage.at) == "yes":  # the first stage is the stored state
-                committed.append(InForce(stage, disk.facts.changes))
+            # The first stage is the stored state.
+            if number == 0 or controllers.commitment.commit_status(stage.at) == "yes":
+                committed.append(CommittedConfig(stage, disk.facts.changes))
     return max(committed, key=lambda records: records.stage.at, default=None)
 
 
-def witnesses(group: Group) -> list[Facts]:
+def read_quorum(group: ReplicaGroup) -> list[DiskFacts]:
     """Return peers of which at least one has everything that the group has committed, or none if too few are at hand."""
     # `later` is the last reading of a disk. A usable state gives `shards` in a shard group, and `stages` in a controller.
     with_state = [
@@ -47,14 +48,16 @@ def witnesses(group: Group) -> list[Facts]:
     ]
     # A recovering or forming peer may lack what it has acknowledged, and a learner is part of no majority.
     voting = [
-        facts for facts in with_state if facts.mode == "voter" and not (facts.shape and group.learns(facts.shape.peer))
+        facts
+        for facts in with_state
+        if facts.mode == "voter" and not (facts.shape and group.is_non_voter(facts.shape.peer))
     ]
-    # `spare` is the largest minority. Of more voters than that, one belongs to each majority. It is -1 if no disk names the
-    # voters, as with a kvsrv, and then one peer is still needed.
-    return with_state if len(voting) > max(group.spare, 0) else []
+    # `fault_tolerance` is the largest minority. Of more voters than that, one belongs to each majority. It is -1 if no
+    # disk names the voters, as with a kvsrv, and then one peer is still needed.
+    return with_state if len(voting) > max(group.fault_tolerance, 0) else []
 
 
-def _stored(group: Group) -> Mapping[int, Shard]:
+def _stored_shards(group: ReplicaGroup) -> Mapping[int, ShardFacts]:
     """Return the shards in the newest stored state of a group."""
     # `applied` is None if the state is unusable. `shards` is None also for a controller, or if the log does not continue it.
     states = [log.facts for log in group.logs if log.facts.applied and log.facts.shards is not None]
@@ -63,7 +66,7 @@ def _stored(group: Group) -> Mapping[int, Shard]:
     return max(states, key=lambda facts: facts.applied or (0, 0)).shards or {}
 
 
-def reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
+def last_change_reached(peers: list[DiskFacts], shard: int) -> tuple[int, bool]:
     """Return the last change in which the group may have done a step for a shard, and whether that is more than copying."""
     # `shards` are from the stored state, and `moves` from the entries after it. A "staging" shard is still being copied.
     records = [record for facts in peers if (record := (facts.shards or {}).get(shard))]
@@ -71,48 +74,50 @@ def reached(peers: list[Facts], shard: int) -> tuple[int, bool]:
     return max([(0, False), *steps, *((record.num, record.state != "staging") for record in records)])
 
 
-def shard_check(groups: Mapping[int, Group], known: InForce | None, *, has_restore: bool = False) -> Iterator[Finding]:
+def shard_check(
+    groups: Mapping[int, ReplicaGroup], known: CommittedConfig | None, *, has_restore: bool = False
+) -> Iterator[Finding]:
     """Yield a fault for each group, the controllers included, that is older than the others.
 
     `has_restore`: cluster.toml names an unfinished restore, of which the controllers may not have heard yet."""
     # Group 0 is the controllers, which have no shards.
-    shards = {gid: _stored(group) for gid, group in groups.items() if gid != 0}
+    shards = {gid: _stored_shards(group) for gid, group in groups.items() if gid != 0}
     is_restoring = known is not None and (known.stage.due == "restore" or (has_restore and not known.stage.posted))
     if 0 in groups and not is_restoring:  # a restore fills the groups first, so they are rightly ahead
         # Controllers from before a rebuild may lack changes too. They get one fault, which names the rebuild.
-        yield from list(_before_a_rebuild(groups)) or _old_controllers(groups[0], shards)
+        yield from list(_controllers_before_rebuild(groups)) or _stale_controllers(groups[0], shards)
     # Without controllers (`known` is None), a group is still shown to be old if another has taken over its shard.
-    required = required_steps(known.changes if known else (), known.stage.current if known else None, shards)
+    required = required_move_steps(known.changes if known else (), known.stage.current if known else None, shards)
     for gid in shards:
         if missed := _missed_steps(groups[gid], required.get(gid, {})):
-            yield cluster_findings.old_group(groups[gid], missed, with_controllers=known is not None)
+            yield cluster_findings.stale_group(groups[gid], missed, with_controllers=known is not None)
 
 
-def _missed_steps(group: Group, required: Mapping[int, RequiredStep]) -> list[tuple[int, RequiredStep]]:
+def _missed_steps(group: ReplicaGroup, required: Mapping[int, RequiredMoveStep]) -> list[tuple[int, RequiredMoveStep]]:
     """Return each (shard, step) that the group must have done, and of which it has no trace."""
-    peers = witnesses(group)
+    peers = read_quorum(group)
     if not peers:
         return []  # the peers at hand may only lag
     return [
         (shard, step)
         for shard, step in sorted(required.items())
-        if step.is_missed(reached(peers, shard), knows_shard(peers, shard))
+        if step.is_missed(last_change_reached(peers, shard), knows_shard(peers, shard))
     ]
 
 
-def knows_shard(peers: list[Facts], shard: int) -> bool:
+def knows_shard(peers: list[DiskFacts], shard: int) -> bool:
     """Tell whether a peer has a trace of a shard. A migrated group has none of those that it gave away before."""
     return any(shard in (facts.shards or {}) or shard in facts.moves for facts in peers)
 
 
-def _possible_stages(controllers: Group) -> list[Stage]:
+def _possibly_committed_records(controllers: ReplicaGroup) -> list[ControllerRecords]:
     """Return all records that the controllers may have committed, or none if too few are at hand to know."""
-    return [stage for facts in witnesses(controllers) for stage in facts.stages or ()]
+    return [stage for facts in read_quorum(controllers) for stage in facts.stages or ()]
 
 
-def _old_controllers(controllers: Group, shards: Mapping[int, Mapping[int, Shard]]) -> Iterator[Finding]:
+def _stale_controllers(controllers: ReplicaGroup, shards: Mapping[int, Mapping[int, ShardFacts]]) -> Iterator[Finding]:
     """Report controllers that have not posted a change of which a group has done a step."""
-    if not (stages := _possible_stages(controllers)):
+    if not (stages := _possibly_committed_records(controllers)):
         return
     posted = max(stage.posted for stage in stages)
     ahead = {}
@@ -121,12 +126,12 @@ def _old_controllers(controllers: Group, shards: Mapping[int, Mapping[int, Shard
         if last_change > posted:
             ahead[gid] = last_change
     if ahead:
-        yield cluster_findings.old_controllers(controllers, posted, ahead)
+        yield cluster_findings.stale_controllers(controllers, posted, ahead)
 
 
-def _before_a_rebuild(groups: Mapping[int, Group]) -> Iterator[Finding]:
+def _controllers_before_rebuild(groups: Mapping[int, ReplicaGroup]) -> Iterator[Finding]:
     """Report controllers of a lower epoch than a group has seen, whatever the numbers of their changes."""
-    if not (stages := _possible_stages(groups[0])):
+    if not (stages := _possibly_committed_records(groups[0])):
         return
     # Each rebuild of the controllers raises the epoch, and the groups store the one that they obey.
     epoch = max(stage.epoch for stage in stages)
@@ -138,25 +143,27 @@ def _before_a_rebuild(groups: Mapping[int, Group]) -> Iterator[Finding]:
         yield cluster_findings.controllers_before_rebuild(groups[0], ahead)
 
 
-def repair_notes(known: InForce | None, place: str) -> Iterator[Finding]:
+def repair_notes(known: CommittedConfig | None, place: str) -> Iterator[Finding]:
     """Yield a note for each rebuild, recovery and restore."""
     if known is not None:
         for kind, num, text in known.stage.repairs:
-            yield cluster_findings.repair(place, kind, num, text)
+            yield cluster_findings.recorded_repair(place, kind, num, text)
 
 
-def frozen(groups: Mapping[int, Group], known: InForce) -> set[int]:
+def frozen_shards(groups: Mapping[int, ReplicaGroup], known: CommittedConfig) -> set[int]:
     """Return the shards that the running change has frozen, and that no stored state serves elsewhere."""
-    records: list[tuple[int, Shard]] = []
+    records: list[tuple[int, ShardFacts]] = []
     for group in groups.values():
-        records += [(shard, record) for shard, record in _stored(group).items() if record.num > known.stage.current]
+        records += [
+            (shard, record) for shard, record in _stored_shards(group).items() if record.num > known.stage.current
+        ]
     served = {shard for shard, record in records if record.state == "serving"}
     return {shard for shard, record in records if record.state == "frozen"} - served
 
 
-def left_frozen(group: Group, known: InForce) -> set[int]:
+def shards_left_frozen(group: ReplicaGroup, known: CommittedConfig) -> set[int]:
     """Return the shards that the group owns, but still holds frozen for a change that has ended."""
-    peers = witnesses(group)
+    peers = read_quorum(group)
     newest = max(peers, key=lambda facts: facts.applied or (0, 0), default=None)
     if newest is None or newest.applied is None:
         return set()  # the peers at hand may only lag
@@ -170,15 +177,15 @@ def left_frozen(group: Group, known: InForce) -> set[int]:
     return (stuck & owned) - may_be_kept
 
 
-def has_a_stray_copy(group: Group, known: InForce) -> bool:
+def has_a_stray_copy(group: ReplicaGroup, known: CommittedConfig) -> bool:
     """Tell whether the group may have served a shard that the configurations did not leave to it, or had one revoked."""
     peers = [log.facts for log in group.logs]
     handed_over = {(shard, num) for num, shard, source, _ in known.changes if source == group.gid}
     for shard, owner in enumerate(known.stage.owners):
         if group.gid in (0, owner):  # the controllers have no shards, and the owner's copy is the right one
             continue
-        num, is_past_copying = reached(peers, shard)
-        record = _stored(group).get(shard)
+        num, is_past_copying = last_change_reached(peers, shard)
+        record = _stored_shards(group).get(shard)
         is_only_in_log = record is None or record.num < num  # so no stored state shows what the step has left
         is_serving = record is not None and record.state == "serving"
         may_have_served = is_past_copying and (is_only_in_log or is_serving)
@@ -190,24 +197,24 @@ def has_a_stray_copy(group: Group, known: InForce) -> bool:
     return any(facts.revokes for facts in peers)
 
 
-def change_notes(groups: Mapping[int, Group], known: InForce | None) -> Iterator[Finding]:
+def change_notes(groups: Mapping[int, ReplicaGroup], known: CommittedConfig | None) -> Iterator[Finding]:
     """Yield a note on the last change, if it is unfinished or was cancelled."""
     if known is None:
         return
     stage = known.stage
     if stage.posted > stage.current:
-        yield cluster_findings.unfinished_change(groups[0].place, stage, _progress(groups, stage.posted))
+        yield cluster_findings.unfinished_change(groups[0].place, stage, _change_progress(groups, stage.posted))
     # `open` shards are not where the last change wanted them. A late cancel leaves none. And a shard whose keys would belong
     # to no group stays without a cancel, which the controllers report as cancelled too.
     elif stage.cancelled or stage.open:
         yield cluster_findings.cancelled_change(groups[0].place, stage)
 
 
-def _progress(groups: Mapping[int, Group], num: int) -> dict[tuple[int, str], list[int]]:
+def _change_progress(groups: Mapping[int, ReplicaGroup], num: int) -> dict[tuple[int, str], list[int]]:
     """Return the shards whose last stored step is of change `num`, by group and state."""
     shards: dict[tuple[int, str], list[int]] = {}
     for gid, group in sorted(groups.items()):
-        for shard, record in _stored(group).items():
+        for shard, record in _stored_shards(group).items():
             if record.num == num:
                 shards.setdefault((gid, record.state), []).append(shard)
     return shards

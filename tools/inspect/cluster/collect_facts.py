@@ -9,8 +9,8 @@ from itertools import takewhile
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address, maybe_each
-from shardkv.tools.inspect.messages.disk_facts import Disk, Facts, Owner, Problem
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, is_address
+from shardkv.tools.inspect.messages.disk_facts import DiskFacts, DiskOwner, InspectedDisk, Problem
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -20,17 +20,17 @@ STEPS = 100
 """The progress that one place makes."""
 
 
-def labels_of(places: Sequence[Path]) -> dict[Path, str]:
+def short_labels(places: Sequence[Path]) -> dict[Path, str]:
     """Return the shortest name that tells each place from the others."""
     names = {place: place.name or str(place) for place in places}
     uses = Counter(names.values())
     return {place: name if uses[name] == 1 else str(place) for place, name in names.items()}
 
 
-def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
+def verify_disks(places: Sequence[Path], progress: Progress) -> list[InspectedDisk]:
     """Verify each place, and get its facts."""
-    labels = labels_of(places)
-    disks: list[Disk] = []
+    labels = short_labels(places)
+    disks: list[InspectedDisk] = []
     while rest := places[len(disks) :]:
         # One process verifies consecutive directories. An address needs a process of its own.
         batch = list(takewhile(lambda place: not is_address(place), rest)) or rest[:1]
@@ -47,7 +47,7 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
                 place_is_done = "findings" in answer
                 if place_is_done:
                     place = places[len(disks)]
-                    disks.append(_disk(place, labels[place], answer, digests))
+                    disks.append(_disk_from_report(place, labels[place], answer, digests))
                     digests = Digests()
                 # Reports of progress have "done" and "total". A place's last answer has neither.
                 if "total" in answer or place_is_done:
@@ -60,54 +60,54 @@ def examine(places: Sequence[Path], progress: Progress) -> list[Disk]:
             if len(disks) < batch_end:
                 failed = places[len(disks)]
                 # UNREACHABLE means that the disk was not opened, so it may be intact.
-                disks.append(Disk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
+                disks.append(InspectedDisk(failed, labels[failed], [error.why], error.exit_code != UNREACHABLE))
     for disk in disks:
         # A damaged disk has given no facts. But beside other disks, its log may be the only proof of a loss. A place
         # with neither facts nor problems is a running peer of an older release, which cannot tell any.
         if disk.facts is None and disk.problems and len(disks) > 1:
-            disk.owner, disk.facts = _surveyed(disk, with_state=False)
-        # Until `read_again` renews it, the first reading is also the latest.
+            disk.owner, disk.facts = _read_owner_and_facts(disk, with_state=False)
+        # Until `refresh_facts` renews it, the first reading is also the latest.
         disk.later = disk.facts
     return disks
 
 
-def _disk(place: Path, label: str, answer: Row, digests: Digests) -> Disk:
+def _disk_from_report(place: Path, label: str, answer: Row, digests: Digests) -> InspectedDisk:
     # A disk that cannot be opened has no owner and no facts. A running peer of an older release lacks some keys.
-    owner = Owner(*answer["owner"]) if answer.get("owner") else None
-    facts = Facts.from_row(answer["facts"]) if answer.get("facts") else None
+    owner = DiskOwner(*answer["owner"]) if answer.get("owner") else None
+    facts = DiskFacts.from_row(answer["facts"]) if answer.get("facts") else None
     missing = answer.get("log_missing", False)
     texts = answer["findings"]
-    kinds = answer["kinds"] if "kinds" in answer else {text: _kind_in_words(text) for text in texts}
-    return Disk(place, label, texts, answer["opened"], owner, facts, None, digests, missing, kinds)
+    kinds = answer["kinds"] if "kinds" in answer else {text: _problem_kind_from_text(text) for text in texts}
+    return InspectedDisk(place, label, texts, answer["opened"], owner, facts, None, digests, missing, kinds)
 
 
-def _kind_in_words(text: str) -> Problem:
+def _problem_kind_from_text(text: str) -> Problem:
     """Classify a finding of a running peer before 0.6.0, which tells no kinds. It runs, so its log/ and state/ fit."""
     if text.endswith(("when the peer runs", "the next start does it")):  # tidy: the words of those releases
         return "crash"
     return "state" if text.startswith(("state/", "shard ", "the state ")) else "log"  # tidy: the same
 
 
-def survey(places: Sequence[Path]) -> list[Disk]:
+def read_disk_facts(places: Sequence[Path]) -> list[InspectedDisk]:
     """Get the facts of each place, without verifying it. A place that cannot be read has none."""
-    disks = [Disk(place, label, []) for place, label in labels_of(places).items()]
-    answers = maybe_each("survey", places, with_state=True)
+    disks = [InspectedDisk(place, label, []) for place, label in short_labels(places).items()]
+    answers = ask_each_or_empty("survey", places, with_state=True)
     for disk in disks:
         if found := answers[disk.place]:
-            disk.owner = Owner(*found["owner"])
-            disk.later = disk.facts = Facts.from_row(found)
+            disk.owner = DiskOwner(*found["owner"])
+            disk.later = disk.facts = DiskFacts.from_row(found)
     return disks
 
 
-def read_again(disks: Iterable[Disk]) -> None:
-    """Renew `Disk.later`. A place that cannot be read now, or has another disk, is not known to lack anything."""
+def refresh_facts(disks: Iterable[InspectedDisk]) -> None:
+    """Renew `InspectedDisk.later`. A place that cannot be read now, or has another disk, is not known to lack anything."""
     for disk in disks:
-        owner, facts = _surveyed(disk, with_state=not disk.damage) if disk.facts else (None, None)
+        owner, facts = _read_owner_and_facts(disk, with_state=not disk.damage) if disk.facts else (None, None)
         disk.later = facts if owner == disk.owner else None
 
 
-def _surveyed(disk: Disk, *, with_state: bool) -> tuple[Owner | None, Facts | None]:
+def _read_owner_and_facts(disk: InspectedDisk, *, with_state: bool) -> tuple[DiskOwner | None, DiskFacts | None]:
     with suppress(Unreadable):
         (found,) = ask("survey", disk.place, with_state=with_state)
-        return Owner(*found["owner"]), Facts.from_row(found)
+        return DiskOwner(*found["owner"]), DiskFacts.from_row(found)
     return disk.owner, None

@@ -52,7 +52,7 @@ class ClusterFolder:
 
 
 @dataclass(frozen=True)
-class Scope:
+class InspectScope:
     """What the `given` paths stand for.
 
     `places` are to be read. `lost` are directories of peers that are empty, or that `cluster.toml` names in vain.
@@ -69,14 +69,14 @@ class Scope:
     expected: Mapping[Path, tuple[str, int]] = field(default_factory=dict)
     given: tuple[Path, ...] = ()
 
-    def fill_in(self, advice: str) -> str:
+    def fill_dir_in_advice(self, advice: str) -> str:
         """Replace a DIR that ends a command with the paths. After `--dir` it stays if no `cluster.toml` is at hand."""
         home = command("", dir=next((folder.path for folder in self.folders if folder.cluster), "DIR"))
         paths = command("", *self.given)
         return re.sub(r"(--dir)? DIR`", lambda found: f"{home}`" if found[1] else f" {paths}`", advice)
 
 
-def scope_of(paths: Iterable[Path]) -> Scope:
+def discover_peers(paths: Iterable[Path]) -> InspectScope:
     """Find the places that paths stand for.
 
     The directory of a cluster becomes those of its peers, and so does one with a folder for each machine. A peer's
@@ -84,15 +84,15 @@ def scope_of(paths: Iterable[Path]) -> Scope:
     the command complains about them.
     """
     given = tuple(dict.fromkeys(paths))
-    search = _Search()
+    search = _ScopeBuilder()
     for path in given:
         search.add(path)
     return search.scope(given)
 
 
 @dataclass
-class _Search:
-    """The parts of a `Scope`, while they are collected. `places` is an ordered set."""
+class _ScopeBuilder:
+    """The parts of a `InspectScope`, while they are collected. `places` is an ordered set."""
 
     places: dict[Path, None] = field(default_factory=dict)
     folders: list[ClusterFolder] = field(default_factory=list)
@@ -103,7 +103,7 @@ class _Search:
     def add(self, path: Path) -> None:
         """Add what one given path stands for."""
         peers = _peers_in(path)
-        machines = [] if _is_peer(path) else list(_machines(path, DEPTH))
+        machines = [] if _is_peer(path) else list(_find_machine_folders(path, DEPTH))
         # A `cluster.toml` alone is enough: all directories of its peers may be lost.
         is_cluster = peers or machines or (not _is_peer(path) and os.access(path / MANIFEST_FILE, os.F_OK))
         if not is_cluster:
@@ -111,16 +111,16 @@ class _Search:
             self.places[data if _is_peer(data) else path] = None
             return
 
-        folders = [_folder(path, peers)]
+        folders = [_describe_folder(path, peers)]
         if peers or folders[0].local:  # the peers belong right here, so those further down are not read
             # A folder with only settings has no disk that would be left unread.
             self.beside += [machine for machine in machines if _peers_in(machine)]
         else:
-            folders += [_machine(machine) for machine in machines]
+            folders += [_describe_machine_folder(machine) for machine in machines]
             peers = [peer for machine in machines for peer in _peers_in(machine)]
         self.folders += folders
 
-        present = self._sort_out(peers, folders)
+        present = self._filter_old_and_lost(peers, folders)
         # A cluster with only lost disks is reported as that, and not as a wrong path. The lost disks of an earlier path
         # count too; changing that would give released calls a new error.
         if present or self.lost:
@@ -128,31 +128,31 @@ class _Search:
         else:  # the command will complain about it
             self.places[path] = None
 
-    def _sort_out(self, peers: list[Path], folders: list[ClusterFolder]) -> list[Path]:
+    def _filter_old_and_lost(self, peers: list[Path], folders: list[ClusterFolder]) -> list[Path]:
         """Note the old and the lost disks of a cluster, and return the other `peers`."""
         peers = [peer for peer in peers if not any(_is_being_created(peer, folder) for folder in folders)]
         self.aside += [peer for peer in peers if peer.name.endswith((REPLACED, REMOVED))]
         lost = set(filter(_is_empty, peers))
         for folder in folders:
-            lost.update(_absent(folder))
+            lost.update(_absent_peer_directories(folder))
         self.lost += sorted(lost.difference(self.aside))
         present = [peer for peer in peers if peer not in self.aside and peer not in self.lost]
         for peer in present:  # an old disk may also lie inside its successor's directory
             self.aside += filter(_is_peer, (peer / INSIDE, *sorted(peer.glob(f"*{REPLACED}"))))
         return present
 
-    def scope(self, given: tuple[Path, ...]) -> Scope:
+    def scope(self, given: tuple[Path, ...]) -> InspectScope:
         """Return the result. What one path has left aside or beside is not listed so if another path has it read."""
         read = {os.path.realpath(folder.path) for folder in self.folders}
         read |= {os.path.realpath(place.parent) for place in self.places}
-        return Scope(
-            places=_each_once(list(self.places)),
+        return InspectScope(
+            places=_deduplicate(list(self.places)),
             folders=tuple(self.folders),
             lost=tuple(self.lost),
-            aside=tuple(disk for disk in _each_once(self.aside) if disk not in self.places),
+            aside=tuple(disk for disk in _deduplicate(self.aside) if disk not in self.places),
             beside=tuple(folder for folder in self.beside if os.path.realpath(folder) not in read),
             # The `cluster.toml` of a local cluster says who must be there. Elsewhere only the settings do.
-            expected=dict(peer for folder in self.folders if not folder.local for peer in _expected(folder)),
+            expected=dict(peer for folder in self.folders if not folder.local for peer in _missing_by_settings(folder)),
             given=given,
         )
 
@@ -161,20 +161,22 @@ def _peers_in(path: Path) -> list[Path]:
     """List the peers' directories in a folder. A copy that a peer has rescued counts only if given by its own path."""
     children = [] if _is_peer(path) else _children(path)
     # The name alone is enough, so that an emptied directory is found, and reported as lost.
-    return [one for one in children if (_is_peer(one) or _is_named(one)) and not one.name.startswith(RESCUED_PREFIX)]
+    return [
+        one for one in children if (_is_peer(one) or _has_peer_name(one)) and not one.name.startswith(RESCUED_PREFIX)
+    ]
 
 
-def _machines(path: Path, depth: int) -> Iterator[Path]:
+def _find_machine_folders(path: Path, depth: int) -> Iterator[Path]:
     """Yield the folders below `path` that have directories or settings of peers, or the cluster's file."""
     for folder in _children(path) if depth else ():
-        if is_folder(folder) and not _is_peer(folder) and not _is_named(folder):
+        if is_folder(folder) and not _is_peer(folder) and not _has_peer_name(folder):
             is_one = _peers_in(folder) or _settings_in(folder) or os.access(folder / MANIFEST_FILE, os.F_OK)
-            yield from [folder] if is_one else _machines(folder, depth - 1)
+            yield from [folder] if is_one else _find_machine_folders(folder, depth - 1)
 
 
-def _machine(path: Path) -> ClusterFolder:
+def _describe_machine_folder(path: Path) -> ClusterFolder:
     """Describe one of several machines' folders. It is the whole cluster only if its `cluster.toml` says so."""
-    folder = _folder(path, [])
+    folder = _describe_folder(path, [])
     return folder if folder.local else replace(folder, whole=False)
 
 
@@ -182,7 +184,7 @@ def _settings_in(folder: Path) -> list[str]:
     return [one.stem for one in _children(folder) if one.suffix == ".toml" and split_name(one.stem)]
 
 
-class _Settings(NamedTuple):
+class _PeerSettings(NamedTuple):
     """What a peer's settings file says.
 
     `is_alone`: the folder has no settings of its group's other peers, or, for a group of one, of any other peer.
@@ -195,7 +197,7 @@ class _Settings(NamedTuple):
     is_alone: bool
 
 
-def _read_settings(folder: Path) -> list[_Settings]:
+def _read_settings(folder: Path) -> list[_PeerSettings]:
     """Read the peers' settings in a folder, and skip the files that cannot be used."""
     names = _settings_in(folder)
     peers = []
@@ -206,11 +208,11 @@ def _read_settings(folder: Path) -> list[_Settings]:
             others = {peer_name(file["gid"], int(peer)) for peer in file["peers"]} - {name}
             is_alone = others.isdisjoint(names) if others else len(names) == 1
             host = own["address"].rpartition(":")[0]
-            peers.append(_Settings(name, folder / file["data"], host, int(own["incarnation"]), is_alone))
+            peers.append(_PeerSettings(name, folder / file["data"], host, int(own["incarnation"]), is_alone))
     return peers
 
 
-def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
+def _missing_by_settings(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
     """Yield the directories that the settings on a machine name in vain, each with its peer and incarnation."""
     peers = _read_settings(folder.path)
     # A machine may have the settings of all peers. So a file counts only if it is alone, or if several peers of one
@@ -228,19 +230,19 @@ def _expected(folder: ClusterFolder) -> Iterator[tuple[Path, tuple[str, int]]]:
 
 def has_settings(place: Path) -> bool:
     """Return whether a peer's directory lies beside its settings, and so is no mere copy."""
-    place = by_its_name(place)
+    place = canonical_peer_path(place)
     return os.access(settings_file(place.parent, place.name), os.F_OK)
 
 
-def is_served(place: Path) -> bool:
+def is_run_by_serve(place: Path) -> bool:
     """Return whether a peer's directory lies beside its settings, in a cluster that `shardkv up` does not run."""
-    return has_settings(place) and not _folder(by_its_name(place).parent, []).local
+    return has_settings(place) and not _describe_folder(canonical_peer_path(place).parent, []).local
 
 
 def start_command(place: Path) -> str:
     """Return the command that starts the peer with this directory."""
-    place = by_its_name(place)
-    if is_served(place):
+    place = canonical_peer_path(place)
+    if is_run_by_serve(place):
         return f"`{command('shardkv serve', settings_file(place.parent, place.name))}`"
     return f"`{command('shardkv peer start', place.name, dir=place.parent)}`"
 
@@ -248,10 +250,10 @@ def start_command(place: Path) -> str:
 def replace_command(place: Path, name: str) -> str:
     """Say how to give the peer `name` a new disk in this directory."""
     replace = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
-    return replace + (f", then {start_command(place)}" if is_served(place) else "")
+    return replace + (f", then {start_command(place)}" if is_run_by_serve(place) else "")
 
 
-def _each_once(places: list[Path]) -> tuple[Path, ...]:
+def _deduplicate(places: list[Path]) -> tuple[Path, ...]:
     """Drop links to a listed place, and other spellings. Two peers' names for one directory both stay: that is a fault."""
     real = {place: os.path.realpath(place) for place in places}
     named = {real[place] for place in places if split_name(place.name)}
@@ -263,7 +265,7 @@ def _each_once(places: list[Path]) -> tuple[Path, ...]:
     return tuple(found.values())
 
 
-def by_its_name(place: Path) -> Path:
+def canonical_peer_path(place: Path) -> Path:
     """Return the directory of a peer under the peer's name, if it was given as `.` or by a link."""
     real = Path(os.path.realpath(place))
     return real if split_name(real.name) and not split_name(place.name) else place
@@ -286,7 +288,7 @@ def _is_peer(path: Path) -> bool:
     return is_folder(path / "log") or is_folder(path / "state") or os.access(path / RESCUE_MARKER_FILE, os.F_OK)
 
 
-def _is_named(path: Path) -> bool:
+def _has_peer_name(path: Path) -> bool:
     return split_name(path.name) is not None and is_folder(path)
 
 
@@ -304,11 +306,11 @@ def _is_being_created(peer: Path, folder: ClusterFolder) -> bool:
     return is_unfilled and not is_folder(peer / "log")
 
 
-def _absent(folder: ClusterFolder) -> Iterator[Path]:
+def _absent_peer_directories(folder: ClusterFolder) -> Iterator[Path]:
     return (folder.path / name for name in folder.incarnations if not is_folder(folder.path / name))
 
 
-def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
+def _describe_folder(path: Path, inside: list[Path]) -> ClusterFolder:
     """Describe a folder by its `cluster.toml`, or else by the peers `inside`.
 
     The file is read without the secrets beside it, which only the cluster's own user may read.

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from shardkv.places import log_file, split_name
-from shardkv.tools.inspect.cluster.discovery import by_its_name
-from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 
 TAIL_BYTES = 4 << 20
@@ -21,7 +21,7 @@ TEXT_MAX = 500
 
 
 @dataclass(frozen=True)
-class Death:
+class FatalExit:
     """A start that ended with an error. `time_ms` is that of the error, or of the last event before it. `ran`: it
     had read its disk, so the journal has this start."""
 
@@ -31,10 +31,10 @@ class Death:
 
 
 @dataclass(frozen=True)
-class Relapse:
+class StaleDiskStart:
     """A start as a voter, at `time_ms`, on an older disk than the start before had left. `since_ms` is the time of the last
     event of that one. `ahead`: it found a later entry than that start did. It may be a copy from that run, or a new
-    disk that has run in between with its events elsewhere. `of_these_disks` clears it where the disk can tell."""
+    disk that has run in between with its events elsewhere. `ignore_disk_replacements` clears it where the disk can tell."""
 
     since_ms: int
     time_ms: int
@@ -43,7 +43,7 @@ class Relapse:
 
 
 @dataclass(frozen=True)
-class LastWords:
+class EventLogSummary:
     """The summary of a peer's log of events.
 
     `boot` and `term` were on the disk at the latest start that read it, at `time_ms`; `term` rises if the peer has led
@@ -54,29 +54,31 @@ class LastWords:
     boot: int = 0
     term: int = 0
     time_ms: int = 0
-    deaths: tuple[Death, ...] = ()
+    deaths: tuple[FatalExit, ...] = ()
     dead: bool = False
-    relapses: tuple[Relapse, ...] = ()
+    relapses: tuple[StaleDiskStart, ...] = ()
     unreadable: str = ""
 
 
-def last_words(directory: Path) -> LastWords | None:
+def read_event_log(directory: Path) -> EventLogSummary | None:
     """Read the log of events of the peer with this directory. Return None if its cluster's directory has none."""
-    directory = by_its_name(directory)
+    directory = canonical_peer_path(directory)
     if split_name(directory.name) is None:
         return None
     file = log_file(directory.parent, directory.name)
     try:
         with file.open("rb") as stream:
             stream.seek(max(0, stream.seek(0, os.SEEK_END) - TAIL_BYTES))
-            return _read(file, stream.read().decode(errors="replace").splitlines())
+            return _summarize_events(file, stream.read().decode(errors="replace").splitlines())
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
-        return LastWords(file, unreadable=error.strerror or str(error))
+        return EventLogSummary(file, unreadable=error.strerror or str(error))
 
 
-def of_these_disks(words: Mapping[Path, LastWords | None], disks: Iterable[Disk]) -> dict[Path, LastWords | None]:
+def ignore_disk_replacements(
+    words: Mapping[Path, EventLogSummary | None], disks: Iterable[InspectedDisk]
+) -> dict[Path, EventLogSummary | None]:
     """Remove from `words` what looks like a relapse, but is only the change to a new disk.
 
     A new disk counts its starts from 1 again, and its first start may be missing in the log of events. Its journal says
@@ -90,11 +92,11 @@ def of_these_disks(words: Mapping[Path, LastWords | None], disks: Iterable[Disk]
         first_ms = next((line.time_ms for line in journal if (line.boot, line.name) == (1, "start")), None)
         if first_ms is not None and 0 < said.time_ms < first_ms:
             said = replace(said, boot=0, term=0)
-        found[disk.place] = replace(said, relapses=tuple(_on_this_disk(said.relapses, first_ms)))
+        found[disk.place] = replace(said, relapses=tuple(_stale_starts_on_disk(said.relapses, first_ms)))
     return found
 
 
-def _on_this_disk(relapses: Iterable[Relapse], first_ms: int | None) -> Iterator[Relapse]:
+def _stale_starts_on_disk(relapses: Iterable[StaleDiskStart], first_ms: int | None) -> Iterator[StaleDiskStart]:
     for one in relapses:
         if first_ms is None or first_ms > one.time_ms:  # the present disk cannot tell
             yield one
@@ -102,16 +104,16 @@ def _on_this_disk(relapses: Iterable[Relapse], first_ms: int | None) -> Iterator
             yield replace(one, ahead=False)
 
 
-def _read(file: Path, lines: list[str]) -> LastWords:
+def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
     """Go through the events of a peer's starts. Each reports "imported" first, and "recovered" when it has read its disk."""
     boot = term = began_ms = time_ms = alive_ms = 0
     dead = running = False
     last_entry: list[int] = []
-    deaths: list[Death] = []
-    relapses: list[Relapse] = []
+    deaths: list[FatalExit] = []
+    relapses: list[StaleDiskStart] = []
     plain_lines: list[str] = []  # since the last event
     for line in [*lines, '{"event": "end"}']:  # the added event reveals a traceback at the end of the file
-        event = _event(line)
+        event = _parse_event(line)
         if event is None:
             plain_lines.append(line)
             continue
@@ -120,26 +122,26 @@ def _read(file: Path, lines: list[str]) -> LastWords:
         # A traceback was fatal only if its process reported nothing after it. An "error" before it is the same death.
         process_ended = kind in ("imported", "end")
         if process_ended and not dead and any(TRACEBACK in text for text in plain_lines):
-            deaths.append(Death(time_ms, _exception(plain_lines), running))
+            deaths.append(FatalExit(time_ms, _exception_text(plain_lines), running))
             dead = True
         plain_lines = []
 
         # The added event has no time, and a damaged line may have none.
-        time_ms = _number(event, "time") or time_ms
+        time_ms = _int_field(event, "time") or time_ms
         if kind == "recovered":
             previous_last_entry = last_entry
-            last_entry = _numbers(event, "last")
-            if older := _older(event, boot, term):
-                relapses.append(Relapse(alive_ms, time_ms, older, ahead=last_entry > previous_last_entry))
-            boot = _number(event, "boot")
-            term = _number(event, "term")
+            last_entry = _int_list_field(event, "last")
+            if older := _stale_disk_evidence(event, boot, term):
+                relapses.append(StaleDiskStart(alive_ms, time_ms, older, ahead=last_entry > previous_last_entry))
+            boot = _int_field(event, "boot")
+            term = _int_field(event, "term")
             began_ms = time_ms
             running = True
         elif kind == "leader":
             # A peer stores its term before it leads, so its next start must find at least this one.
-            term = _number(event, "term")
+            term = _int_field(event, "term")
         elif kind == "error":
-            deaths.append(Death(time_ms, _one_line(str(event.get("text"))), running))
+            deaths.append(FatalExit(time_ms, _one_line(str(event.get("text"))), running))
 
         # `alive_ms` is the last time at which a process had the disk open.
         if running and kind != "imported":  # that event is already of the next process
@@ -149,12 +151,12 @@ def _read(file: Path, lines: list[str]) -> LastWords:
         # The added event is no sign of life.
         if kind != "end":
             dead = kind == "error"
-    return LastWords(file, boot, term, began_ms, tuple(deaths), dead, tuple(relapses))
+    return EventLogSummary(file, boot, term, began_ms, tuple(deaths), dead, tuple(relapses))
 
 
-def _older(start: Row, boot: int, term: int) -> str:
+def _stale_disk_evidence(start: Row, boot: int, term: int) -> str:
     """Say what shows that a start found an old disk, or "". A new disk counts from 1, and a recovering one does not vote."""
-    now, found = _number(start, "boot"), _number(start, "term")
+    now, found = _int_field(start, "boot"), _int_field(start, "term")
     if start.get("mode") != "voter" or now <= 1:
         return ""
     # Each start raises the number on the disk, and a stored term never falls.
@@ -163,7 +165,7 @@ def _older(start: Row, boot: int, term: int) -> str:
     return f"it started in term {found} after it had been in term {term}" if found < term else ""
 
 
-def _event(line: str) -> Row | None:
+def _parse_event(line: str) -> Row | None:
     # The file also has plain text. `json` raises RecursionError for deeply nested brackets.
     with suppress(ValueError, RecursionError):
         found = json.loads(line)
@@ -172,15 +174,15 @@ def _event(line: str) -> Row | None:
     return None
 
 
-def _number(event: Row, key: str) -> int:
+def _int_field(event: Row, key: str) -> int:
     return value if type(value := event.get(key)) is int else 0
 
 
-def _numbers(event: Row, key: str) -> list[int]:
+def _int_list_field(event: Row, key: str) -> list[int]:
     return [one for one in value if type(one) is int] if isinstance(value := event.get(key), list) else []
 
 
-def _exception(lines: list[str]) -> str:
+def _exception_text(lines: list[str]) -> str:
     from shardkv.tools.cluster.processes import last_error  # which imports Trio
 
     return _one_line(last_error("\n".join(lines)))

@@ -14,16 +14,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, read_trace
-from shardkv.tools.inspect.cluster.quick_compare import agreeing_logs
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address, log_lines, maybe_each
-from shardkv.tools.inspect.messages.commit_proof import Commitment, Committed, LogShape
+from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each_or_empty, is_address, log_lines
+from shardkv.tools.inspect.messages.commit_proof import CommitProof, Committed, LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
-from shardkv.tools.inspect.messages.json_lines import Elected, Logged, Members
+from shardkv.tools.inspect.messages.json_lines import Elected, EntryEvent, MembersChanged
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row
 
 if TYPE_CHECKING:
-    from shardkv.tools.inspect.messages.disk_facts import Disk
+    from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 
 T = TypeVar("T")
 BEFORE, AFTER = 2, 20
@@ -31,12 +31,12 @@ BEFORE, AFTER = 2, 20
 LAST_ONES = 64
 """So many entries nearly always include a command, whose time makes it unique to one history."""
 KEPT = 0
-"""In place of the term of a `Run` that only the kept past has. Its entries were applied, so they are committed."""
+"""In place of the term of a `EntryRange` that only the kept past has. Its entries were applied, so they are committed."""
 
 _LINE = re.compile(r"^ *(\d+) .*", re.MULTILINE)
 
 
-class Side(NamedTuple):
+class ForkSide(NamedTuple):
     """Logs with the same entry at a fork, its term, and the lines of the first log around it, by index."""
 
     names: tuple[str, ...]
@@ -48,10 +48,10 @@ class Fork(NamedTuple):
     """The first index at which two logs of a group have different entries."""
 
     at: int
-    sides: tuple[Side, ...]
+    sides: tuple[ForkSide, ...]
 
 
-class Run(NamedTuple):
+class EntryRange(NamedTuple):
     """Consecutive entries of one term that just these logs have."""
 
     first: int
@@ -60,7 +60,7 @@ class Run(NamedTuple):
     names: tuple[str, ...]
 
 
-def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
+def count_later_renewals(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
     """Count how often this controller was renewed later. Renewed ones begin a new log, which is no fork."""
     same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
     later = [incarnation for incarnation in same if incarnation > head.incarnation]
@@ -81,7 +81,7 @@ class GroupHistory:
         self, cluster: str, gid: int, places: Mapping[str, Path], shapes: dict[str, LogShape] | None = None
     ) -> None:
         self._cluster, self.gid, self.places, self._shapes = cluster, gid, places, shapes
-        self._proofs: dict[tuple[str, ...], Commitment] = {}
+        self._proofs: dict[tuple[str, ...], CommitProof] = {}
         self._kept: dict[str, tuple[int, int]] | None = None
         self.traces: dict[str, PeerTrace] = {}
         self.read: dict[str, tuple[int, Digests]] = {}
@@ -89,10 +89,10 @@ class GroupHistory:
         self._unread: set[str] = set()
         # Peers give no checksums over the network.
         directories = [place for place in places.values() if not is_address(place)]
-        self._all_sums = cache(lambda edges: maybe_each("sums", directories, edges=edges))
+        self._all_sums = cache(lambda edges: ask_each_or_empty("sums", directories, edges=edges))
 
     @classmethod
-    def of(cls, gid: int, disks: Sequence[Disk]) -> GroupHistory:
+    def of(cls, gid: int, disks: Sequence[InspectedDisk]) -> GroupHistory:
         """Build a history from disks, by their labels. A peer before 0.5.0 may tell only the digests of committed entries."""
         found = cls("", gid, {disk.label: disk.place for disk in disks}, {})
         for disk in disks:
@@ -104,16 +104,16 @@ class GroupHistory:
         return found
 
     @classmethod
-    def traced(cls, gid: int, traces: Mapping[str, PeerTrace], *, compared: bool = False) -> GroupHistory:
+    def from_traces(cls, gid: int, traces: Mapping[str, PeerTrace], *, compared: bool = False) -> GroupHistory:
         """Build a history from traces, by name. It finds forks if they were read to be `compared`."""
         shapes = {name: one.head.shape for name, one in traces.items() if one.head.shape}
         found = cls("", gid, {name: one.place for name, one in traces.items()}, shapes)
         found.traces = dict(traces)
         if compared:
-            found._compare_pasts({name: (one.first, one.base) for name, one in traces.items()})
+            found._compare_compacted({name: (one.first, one.base) for name, one in traces.items()})
         return found
 
-    def _compare_pasts(self, kept: Mapping[str, tuple[int, int]]) -> None:
+    def _compare_compacted(self, kept: Mapping[str, tuple[int, int]]) -> None:
         """Compare the compacted entries (first, last) of these peers. They are many, so decode them only if checksums
         differ.
         """
@@ -128,9 +128,9 @@ class GroupHistory:
         edges = sorted(starts | ends)
         if len(local) < 2 or len(edges) < 2:
             return
-        if not self._differ(local, edges):
+        if not self._checksums_differ(local, edges):
             # A peer without any checksums could not be read, so it has not agreed.
-            self._unread = {name for name in local if not self._sums(name, tuple(edges))}
+            self._unread = {name for name in local if not self._checksums(name, tuple(edges))}
             return
         self._unread = set(local)
         for name in local:
@@ -138,27 +138,27 @@ class GroupHistory:
                 self.traces[name] = trace = read_trace(self.places[name], compared="all")
                 self._unread.discard(name)
                 # A peer that installs a snapshot still has its old log, which may never have been committed.
-                if not trace.head.installing:
-                    # Prefer the index from `of`: `durable` trusts the state even if the log does not lead to it, as when
-                    # log/ is an old copy, whose uncommitted end would then look like a fork.
-                    committed = self.read[name][0] if name in self.read else trace.durable
+                if not trace.head.is_installing_snapshot:
+                    # Prefer the index from `of`: `durable_commit` trusts the state even if the log does not lead to it,
+                    # as when log/ is an old copy, whose uncommitted end would then look like a fork.
+                    committed = self.read[name][0] if name in self.read else trace.durable_commit
                     self.read[name] = committed, trace.digests
 
-    def uncompared(self) -> list[str]:
+    def uncompared_warnings(self) -> list[str]:
         """Return a limit for each peer that the comparison of pasts has left out."""
         return [f"the recent past of {name} could not be read, so it was not compared" for name in sorted(self._unread)]
 
-    def _sums(self, name: str, edges: tuple[int, ...]) -> list[int | None]:
+    def _checksums(self, name: str, edges: tuple[int, ...]) -> list[int | None]:
         return list(self._all_sums(edges).get(self.places[name], {}).get("sums", ()))
 
     @cached_property
-    def pasts(self) -> dict[str, Row]:
+    def retained_ranges(self) -> dict[str, Row]:
         """How far back each peer reaches: its answer to the verb "kept", which is empty if it gives none."""
-        answers = maybe_each("kept", self.places.values())
+        answers = ask_each_or_empty("kept", self.places.values())
         return {name: answers[place] for name, place in self.places.items()}
 
-    def _differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
-        sums = zip_longest(*(self._sums(name, tuple(edges)) for name in names))
+    def _checksums_differ(self, names: Iterable[str], edges: Sequence[int]) -> bool:
+        sums = zip_longest(*(self._checksums(name, tuple(edges)) for name in names))
         # A peer that lacks some entries of a range gives None for it, which is no disagreement.
         return any(len({*some} - {None}) > 1 for some in sums)
 
@@ -167,7 +167,7 @@ class GroupHistory:
         """The logs that can be read, and are of this group."""
         if self._shapes is None:
             self._shapes = {}
-            answers = maybe_each("shape", self.places.values())
+            answers = ask_each_or_empty("shape", self.places.values())
             for name, place in self.places.items():
                 found = answers[place]
                 if found.get("shape") and (found["cluster"], found["gid"]) == (self._cluster, self.gid):
@@ -178,7 +178,7 @@ class GroupHistory:
         """Return the shape of the log at one of the places, or None if it is not among `shapes`."""
         return next((log for name, log in self.shapes.items() if self.places[name] == place), None)
 
-    def unread_majority(self) -> Iterator[str]:
+    def unread_majority_warning(self) -> Iterator[str]:
         """Yield a limit if the voters that were not read are a majority, which can commit alone."""
         if not self.shapes:
             return
@@ -190,10 +190,10 @@ class GroupHistory:
         if 2 * read < len(voters):
             yield f"the newest writes of group {self.gid}: only {read} of {len(voters)} voters were read"
 
-    def commitment(self, *names: str) -> Commitment:
+    def commitment(self, *names: str) -> CommitProof:
         """Return what these logs prove together, by default all."""
         if names not in self._proofs:
-            self._proofs[names] = Commitment(log for name, log in self.shapes.items() if not names or name in names)
+            self._proofs[names] = CommitProof(log for name, log in self.shapes.items() if not names or name in names)
         return self._proofs[names]
 
     def diverged(self, *, by_checksums: bool = True) -> Iterator[tuple[str, str]]:
@@ -203,12 +203,12 @@ class GroupHistory:
         compared the entries itself can do without checksums.
         """
         for pair in combinations(self.shapes, 2):
-            index = min(self.commitment().through(self.shapes[name]) for name in pair)
+            index = min(self.commitment().committed_through(self.shapes[name]) for name in pair)
             positions = {self.shapes[name].position(index) for name in pair}
             if len(positions - {None}) > 1 or (
                 by_checksums
-                and self._differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2))
-                and not any(read_trace(self.places[name], compared="log").head.installing for name in pair)
+                and self._checksums_differ(pair, range(max(index - LAST_ONES, 0) + 1, index + 2))
+                and not any(read_trace(self.places[name], compared="log").head.is_installing_snapshot for name in pair)
             ):
                 yield pair
 
@@ -216,24 +216,26 @@ class GroupHistory:
     def conflicts(self) -> list[tuple[int, str, str]]:
         """(index, peer, peer) in order: where two first differ in committed entries, or within a term."""
         if self._kept is None:  # nobody has read the logs either
-            self._kept = {name: (self.pasts[name].get("first", 1), log.commit) for name, log in self.shapes.items()}
-        self._compare_pasts(self._kept)
-        return sorted((index, *pair) for pair in combinations(self.read, 2) if (index := self._conflict(pair)))
+            self._kept = {
+                name: (self.retained_ranges[name].get("first", 1), log.commit) for name, log in self.shapes.items()
+            }
+        self._compare_compacted(self._kept)
+        return sorted((index, *pair) for pair in combinations(self.read, 2) if (index := self._first_conflict(pair)))
 
     @cached_property
     def all_agree(self) -> bool:
         """Whether all logs are intact, and no two peers have different entries at an index."""
-        skimmed = agreeing_logs(self.places)
+        skimmed = traces_if_logs_agree(self.places)
         if skimmed and self._kept is None:  # only the compacted entries are left to compare
             self._kept = {name: (trace.first, trace.base) for name, trace in skimmed.items()}
         return bool(skimmed) and not self.conflicts
 
-    def _conflict(self, pair: tuple[str, str]) -> int:
+    def _first_conflict(self, pair: tuple[str, str]) -> int:
         (last, ours), (commit, theirs) = (self.read[name] for name in pair)
         last = min(last, commit)
         logs = [(self.shapes[name], self.read[name][1]) for name in pair if name in self.shapes]
         if len(logs) == 2 and not any(log.running and digests.read_later for log, digests in logs):
-            last = max(last, logs[0][0].common(logs[1][0]))
+            last = max(last, logs[0][0].last_common_index(logs[1][0]))
         return ours.compare(theirs, last)[1]
 
     @staticmethod
@@ -249,28 +251,31 @@ class GroupHistory:
         return [found[at] for at in sorted(found, key=lambda at: at[:-1])]
 
     @cached_property
-    def told(self) -> list[tuple[Logged, Committed]]:
+    def entry_events(self) -> list[tuple[EntryEvent, Committed]]:
         """What the entries say, and whether they are committed. Not each log knows what is new in a membership."""
         said = [
-            ((one.index, one.term, repr(one)), one, one.index <= trace.durable)
+            ((one.index, one.term, repr(one)), one, one.index <= trace.durable_commit)
             for trace in self.traces.values()
             for one in trace.told
         ]
         sure = {key for key, _, is_stored in said if is_stored}
-        found = self.join(said, itemgetter(0), lambda one: isinstance(one[1], Members) and bool(one[1].change))
-        return [(one, "yes" if key in sure else self.commitment().of((one.term, one.index))) for key, one, _ in found]
+        found = self.join(said, itemgetter(0), lambda one: isinstance(one[1], MembersChanged) and bool(one[1].change))
+        return [
+            (one, "yes" if key in sure else self.commitment().commit_status((one.term, one.index)))
+            for key, one, _ in found
+        ]
 
     @property
     def leaders(self) -> dict[int, int]:
         """The leader of each term whose first entry is at hand."""
-        return {told.term: told.leader for told, _ in self.told if isinstance(told, Elected)}
+        return {told.term: told.leader for told, _ in self.entry_events if isinstance(told, Elected)}
 
-    def table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[Run]]]:
+    def comparison_table(self, cuts: Iterable[int] = ()) -> Iterator[tuple[int, int, list[EntryRange]]]:
         """Yield all indexes in ranges: (first, last, the different entries there). Each of `cuts` begins a range."""
         traces = self.traces
         # `kept` are the runs of the recent past, if it was decoded, and `runs` those of the log.
         runs_by_peer = {name: [*trace.kept, *trace.runs] for name, trace in traces.items()}
-        for first, end in pairwise(sorted({*cuts, *self._edges()})):
+        for first, end in pairwise(sorted({*cuts, *self._range_boundaries()})):
             # Nothing changes between two edges, so the first entry stands for the whole range.
             sides: dict[tuple[int, bytes], list[str]] = {}
             for name, runs in runs_by_peer.items():
@@ -280,9 +285,9 @@ class GroupHistory:
                     # The term is not enough: copies of a group that ran apart count the same terms.
                     term_and_digest = runs[begun - 1]["term"], traces[name].digests.read(first, first)
                     sides.setdefault(term_and_digest, []).append(name)
-            yield first, end - 1, [Run(first, end - 1, term, tuple(names)) for (term, _), names in sides.items()]
+            yield first, end - 1, [EntryRange(first, end - 1, term, tuple(names)) for (term, _), names in sides.items()]
 
-    def _edges(self) -> set[int]:
+    def _range_boundaries(self) -> set[int]:
         """Return the indexes at which a peer's run or recent past begins or has ended, or two peers part or agree again."""
         edges: set[int] = set()
         for trace in self.traces.values():
@@ -290,23 +295,23 @@ class GroupHistory:
             for run in (*trace.kept, *trace.runs):
                 edges.update((run["first"], run["last"] + 1))
         for trace, other in combinations(self.traces.values(), 2):
-            edges.update(first for first, _, _ in trace.digests.stretches(other.digests))
+            edges.update(first for first, _, _ in trace.digests.common_ranges(other.digests))
         return edges
 
     @cached_property
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[EntryRange]:
         """All entries that some peer has, in order of the indexes."""
-        runs: list[Run] = []
-        for first, last, sides in self.table():
+        runs: list[EntryRange] = []
+        for first, last, sides in self.comparison_table():
             keepers = tuple(name for name, trace in self.traces.items() if trace.first <= first <= trace.base)
             if sides:
                 runs += sides
             elif keepers:
-                runs.append(Run(first, last, KEPT, keepers))
+                runs.append(EntryRange(first, last, KEPT, keepers))
         return [run._replace(names=tuple(sorted(run.names))) for run in runs]
 
     @cached_property
-    def _partings(self) -> list[list[Run]]:
+    def _fork_sides(self) -> list[list[EntryRange]]:
         """The sides of each fork."""
         partings = []
         already_apart: set[frozenset[str]] = set()
@@ -319,9 +324,9 @@ class GroupHistory:
         return partings
 
     @property
-    def is_one_line(self) -> bool:
+    def is_linear(self) -> bool:
         """Whether traces that were read to be compared are whole, and have only one entry at each index."""
-        return not (self._partings or self._unread or any(trace.gaps for trace in self.traces.values()))
+        return not (self._fork_sides or self._unread or any(trace.gaps for trace in self.traces.values()))
 
     def gaps(self, *, damaged: bool = True) -> list[str]:
         """Return limits for the entries that no peer has: the compacted ones and, if asked, the `damaged` ones."""
@@ -329,15 +334,17 @@ class GroupHistory:
         problems = {name: one.problem for name, one in self.traces.items()}
         spans = [run[:2] for run in self.runs if damaged or run.first <= compacted]
         never_written = [(0, trace.origin) for trace in self.traces.values()]
-        return self.uncompared() + gaps_in(self.gid, [*never_written, *spans], compacted, problems)
+        return self.uncompared_warnings() + describe_gaps(self.gid, [*never_written, *spans], compacted, problems)
 
     def forks(self, style: Row) -> Iterator[Fork]:
-        """Yield the forks, with the entries of each side. `style` has options of `listing.log`."""
-        for sides in self._partings:
-            found = (Side(names, term, _around(self.places[names[0]], at, style)) for at, _, term, names in sides)
+        """Yield the forks, with the entries of each side. `style` has options of `dump_log.dump_log`."""
+        for sides in self._fork_sides:
+            found = (
+                ForkSide(names, term, _lines_around(self.places[names[0]], at, style)) for at, _, term, names in sides
+            )
             yield Fork(sides[0].first, tuple(found))
 
-    def fate(self, run: Run, index: int) -> Row:
+    def commit_status(self, run: EntryRange, index: int) -> Row:
         """Return {fate, forked} for an entry of a run: whether it is committed, and whether it lies after a fork.
 
         A tail that was never committed is forked, but does not make the group's own log so.
@@ -348,19 +355,19 @@ class GroupHistory:
         holders = set(run.names)
         own_side_lost = False
         rival_fates = []
-        for sides in self._partings:
+        for sides in self._fork_sides:
             # A fork says nothing about earlier entries, or about peers that are on none of its sides.
             follows_fork = sides[0].first <= index and any(holders.intersection(side.names) for side in sides)
             if not follows_fork:
                 continue
             for side in sides:
-                side_fate = self._fate_among(sides, side)
+                side_fate = self._side_commit_status(sides, side)
                 if holders.isdisjoint(side.names):
                     rival_fates.append(side_fate)
                 elif side_fate == "no":
                     own_side_lost = True
 
-        fate = self.commitment().of((run.term, index))
+        fate = self.commitment().commit_status((run.term, index))
         if fate == "unknown" and own_side_lost:  # it follows an entry that can never be committed
             fate = "no"
         rival_may_be_committed = any(rival != "no" for rival in rival_fates)
@@ -370,24 +377,24 @@ class GroupHistory:
         # A lost entry is forked even if its rivals have lost too. Without a rival, it is only a tail.
         forked = rival_may_be_committed or (fate == "no" and bool(rival_fates))
         if forked and fate == "yes":  # the proof may be the other side's, if both have this term
-            fate = self.commitment(*run.names).of((run.term, index))
+            fate = self.commitment(*run.names).commit_status((run.term, index))
         return {"fate": fate, "forked": forked}
 
-    def _fate_among(self, sides: Sequence[Run], side: Run) -> Committed:
+    def _side_commit_status(self, sides: Sequence[EntryRange], side: EntryRange) -> Committed:
         """Return whether a side of a fork is committed. A compacted side was, though no log proves it any more."""
         compacted = [one for one in sides if any(one.first <= self.traces[name].base for name in one.names)]
-        fate = "yes" if side in compacted else self.commitment().of((side.term, side.first))
+        fate = "yes" if side in compacted else self.commitment().commit_status((side.term, side.first))
         # Only one entry can be committed at an index, so the rival of a compacted side has lost.
         return "no" if compacted and fate == "unknown" else fate
 
 
-def groups_of(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:
+def group_histories(traces: Sequence[PeerTrace]) -> dict[int, GroupHistory]:
     """Return the history of each group, in order of the groups."""
     by_group = groupby(sorted(traces, key=attrgetter("gid")), key=attrgetter("gid"))
-    return {gid: GroupHistory.traced(gid, {one.name: one for one in some}) for gid, some in by_group}
+    return {gid: GroupHistory.from_traces(gid, {one.name: one for one in some}) for gid, some in by_group}
 
 
-def gaps_in(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems: Mapping[str, str]) -> list[str]:
+def describe_gaps(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems: Mapping[str, str]) -> list[str]:
     """Say what a group lacks whose peers have these ranges of entries. `problems` are those of their pasts, by name."""
     why = "".join(f"; {name}: {problem}" for name, problem in problems.items() if problem)
     gaps = []
@@ -400,7 +407,7 @@ def gaps_in(gid: int, spans: Iterable[tuple[int, int]], compacted: int, problems
     return gaps
 
 
-def _around(place: Path, index: int, style: Row) -> dict[int, str]:
+def _lines_around(place: Path, index: int, style: Row) -> dict[int, str]:
     lines: list[tuple[int, str]] = []
     with suppress(Unreadable):
         for block in log_lines(

@@ -1,8 +1,8 @@
 """The table of `diff`: a group's history, range by range.
 
 Two logs may differ where the entries are not committed: a peer may be behind, and a leader that was cut off leaves entries
-that no other peer has. A difference is *fatal* if it is a `rules.contradiction`. `cross_check` has the rules that need more
-than one index.
+that no other peer has. A difference is *fatal* if it is a `consistency_rules.log_contradiction`. `checks.replica_check`
+has the rules that need more than one index.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Any, TypeVar
 
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, Run
+from shardkv.tools.inspect.cluster.group_history import EntryRange, GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.consistency_rules import contradiction
-from shardkv.tools.inspect.messages.commit_proof import Commitment, Committed
-from shardkv.tools.inspect.messages.json_lines import TRIES_MAX, Members
+from shardkv.tools.inspect.consistency_rules import log_contradiction
+from shardkv.tools.inspect.messages.commit_proof import CommitProof, Committed
+from shardkv.tools.inspect.messages.json_lines import TRIES_MAX, MembersChanged
 
-Version = tuple[int, Run | None]
+Version = tuple[int, EntryRange | None]
 """A term and its entries. They are None at a log's base: its entry is compacted, and only the term is known."""
 
 
 @dataclass
-class Range:
+class DiffRange:
     """Consecutive indexes with the same result: a line of `diff`, and an object of `diff --json`.
 
     `state`: agree, missing (some peers do not have the entries yet), conflict (they have different ones), gap (a log
@@ -45,7 +45,7 @@ class Range:
     why: str = ""
     diverged: list[str] = field(default_factory=list)
 
-    def _result(self) -> tuple[Any, ...]:
+    def _merge_key(self) -> tuple[Any, ...]:
         terms = self.terms if self.state == "conflict" else sorted(self.terms)
         return (self.state, terms, self.missing, self.compacted, self.committed, self.why, self.diverged)
 
@@ -65,7 +65,7 @@ class MergedRange:
     voters: int
     committed: Committed = "unknown"
 
-    def _result(self) -> tuple[Any, ...]:
+    def _merge_key(self) -> tuple[Any, ...]:
         return self.term, self.state, self.by, self.voters, self.committed
 
 
@@ -77,83 +77,87 @@ class DiffSummary:
     entries: int = 0
     copies: list[list[str]] = field(default_factory=list)
     fatal: bool = False
-    first_difference: Range | None = None
+    first_difference: DiffRange | None = None
     lasts: dict[str, int] = field(default_factory=dict)
     findings: list[str] = field(default_factory=list)
     not_compared: list[str] = field(default_factory=list)
 
 
-R = TypeVar("R", Range, MergedRange)
+R = TypeVar("R", DiffRange, MergedRange)
 
 
-def _add(ranges: list[R], found: R) -> None:
-    if ranges and ranges[-1]._result() == found._result():
+def _append_range(ranges: list[R], found: R) -> None:
+    if ranges and ranges[-1]._merge_key() == found._merge_key():
         ranges[-1].last = found.last
     else:
         ranges.append(found)
 
 
-def _after_its_start(trace: PeerTrace) -> PeerTrace:
+def _trace_after_restart(trace: PeerTrace) -> PeerTrace:
     """Return a trace as the next start leaves it: that finishes installing a snapshot, and drops a log that misses it."""
     term, index = applied = trace.head.applied
-    if not trace.head.installing:
+    if not trace.head.is_installing_snapshot:
         return trace
     fits = any(run["term"] == term and run["first"] <= index <= run["last"] for run in trace.runs)
     head = replace(trace.head, base=applied)
     return replace(trace, head=head) if fits else PeerTrace(head, place=trace.place, first=index + 1)
 
 
-def compare(history: GroupHistory, known: Commitment) -> tuple[list[Range], list[MergedRange], DiffSummary]:
+def compare_logs(history: GroupHistory, known: CommitProof) -> tuple[list[DiffRange], list[MergedRange], DiffSummary]:
     """Return the ranges, the log that a majority has (up to its first "short" range), and the summary."""
-    history.traces = {name: _after_its_start(log) for name, log in history.traces.items()}
+    history.traces = {name: _trace_after_restart(log) for name, log in history.traces.items()}
     logs = history.traces
-    lasts = {name: _last(log) for name, log in logs.items()}
-    summary = DiffSummary(lasts=lasts, copies=_copies(logs))
-    ranges: list[Range] = []
+    lasts = {name: _last_index(log) for name, log in logs.items()}
+    summary = DiffSummary(lasts=lasts, copies=_duplicate_disks(logs))
+    ranges: list[DiffRange] = []
     merged: list[MergedRange] = []
     # The merged log begins with the voters of the log that reaches back furthest.
     voters = min(logs.values(), key=lambda log: log.base).head.voters
-    for first, last, sides in history.table(_cuts(logs, lasts, known)):
-        line = _range(first, last, sides, logs, lasts)
+    for first, last, sides in history.comparison_table(_range_boundaries(logs, lasts, known)):
+        line = _compare_range(first, last, sides, logs, lasts)
         # The cuts also make ranges at index 0 and beyond the longest log, where there are no entries.
         is_within_logs = 0 < first <= max(lasts.values())
         table_has_begun = ranges or line.terms or line.fatal  # it omits a beginning that all have compacted
         if not (is_within_logs and table_has_begun):
             continue
-        _add(ranges, line)
+        _append_range(ranges, line)
         if sides:
             summary.entries += last - first + 1
         # The merged log ends at the first entry that no majority has.
         if not merged or merged[-1].state != "short":
             merged_line, voters = _merged_range(line, sides, voters, logs, known)
-            _add(merged, merged_line)
+            _append_range(merged, merged_line)
     summary.fatal = any(line.fatal for line in ranges)
     summary.first_difference = next((line for line in ranges if line.state not in ("agree", "compacted")), None)
     return ranges, merged, summary
 
 
-def _copies(logs: dict[str, PeerTrace]) -> list[list[str]]:
+def _duplicate_disks(logs: dict[str, PeerTrace]) -> list[list[str]]:
     """Pair the first directory of each disk with each further copy of it."""
-    firsts = {_identity(log): name for name, log in reversed(logs.items())}
-    return [[firsts[_identity(log)], name] for name, log in logs.items() if firsts[_identity(log)] != name]
+    firsts = {_disk_identity(log): name for name, log in reversed(logs.items())}
+    return [[firsts[_disk_identity(log)], name] for name, log in logs.items() if firsts[_disk_identity(log)] != name]
 
 
-def _cuts(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], known: Commitment) -> set[int]:
+def _range_boundaries(logs: Mapping[str, PeerTrace], lasts: Mapping[str, int], known: CommitProof) -> set[int]:
     """Return the indexes at which the result may change, so that a range can be judged by its first index."""
-    cuts = {index for shape in known.logs for index in (shape.first.index, known.through(shape) + 1)}
+    cuts = {index for shape in known.logs for index in (shape.first.index, known.committed_through(shape) + 1)}
     for name, log in logs.items():
-        # Of the entry at `base`, only the term is left. `durable` and `commit` are the bounds in `_committed_by`.
-        cuts |= {log.base, log.durable + 1, log.head.commit + 1, lasts[name] + 1}
+        # Of the entry at `base`, only the term is left. `durable_commit` and `commit` are the bounds in `_committed_by_term`.
+        cuts |= {log.base, log.durable_commit + 1, log.head.commit + 1, lasts[name] + 1}
         cuts.update(index for gap in log.gaps for index in (gap["index"], gap["last"] + 1))
-        cuts.update(entry.index for entry in log.told if isinstance(entry, Members))
+        cuts.update(entry.index for entry in log.told if isinstance(entry, MembersChanged))
     return cuts
 
 
 def _merged_range(
-    line: Range, sides: Sequence[Run], voters: list[list[int]], logs: Mapping[str, PeerTrace], known: Commitment
+    line: DiffRange,
+    sides: Sequence[EntryRange],
+    voters: list[list[int]],
+    logs: Mapping[str, PeerTrace],
+    known: CommitProof,
 ) -> tuple[MergedRange, list[list[int]]]:
     """Choose the best supported side of a range for the merged log. Also return the voters from there on."""
-    options = [_of_side(side, voters, logs, known) for side in sides]
+    options = [_rate_side_support(side, voters, logs, known) for side in sides]
     nothing = MergedRange(line.first, line.last, 0, "short", [], len(voters)), voters
     best, voters = max(options, key=lambda option: (_RANKS[option[0].state], len(option[0].by)), default=nothing)
     if best.state != "short":
@@ -171,20 +175,20 @@ def _merged_range(
     return best, voters
 
 
-def _identity(log: PeerTrace) -> tuple[int, int]:
+def _disk_identity(log: PeerTrace) -> tuple[int, int]:
     return log.head.peer, log.head.incarnation
 
 
-def _last(log: PeerTrace) -> int:
+def _last_index(log: PeerTrace) -> int:
     """Return the last index of a log, which may itself be damaged."""
     # A gap may end at a corrupt index far beyond the real end. So it counts only as far as a reader would try entries.
     damaged = (min(gap["last"], gap["index"] + TRIES_MAX) for gap in log.gaps)
     return int(max([log.base, *(run["last"] for run in log.runs), *damaged]))
 
 
-def _range(
-    first: int, last: int, sides: Sequence[Run], logs: Mapping[str, PeerTrace], lasts: Mapping[str, int]
-) -> Range:
+def _compare_range(
+    first: int, last: int, sides: Sequence[EntryRange], logs: Mapping[str, PeerTrace], lasts: Mapping[str, int]
+) -> DiffRange:
     """Compare the logs in one range. `sides` are the different entries that they have there."""
     versions: dict[str, Version] = {name: (run.term, run) for name in logs for run in sides if name in run.names}
     lacking = {name: log for name, log in logs.items() if name not in versions}
@@ -194,15 +198,15 @@ def _range(
             versions[name] = logs[name].head.base.term, None
 
     terms = {name: term for name, (term, _) in versions.items()}
-    line = Range(first, last, "agree", terms, [*missing, *gaps], compacted, [])
+    line = DiffRange(first, last, "agree", terms, [*missing, *gaps], compacted, [])
     broken_rule = ""
     # Two sides may have one term, and a compacted entry has a term but is no side. So both are checked.
     if len(sides) > 1 or len(set(terms.values())) > 1:
         line.state = "conflict"
-        line.diverged = _diverged(versions)
-        # `durable` is the last index that a peer has stored as committed.
-        line.committed = [name for name, log in logs.items() if log.durable >= first]
-        broken_rule = _broken_rule(versions, {name: _committed_by(logs[name], first) for name in line.committed})
+        line.diverged = _diverged_peers(versions)
+        # `durable_commit` is the last index that a peer has stored as committed.
+        line.committed = [name for name, log in logs.items() if log.durable_commit >= first]
+        broken_rule = _broken_rule(versions, {name: _committed_by_term(logs[name], first) for name in line.committed})
     elif gaps:
         line.state = "gap"
     elif not sides:
@@ -212,7 +216,7 @@ def _range(
 
     line.why = "; ".join(filter(None, [broken_rule, *gaps.values()]))
     # A log that ends early is only behind, unless it ends before its own commit index.
-    if not line.why and any(logs[name].durable >= first for name in missing):
+    if not line.why and any(logs[name].durable_commit >= first for name in missing):
         line.why = "a peer has committed it and does not have it"
     line.fatal = bool(line.why)
     return line
@@ -236,20 +240,21 @@ def _why_lacking(
     return missing, compacted, gaps
 
 
-def _committed_by(log: PeerTrace, index: int) -> float:
+def _committed_by_term(log: PeerTrace, index: int) -> float:
     """Return a term by which this entry was committed. The state of a running peer was read later than its term."""
-    # `commit` is stored with the term, whereas `durable` also counts what the state has applied. Infinity: no term is known.
-    return log.head.term if index <= (log.head.commit if log.head.running else log.durable) else math.inf
+    # `commit` is stored with the term, whereas `durable_commit` also counts what the state has applied. Infinity: no
+    # term is known.
+    return log.head.term if index <= (log.head.commit if log.head.running else log.durable_commit) else math.inf
 
 
-def _same(a: Version, b: Version) -> bool:
+def _is_same_version(a: Version, b: Version) -> bool:
     return a[0] == b[0] and (a[1] == b[1] or None in (a[1], b[1]))
 
 
-def _diverged(versions: dict[str, Version]) -> list[str]:
+def _diverged_peers(versions: dict[str, Version]) -> list[str]:
     """Return the peers that differ from more than half of them."""
     for version in versions.values():
-        others = [label for label, other in versions.items() if not _same(version, other)]
+        others = [label for label, other in versions.items() if not _is_same_version(version, other)]
         if 2 * len(others) < len(versions):
             return others
     return []
@@ -261,7 +266,9 @@ def _broken_rule(versions: dict[str, Version], committed: dict[str, float]) -> s
     `committed` has a term by which each peer's entry was committed.
     """
     for (one, a), (other, b) in permutations(versions.items(), 2):
-        if not _same(a, b) and (rule := contradiction(a[0], committed.get(one), b[0], other in committed)):
+        if not _is_same_version(a, b) and (
+            rule := log_contradiction(a[0], committed.get(one), b[0], other in committed)
+        ):
             return {
                 "both committed": "two entries are committed here",
                 "one term": f"two entries of term {a[0]}",
@@ -273,20 +280,20 @@ def _broken_rule(versions: dict[str, Version], committed: dict[str, float]) -> s
 _RANKS = {"short": 0, "quorum": 1, "committed": 2}
 
 
-def _of_side(
-    side: Run, voters: list[list[int]], logs: Mapping[str, PeerTrace], known: Commitment
+def _rate_side_support(
+    side: EntryRange, voters: list[list[int]], logs: Mapping[str, PeerTrace], known: CommitProof
 ) -> tuple[MergedRange, list[list[int]]]:
     """Rate the support for one side, given the `voters` before it. Also return the voters from there on."""
-    # A membership counts from its own entry on, where `_cuts` begins a range. Any log of the side has that entry.
-    memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, Members))
+    # A membership counts from its own entry on, where `_range_boundaries` begins a range. Any log of the side has that entry.
+    memberships = (entry for entry in logs[side.names[0]].told if isinstance(entry, MembersChanged))
     voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)
-    peers = {_identity(logs[name]): name for name in side.names}  # copies of one disk are one peer
-    # One peer that has stored the commit (`durable`) is proof enough, so no majority is needed.
-    if committed_by := [name for name in peers.values() if logs[name].durable >= side.first]:
+    peers = {_disk_identity(logs[name]): name for name in side.names}  # copies of one disk are one peer
+    # One peer that has stored the commit (`durable_commit`) is proof enough, so no majority is needed.
+    if committed_by := [name for name in peers.values() if logs[name].durable_commit >= side.first]:
         return MergedRange(side.first, side.last, side.term, "committed", committed_by, len(voters), "yes"), voters
     # Learners and replaced disks count for no majority.
     voting = [name for identity, name in peers.items() if list(identity) in voters]
     state = "quorum" if len(voting) > len(voters) // 2 else "short"
     # A majority alone does not prove a commit (figure 8 of the Raft paper).
-    committed = known.of((side.term, side.first))
+    committed = known.commit_status((side.term, side.first))
     return MergedRange(side.first, side.last, side.term, state, voting, len(voters), committed), voters

@@ -19,17 +19,22 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from shardkv.tools.common.failure import USAGE, fail, warn
-from shardkv.tools.inspect.cluster.collect_facts import labels_of
-from shardkv.tools.inspect.cluster.discovery import Scope
-from shardkv.tools.inspect.cluster.group_history import KEPT, GroupHistory, Run, renewals_after
-from shardkv.tools.inspect.cluster.peer_cache import Peers
-from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, one_cluster, read_trace
-from shardkv.tools.inspect.cluster.quick_compare import agreeing_logs
+from shardkv.tools.inspect.cluster.collect_facts import short_labels
+from shardkv.tools.inspect.cluster.discovery import InspectScope
+from shardkv.tools.inspect.cluster.group_history import KEPT, EntryRange, GroupHistory, count_later_renewals
+from shardkv.tools.inspect.cluster.peer_cache import PeerCache
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, check_same_cluster, read_trace
+from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address, log_lines, read_each
-from shardkv.tools.inspect.cluster.reading_order import Holdings, reading_order
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand, heading_of, token_names_of, unknown_author
+from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
+from shardkv.tools.inspect.cluster.sibling_peers import (
+    PeerWithSiblings,
+    read_peer_summary,
+    token_names_of,
+    unknown_author_warning,
+)
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
-from shardkv.tools.inspect.text.formatting import Row, has_no_log
+from shardkv.tools.inspect.text.formatting import Row, no_log_message
 
 ALL_ENTRIES: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
 """The options that `ClusterLog.entries` needs, without any condition."""
@@ -46,16 +51,16 @@ class ClusterLog:
         gid: int | None,
         labels: Mapping[Path, str] | None = None,
         report: Callable[[str], None] = warn,
-        peers: Peers | None = None,
+        peers: PeerCache | None = None,
     ) -> None:
-        self._peers = known = peers or Peers(Scope(tuple(places), (), (), ()))
-        heads, self.worst = read_each(lambda place: (place, known.heads.get(place) or heading_of(place)), places)
+        self._peers = known = peers or PeerCache(InspectScope(tuple(places), (), (), ()))
+        heads, self.worst = read_each(lambda place: (place, known.heads.get(place) or read_peer_summary(place)), places)
         self._heads = dict(heads)
-        self._labels = labels or labels_of(places)
+        self._labels = labels or short_labels(places)
         self._gid = gid
         self._report = report
         self.totals: Counter[int] = Counter()
-        one_cluster(list(self._heads.values()), USAGE)
+        check_same_cluster(list(self._heads.values()), USAGE)
         if gid is not None and not self.worst and all(head.gid != gid for head in self._heads.values()):
             fail(f"there is no peer of group {gid} here", USAGE)
         self.limits: list[str] = []
@@ -63,29 +68,30 @@ class ClusterLog:
         """Of each group that was read. Of renewed controllers it is the latest one."""
 
     def entries(self, form: str, wanted: Row, condense: Callable[[Row], Row] = dict) -> Iterator[Row]:
-        """Yield the objects of `listing.log` in the form jsonl, brief or page, with gid, peers, fate and forked.
+        """Yield the objects of `dump_log.dump_log` in the form jsonl, brief or page, with gid, peers, fate and forked.
 
         `wanted` are its options, without `limit`. With `tail`, each group gives at least its last so many entries.
         `condense` replaces each object before it waits in a file, which saves time. It must keep `time_ms`.
-        With `line_form` among the options, the readers turn most entries into objects of `table.cluster_line` at once.
+        With `line_form` among the options, the readers turn most entries into objects of `log_table.cluster_log_line`
+        at once.
         """
         groups = self._groups_to_read(wanted)
-        # `_completed` needs a readable peer, and there may be none.
+        # `_complete_options` needs a readable peer, and there may be none.
         if groups:
-            wanted = self._completed(wanted)
+            wanted = self._complete_options(wanted)
         with ExitStack() as stack:
-            # `_group` holds a tail in memory anyway.
+            # `_group_entries` holds a tail in memory anyway.
             in_memory = wanted["tail"] is not None
             files = [BytesIO() if in_memory else stack.enter_context(TemporaryFile()) for _ in groups]
             for (gid, generation), file in zip(sorted(groups), files, strict=True):
                 heads = groups[gid, generation]
-                rows = map(condense, self._group(gid, heads, form, wanted))
-                file.writelines(map(_spooled, rows))
+                rows = map(condense, self._group_entries(gid, heads, form, wanted))
+                file.writelines(map(_encode_for_spool, rows))
                 file.seek(0)
                 if generation < 0:
                     names = ", ".join(self._labels[place] for place in heads)
                     self.limits.append(f"the controllers were renewed, so the log of {names} has indexes of its own")
-            timed_logs = (_due(_unspooled(file)) for file in files)
+            timed_logs = (_with_merge_times(_read_spool(file)) for file in files)
             yield from map(itemgetter(1), merge(*timed_logs, key=itemgetter(0)))
 
     def _groups_to_read(self, wanted: Row) -> dict[tuple[int, int], dict[Path, PeerSummary]]:
@@ -93,7 +99,7 @@ class ClusterLog:
         groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
         for place, head in self._heads.items():
             if self._gid in (None, head.gid):
-                generation = -renewals_after(head, self._heads.values())
+                generation = -count_later_renewals(head, self._heads.values())
                 groups.setdefault((head.gid, generation), {})[place] = head
         if all(wanted[name] is None for name in ("key", "prefix", "shard")):
             return groups
@@ -101,7 +107,7 @@ class ClusterLog:
         shard_groups = {(gid, generation): heads for (gid, generation), heads in groups.items() if gid}
         return shard_groups or groups
 
-    def _completed(self, wanted: Row) -> Row:
+    def _complete_options(self, wanted: Row) -> Row:
         """Add to the options what a peer cannot know alone: the number of shards, and the names of tokens."""
         controllers = [place for place, head in self._heads.items() if head.gid == 0]
         any_head = next(iter(self._heads.values()))
@@ -109,53 +115,57 @@ class ClusterLog:
         counts = (head.shard_count for head in self._heads.values() if head.gid)
         # The last resort searches the settings and directories beside one place. `max` only makes the choice of that
         # place independent of the order of the arguments.
-        shards = wanted["shards"] or next(filter(None, counts), None) or AtHand(max(self._heads)).shards
+        shards = wanted["shards"] or next(filter(None, counts), None) or PeerWithSiblings(max(self._heads)).shards
         names = token_names_of(controllers, any_head.cluster)
-        self.limits += unknown_author(wanted.get("by"), names)
+        self.limits += unknown_author_warning(wanted.get("by"), names)
         return wanted | {"shards": shards, "authors": True, "names": names}
 
-    def _group(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
+    def _group_entries(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
         """Yield the entries of one group in order. Then report the peers that could not be read."""
         for place, head in heads.items():
             # A single configuration server runs without Raft.
             if head.store == "kvsrv":
-                self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
+                self.limits.append(no_log_message(str(place), bytes.fromhex(head.cluster)))
         logs = {self._labels[place]: place for place in heads}
         problems: dict[Path, Unreadable] = {}
-        history = _compared(gid, logs, problems)
+        history = _compare_replicas(gid, logs, problems)
         runs = history.runs
         self.histories[gid] = history
-        if history.is_one_line and not problems and heads.keys() >= set(self._peers.places_of(gid)):
+        if history.is_linear and not problems and heads.keys() >= set(self._peers.places_of(gid)):
             self._peers.agreeing.add(gid)
         self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
         self.limits += history.gaps()
         # The controllers, group 0, have no shards.
         options = wanted | ({} if gid else {"shards": None})
         line_form = options.pop("line_form", None)
-        shares: list[Iterable[tuple[Row, Run]]] = []
+        shares: list[Iterable[tuple[Row, EntryRange]]] = []
         tail_indexes: list[int] = []
-        for name, share in _shares(history):
+        for name, share in _assign_ranges_to_peers(history):
             if wanted["tail"] is None:
                 # A running peer may be too old to make the lines.
                 makes_lines = line_form and not is_address(logs[name])
-                lines = {"lines": _settled(history, share) | {"form": line_form}} if makes_lines else {}
-                shares.append(self._read(logs[name], share, form, options | lines, problems))
+                lines = {"lines": _committed_ranges(history, share) | {"form": line_form}} if makes_lines else {}
+                shares.append(self._read_ranges(logs[name], share, form, options | lines, problems))
                 continue
             # The shares of a fork overlap, so only entries after this share's end count against the tail.
             still_needed = wanted["tail"] - sum(index > share[-1].last for index in tail_indexes)
             if still_needed > 0:
-                entries = list(self._read(logs[name], share, form, options | {"tail": still_needed}, problems))
+                entries = list(self._read_ranges(logs[name], share, form, options | {"tail": still_needed}, problems))
                 shares.append(entries)
-                tail_indexes += (row["index"] for row, _ in entries for _ in range(_weight(row)))
+                tail_indexes += (row["index"] for row, _ in entries for _ in range(_tail_weight(row)))
         for row, run in merge(*shares, key=lambda entry: (entry[0]["index"], entry[1].names)):
-            yield row if "line" in row else row | {"gid": gid, "peers": run.names, **history.fate(run, row["index"])}
+            yield (
+                row
+                if "line" in row
+                else row | {"gid": gid, "peers": run.names, **history.commit_status(run, row["index"])}
+            )
         for problem in problems.values():
             self._report(problem.message)
             self.worst = max(self.worst, problem.exit_code)
 
-    def _read(
-        self, place: Path, runs: Sequence[Run], form: str, wanted: Row, problems: dict[Path, Unreadable]
-    ) -> Iterator[tuple[Row, Run]]:
+    def _read_ranges(
+        self, place: Path, runs: Sequence[EntryRange], form: str, wanted: Row, problems: dict[Path, Unreadable]
+    ) -> Iterator[tuple[Row, EntryRange]]:
         """Yield the wanted entries of consecutive `runs` from one peer, each with its run. Add damage to `problems`."""
         first = max(wanted["first"], runs[0].first)
         last = runs[-1].last if wanted["last"] is None else min(wanted["last"], runs[-1].last)
@@ -187,13 +197,15 @@ class ClusterLog:
             # Outcomes need the state, and the log may be readable without it. The page always asks for them, so it
             # tries the rest once more without. In other forms the user has asked for them.
             if form == "page" and wanted["outcomes"]:
-                yield from self._read(place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems)
+                yield from self._read_ranges(
+                    place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems
+                )
 
 
-def _compared(gid: int, logs: Mapping[str, Path], problems: dict[Path, Unreadable]) -> GroupHistory:
+def _compare_replicas(gid: int, logs: Mapping[str, Path], problems: dict[Path, Unreadable]) -> GroupHistory:
     """Compare the replicas of a group, and decode them only if their checksums differ. Add damage to `problems`."""
-    if skimmed := agreeing_logs(logs):
-        history = GroupHistory.traced(gid, skimmed, compared=True)
+    if skimmed := traces_if_logs_agree(logs):
+        history = GroupHistory.from_traces(gid, skimmed, compared=True)
         # Pasts that differ are decoded, which replaces those traces. Their digests cannot be compared with a skim's, so
         # then all logs are decoded.
         pasts_were_decoded = any(history.traces[name] is not trace for name, trace in skimmed.items())
@@ -208,18 +220,18 @@ def _compared(gid: int, logs: Mapping[str, Path], problems: dict[Path, Unreadabl
                 problems[place] = Unreadable(place, gaps[0]["text"])
         except Unreadable as error:
             problems[place] = error
-    return GroupHistory.traced(gid, traces, compared=True)
+    return GroupHistory.from_traces(gid, traces, compared=True)
 
 
-def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
+def _assign_ranges_to_peers(history: GroupHistory) -> list[tuple[str, list[EntryRange]]]:
     """Decide which peer reads which consecutive runs. The newest come first."""
     held = {  # without terms, because entries that were never committed are listed too
-        name: Holdings(trace.head.last.index, first=trace.first, has_state=not trace.head.without_state)
+        name: ReplicaCoverage(trace.head.last.index, first=trace.first, has_state=not trace.head.without_state)
         for name, trace in sorted(history.traces.items())
     }
     order = reading_order(held)
-    found: list[tuple[str, list[Run]]] = []
-    latest: dict[str, list[Run]] = {}
+    found: list[tuple[str, list[EntryRange]]] = []
+    latest: dict[str, list[EntryRange]] = {}
     for run in history.runs:
         name = min(run.names, key=order.index)
         # A reader takes one range of indexes, so a gap begins a new share.
@@ -230,11 +242,11 @@ def _shares(history: GroupHistory) -> list[tuple[str, list[Run]]]:
     return sorted(found, key=lambda share: -share[1][-1].last)
 
 
-def _settled(history: GroupHistory, share: Sequence[Run]) -> Row:
+def _committed_ranges(history: GroupHistory, share: Sequence[EntryRange]) -> Row:
     """Return {gid, runs}: [first, last, peers] for the entries of a share that are committed and before any fork."""
     runs: list[tuple[int, int, tuple[str, ...]]] = []
     for run in share:
-        first, last = run.first, _last_settled(history, run)
+        first, last = run.first, _last_committed_unforked(history, run)
         # The option must stay short, also after thousands of terms.
         if runs and runs[-1][1:] == (first - 1, run.names):
             first = runs.pop()[0]
@@ -244,21 +256,21 @@ def _settled(history: GroupHistory, share: Sequence[Run]) -> Row:
     return {"gid": history.gid, "runs": runs}
 
 
-def _last_settled(history: GroupHistory, run: Run) -> int:
+def _last_committed_unforked(history: GroupHistory, run: EntryRange) -> int:
     def is_in_doubt(index: int) -> bool:
-        return history.fate(run, index) != {"fate": "yes", "forked": False}
+        return history.commit_status(run, index) != {"fate": "yes", "forked": False}
 
     # Within a run, a doubt about one entry holds for all later ones.
     return run.first + bisect_left(range(run.first, run.last + 1), True, key=is_in_doubt) - 1
 
 
-def _weight(row: Row) -> int:
+def _tail_weight(row: Row) -> int:
     """Return how much an entry counts for `tail`: in the form page, once for each key."""
     # The reader counts its tail in the same way, so that large batches cannot overfill the page.
     return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
 
 
-def _spooled(row: Row) -> bytes:
+def _encode_for_spool(row: Row) -> bytes:
     """Encode an object for the temporary file. A finished `line` follows as it is, because escaping it is slow."""
     if "line" not in row:
         return f"{json.dumps(row)}\n".encode()
@@ -266,7 +278,7 @@ def _spooled(row: Row) -> bytes:
     return f"{json.dumps(row | {'line': len(line)})}\n".encode() + line
 
 
-def _unspooled(file: IO[bytes]) -> Iterator[Row]:
+def _read_spool(file: IO[bytes]) -> Iterator[Row]:
     for head in file:
         row = json.loads(head.decode())
         if "line" in row:
@@ -274,7 +286,7 @@ def _unspooled(file: IO[bytes]) -> Iterator[Row]:
         yield row
 
 
-def _due(rows: Iterable[Row]) -> Iterator[tuple[int, Row]]:
+def _with_merge_times(rows: Iterable[Row]) -> Iterator[tuple[int, Row]]:
     """Yield each entry with the time by which it is merged. One without a time takes that of the next."""
     waiting: list[Row] = []
     for row in rows:

@@ -1,31 +1,31 @@
-"""The peers of one command, and what they have answered. `judge.doubts` adds what is in doubt about them."""
+"""The peers of one command, and what they have answered. `checks.doubts` adds what is in doubt about them."""
 
 from __future__ import annotations
 
 from functools import cached_property
 from pathlib import Path
 
-from shardkv.tools.inspect.cluster.collect_facts import labels_of, survey
-from shardkv.tools.inspect.cluster.discovery import Scope
-from shardkv.tools.inspect.cluster.event_log import last_words
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, renewals_after
+from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts, short_labels
+from shardkv.tools.inspect.cluster.discovery import InspectScope
+from shardkv.tools.inspect.cluster.event_log import read_event_log
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_renewals
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each
-from shardkv.tools.inspect.cluster.reading_order import Holdings, reading_order
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand, token_names_of
-from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, token_names_of
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 
 
-class Peers:
+class PeerCache:
     """The places of a scope. Each question is asked once, when it is first needed, and of all directories together.
 
     `heads` has the places that can be read, and `errors` the others. With `cluster`, peers of others are left out.
     """
 
-    def __init__(self, scope: Scope, cluster: str | None = None) -> None:
+    def __init__(self, scope: InspectScope, cluster: str | None = None) -> None:
         self.scope = scope
         # First, because a disk is never older than what its log of events says.
-        self.words = {place: last_words(place) for place in scope.places}
+        self.words = {place: read_event_log(place) for place in scope.places}
         self.heads: dict[Path, PeerSummary] = {}
         self.errors: dict[Path, Unreadable] = {}
         for place, answer in ask_each("heading", scope.places).items():
@@ -43,16 +43,18 @@ class Peers:
         return [place for place, head in self.heads.items() if head.gid == gid]
 
     @cached_property
-    def disks(self) -> dict[Path, Disk]:
+    def disks(self) -> dict[Path, InspectedDisk]:
         """The survey of each readable place."""
-        return {disk.place: disk for disk in survey(list(self.heads))}
+        return {disk.place: disk for disk in read_disk_facts(list(self.heads))}
 
     def group(self, gid: int) -> GroupHistory:
         """Return the history of one of `gids`, with the most up-to-date log first."""
         if gid not in self._groups:
             heads = {place: self.heads[place] for place in self.places_of(gid)}
-            order = reading_order({place: Holdings(head.last.index, head.last.term) for place, head in heads.items()})
-            places = {label: place for place, label in labels_of(order).items()}
+            order = reading_order(
+                {place: ReplicaCoverage(head.last.index, head.last.term) for place, head in heads.items()}
+            )
+            places = {label: place for place, label in short_labels(order).items()}
             facts = {label: self.disks[place].facts for label, place in places.items()}
             shapes = {label: one.shape for label, one in facts.items() if one and one.shape and not one.running}
             # A running peer is asked as late as possible, and one whose survey has failed may still tell its shape.
@@ -62,7 +64,7 @@ class Peers:
 
     def is_renewed_since(self, place: Path) -> bool:
         """Return whether this is the disk of a controller whose successors have begun a new log."""
-        return renewals_after(self.heads[place], self.heads.values()) > 0
+        return count_later_renewals(self.heads[place], self.heads.values()) > 0
 
     @cached_property
     def shards(self) -> int | None:
@@ -79,24 +81,24 @@ class Peers:
         return self._any_peer.token_names
 
     @cached_property
-    def _any_peer(self) -> AtHand:
+    def _any_peer(self) -> PeerWithSiblings:
         # `max` makes the choice independent of the order of the arguments.
-        return AtHand(max(self.heads or self.errors))
+        return PeerWithSiblings(max(self.heads or self.errors))
 
-    def peer(self, place: Path) -> AtHand:
+    def peer(self, place: Path) -> PeerWithSiblings:
         """Return one of the readable peers, with the answers that are known already."""
-        return _OneOf(place, self)
+        return _CachedPeer(place, self)
 
 
-class _OneOf(AtHand):
-    """A peer that takes from `Peers` what it would otherwise ask those beside it."""
+class _CachedPeer(PeerWithSiblings):
+    """A peer that takes from `PeerCache` what it would otherwise ask those beside it."""
 
-    def __init__(self, place: Path, peers: Peers) -> None:
+    def __init__(self, place: Path, peers: PeerCache) -> None:
         head = peers.heads[place]
         super().__init__(place, peers.group(head.gid))
         self._peers = peers
         if not head.running:
-            self.head = head
+            self.summary = head
 
     @cached_property
     def shards(self) -> int | None:

@@ -1,4 +1,4 @@
-"""Read what the journals and logs of peers say about the past. `judge.timeline` puts it in order."""
+"""Read what the journals and logs of peers say about the past. `timeline.merge_events` puts it in order."""
 
 from __future__ import annotations
 
@@ -9,12 +9,18 @@ from pathlib import Path
 
 from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
-from shardkv.tools.inspect.cluster.event_log import Death, last_words
-from shardkv.tools.inspect.cluster.reader_client import ask, is_address, maybe, read_each
+from shardkv.tools.inspect.cluster.event_log import FatalExit, read_event_log
+from shardkv.tools.inspect.cluster.reader_client import ask, ask_or_empty, is_address, read_each
 from shardkv.tools.inspect.messages.entry_digests import Digests
-from shardkv.tools.inspect.messages.json_lines import ConfigRecord, Logged, Members, logged, typed
+from shardkv.tools.inspect.messages.json_lines import (
+    ConfigRecord,
+    EntryEvent,
+    MembersChanged,
+    from_json,
+    parse_entry_event,
+)
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
-from shardkv.tools.inspect.text.formatting import Row, safe
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 
 
 @dataclass
@@ -25,11 +31,11 @@ class PeerTrace:
     head: PeerSummary
     journal: list[Row] = field(default_factory=list)
     runs: list[Row] = field(default_factory=list)
-    told: list[Logged] = field(default_factory=list)
+    told: list[EntryEvent] = field(default_factory=list)
     stored: list[ConfigRecord] = field(default_factory=list)
     current: list[Row] = field(default_factory=list)
     gaps: list[Row] = field(default_factory=list)
-    deaths: Sequence[Death] = ()
+    deaths: Sequence[FatalExit] = ()
     place: Path = Path()
     kept: list[Row] = field(default_factory=list)
     first: int = 1
@@ -58,9 +64,9 @@ class PeerTrace:
         return self.head.base.index
 
     @property
-    def durable(self) -> int:
+    def durable_commit(self) -> int:
         """The last index that the peer has stored as committed."""
-        return self.head.durable
+        return self.head.durable_commit
 
 
 def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = "") -> PeerTrace:
@@ -71,10 +77,10 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
     # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
     # entries (`kept`), or begins at entry 1.
     with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == other.origin + 1))
-    known = [(other.gid, other.first, other.durable) for other in with_whole_past]
+    known = [(other.gid, other.first, other.durable_commit) for other in with_whole_past]
     # A running peer may be of an older release, which knows neither option.
     if is_address(place):
-        answers = _sketch(place) if compared else ask("trace", place)
+        answers = _read_digest_rows(place) if compared else ask("trace", place)
     else:
         answers = ask("trace", place, known=known, compared=compared)
     head = PeerSummary.from_row(next(answers))
@@ -84,15 +90,15 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
     # The digests are read after the shape. In between, a running peer may replace uncommitted entries.
     trace.digests.read_later = True
     # A comparison needs only the entries.
-    words = None if compared else last_words(place)
+    words = None if compared else read_event_log(place)
     # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
     if words and place.name == trace.name:
         trace.deaths = words.deaths
-    _fill(trace, answers)
+    _fill_trace(trace, answers)
     return trace
 
 
-def _fill(trace: PeerTrace, answers: Iterable[Row]) -> None:
+def _fill_trace(trace: PeerTrace, answers: Iterable[Row]) -> None:
     """Sort the objects of an answer into the fields of a trace, and drop those of an unknown type."""
     kinds = {
         "journal": trace.journal,
@@ -105,23 +111,23 @@ def _fill(trace: PeerTrace, answers: Iterable[Row]) -> None:
         if digests := answer.pop("digests", ""):
             trace.digests.add(answer["first"], digests)
         if answer["type"] == "stored":
-            trace.stored.append(typed(ConfigRecord, answer))
+            trace.stored.append(from_json(ConfigRecord, answer))
         elif answer["type"] == "past":
             if answer.get("last"):  # otherwise its recent past is empty
                 trace.first = answer["first"]
             trace.problem = answer.get("problem", "")
             trace.past_reaches_restore = answer.get("restored", False)
-        elif event := logged(answer):
+        elif event := parse_entry_event(answer):
             trace.told.append(event)
         elif answer["type"] in kinds:
             kinds[answer["type"]].append(answer)
 
 
-def _sketch(place: Path) -> Iterator[Row]:
+def _read_digest_rows(place: Path) -> Iterator[Row]:
     """Ask a running peer for its digests in the form that all releases know, and yield them as objects of a trace."""
     answers = ask("sketch", place)
     # The heading of a sketch has no shape, and a peer of an older release cannot tell one.
-    yield next(answers) | ({"shape": shape} if (shape := maybe("shape", place).get("shape")) else {})
+    yield next(answers) | ({"shape": shape} if (shape := ask_or_empty("shape", place).get("shape")) else {})
     for batch in answers:
         # A row is (index, term, digest, kind, voters), or (first, last, text, "gap", None). Within a run, the index
         # minus the row's position stays the same.
@@ -133,8 +139,10 @@ def _sketch(place: Path) -> Iterator[Row]:
             gap = {"type": "gap", "index": first, "last": term, "text": text}
             yield gap if kind == "gap" else run | {"digests": "".join(row[2] for row in rows)}
             # Only a change of members has voters.
-            yield from (Members(row[4], [], index=row[0], term=term).as_row() for row in rows if row[4] is not None)
-    yield {"type": "past", **maybe("kept", place)}
+            yield from (
+                MembersChanged(row[4], [], index=row[0], term=term).as_row() for row in rows if row[4] is not None
+            )
+    yield {"type": "past", **ask_or_empty("kept", place)}
 
 
 def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
@@ -145,13 +153,13 @@ def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
 
 
 def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
-    """Return the traces in order of group and peer, and an exit code as `reader.read_each` does.
+    """Return the traces in order of group and peer, and an exit code as `reader_client.read_each` does.
 
     Raises `Failure` if the places are of several clusters, or two of them are one peer.
     """
     traces: list[PeerTrace] = []
     _, worst = read_each(lambda place: traces.append(read_trace(place, traces)), places)
-    one_cluster([trace.head for trace in traces], USAGE)
+    check_same_cluster([trace.head for trace in traces], USAGE)
     for trace in (trace for trace in traces if trace.gaps):
         more = f", and {len(trace.gaps) - 1} more gaps" if len(trace.gaps) > 1 else ""
         warn(f"{trace.head.directory}: {trace.gaps[0]['text']}{more}")
@@ -164,7 +172,7 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     return [seen[key] for key in sorted(seen)], worst
 
 
-def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
+def check_same_cluster(heads: Sequence[PeerSummary], code: int) -> None:
     """Raise `Failure` with this exit code if the peers are not of one cluster."""
     other = next((head for head in heads if head.cluster != heads[0].cluster), None)
     if other is not None:
@@ -172,13 +180,13 @@ def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
         fail(f"{a}, {b}: give the peers of one cluster", code)
 
 
-def old_traces(old: Iterable[PeerTrace], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
+def old_disk_traces(old: Iterable[PeerTrace], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
     """Return the traces of old disks, each named after its directory. Skip those of another cluster, with a warning."""
     found, names = [], {trace.name for trace in traces}
     for trace in old:
         if any(trace.head.cluster != other.head.cluster for other in traces):
             warn(f"{trace.place} is of another cluster: this answer is without it")
             continue
-        names.add(name := safe(str(trace.place) if trace.place.name in names else trace.place.name))
+        names.add(name := escape_unprintable(str(trace.place) if trace.place.name in names else trace.place.name))
         found.append(replace(trace, head=replace(trace.head, name=name)))
     return found

@@ -13,7 +13,7 @@ from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row
 
 
-def agreeing_logs(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
+def traces_if_logs_agree(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
     """Return traces that say only which entries each place has, by name.
 
     Return none if a log is damaged, if two have different entries at an index, or if a place is an address. The caller must
@@ -23,16 +23,16 @@ def agreeing_logs(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
         return {}
     try:
         with closing(ask("skim", *places.values())) as answer:
-            traces = {name: _skimmed(place, answer) for name, place in places.items()}
+            traces = {name: _trace_from_fingerprints(place, answer) for name, place in places.items()}
             next(answer, None)  # only at its end it says whether all of it could be read
     except Unreadable:
         return {}
     pairs = combinations((trace.digests for trace in traces.values()), 2)
-    agree = all(is_equal for ours, theirs in pairs for _, _, is_equal in ours.stretches(theirs))
+    agree = all(is_equal for ours, theirs in pairs for _, _, is_equal in ours.common_ranges(theirs))
     return traces if agree else {}
 
 
-def _skimmed(place: Path, answer: Iterator[Row]) -> PeerTrace:
+def _trace_from_fingerprints(place: Path, answer: Iterator[Row]) -> PeerTrace:
     trace = PeerTrace(PeerSummary.from_row(next(answer)), place=place)
     for row in answer:
         if "digests" in row:

@@ -18,15 +18,15 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
-from shardkv.store.directory import owner_mark
+from shardkv.store.directory import owner_fingerprint
 from shardkv.store.held_files import WriterFiles, writer_files
 from shardkv.store.semaphores import remove_unused_below
 from shardkv.systems import need_linux_or_macos, widen_pipe
-from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
+from shardkv.tools.cluster.fork_server import StartRequest, child_environment, fork_server
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, warn
 from shardkv.tools.inspect.cluster import older_releases
-from shardkv.tools.inspect.reader_failures import why_failed, why_killed
-from shardkv.tools.inspect.stopped_peer_guard import Started
+from shardkv.tools.inspect.reader_failures import explain_signal, explain_traceback
+from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.text.formatting import Row
 
 _DATABASES = ("log", "state")
@@ -62,15 +62,15 @@ def is_address(place: str | Path) -> bool:
 def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, None]:
     """Yield the objects that answer a verb of `shardkv.tools.inspect.verbs`. Raises `Unreadable`, also after some."""
     need_linux_or_macos("reading a peer's disk")
-    words = [verb, json.dumps(older_releases.question(verb, options)), *map(str, places)]
+    words = [verb, json.dumps(older_releases.adapt_options(verb, options)), *map(str, places)]
     module = "cluster.remote" if is_address(words[-1]) else "verbs"
     folder = ""
     with suppress(OSError):  # most questions need no temporary files
         folder = mkdtemp(prefix="shardkv-inspect-")  # the process may die and leave them
-    starts = [_starts(place) for place in places]
-    answer_pipe, stdout = _pipe()
-    complaint_pipe, stderr = _pipe()
-    start = Start([f"shardkv.tools.inspect.{module}"], words)
+    starts = [_start_fingerprint(place) for place in places]
+    answer_pipe, stdout = _open_pipe()
+    complaint_pipe, stderr = _open_pipe()
+    start = StartRequest([f"shardkv.tools.inspect.{module}"], words)
     exit_status = fork_server().start(start, stdout, stderr, environment={**child_environment(), "TMPDIR": folder})
     os.close(stdout)
     os.close(stderr)
@@ -89,7 +89,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
                 warn(warning)
             cut_off = answer.pop("cut_off", cut_off)
             # A running peer answers in the form of its own release.
-            yield answer if module == "verbs" else older_releases.answer(verb, answer)
+            yield answer if module == "verbs" else older_releases.upgrade_answer(verb, answer)
     finally:
         answer_pipe.close()  # first, or a process with more to write would never end
         with complaint_pipe, exit_status:
@@ -103,20 +103,20 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     if code < 0:  # killed by a signal
         for place, before in zip(places, starts, strict=True):
             # A peer that did not know of the reader may have overwritten the pages that were being read.
-            if _starts(place) != before or WriterFiles.OTHER in (
+            if _start_fingerprint(place) != before or WriterFiles.OTHER in (
                 writer_files(Path(place, kind)) for kind in _DATABASES
             ):
-                raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
-        raise Unreadable(places[0], *why_killed(-code))
+                raise Unreadable(place, PeerStarted(Path(place)).message, UNREACHABLE)
+        raise Unreadable(places[0], *explain_signal(-code))
     # A process that fails in good order writes an "error" line, which was raised above. So this is a crash, and the
     # last line of its traceback says why. Exempting UNREACHABLE is only defensive: it always comes with such a line.
     if code not in (0, UNREACHABLE) or not line_is_whole:
-        raise Unreadable(places[0], *why_failed(complaints[-1] if complaints else f"exit code {code}"))
+        raise Unreadable(places[0], *explain_traceback(complaints[-1] if complaints else f"exit code {code}"))
     if cut_off:
         raise Unreadable(places[0], cut_off)
 
 
-def maybe(verb: str, place: Path, **options: Any) -> Row:
+def ask_or_empty(verb: str, place: Path, **options: Any) -> Row:
     """Return an answer of one object. Empty if the place cannot be read, which is reported when its entries are."""
     with suppress(Unreadable):
         (found,) = ask(verb, place, **options)
@@ -142,18 +142,18 @@ def ask_each(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Ro
     return {place: answers[place] for place in places}
 
 
-def maybe_each(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Row]:
-    """Return what `maybe` returns for each place."""
+def ask_each_or_empty(verb: str, places: Iterable[Path], **options: Any) -> dict[Path, Row]:
+    """Return what `ask_or_empty` returns for each place."""
     answers = ask_each(verb, places, **options)
     return {place: {} if isinstance(answer, Unreadable) else answer for place, answer in answers.items()}
 
 
-def _starts(place: str | Path) -> list[object]:
+def _start_fingerprint(place: str | Path) -> list[object]:
     """Return a value that is different after each start of the peer in this directory."""
-    return [owner_mark(Path(place, kind)) for kind in _DATABASES]
+    return [owner_fingerprint(Path(place, kind)) for kind in _DATABASES]
 
 
-def _pipe() -> tuple[TextIO, int]:
+def _open_pipe() -> tuple[TextIO, int]:
     """Open a pipe. Return the end to read text from, and the descriptor to write to."""
     source, target = os.pipe()
     widen_pipe(source, PIPE_BYTES)
@@ -191,7 +191,7 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
     """Yield the entries of a log as text, block by block. Raises `Unreadable`, also after some blocks.
 
     A block is {text, counts (by kind), through (an index), first, last (of the whole log)}. `form` is table, jsonl or
-    diag, or count for no text. `wanted` are fields of `listing.Wanted`.
+    diag, or count for no text. `wanted` are fields of `dump_log.EntryFilter`.
 
     Several processes read a long log, each its share of the blocks. The first one says how many are useful. The others
     are started when their first block is due, so the first lines appear as soon as with one process.

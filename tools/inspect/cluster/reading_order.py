@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 T = TypeVar("T")
 
 
-class Holdings(NamedTuple):
+class ReplicaCoverage(NamedTuple):
     """What a replica has. A question leaves out the fields that do not matter to it.
 
     `first` and `last` are the indexes of its entries, with those of its recent past. `term` is that of the last one.
@@ -20,7 +20,7 @@ class Holdings(NamedTuple):
     has_state: bool = True
 
 
-def reading_order(replicas: Mapping[T, Holdings]) -> list[T]:
+def reading_order(replicas: Mapping[T, ReplicaCoverage]) -> list[T]:
     """Sort replicas, the most useful one first. Equal ones keep their order.
 
     Only a replica with a state knows outcomes, and the one that reaches back furthest knows the most. Among those, the most

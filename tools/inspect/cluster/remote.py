@@ -16,8 +16,8 @@ from shardkv.client.api import find_token
 from shardkv.errors import leaves
 from shardkv.raftlog.net.base import NetworkError, RpcClient, TurnedAway
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.inspect.messages.json_lines import NOTHING, fail
-from shardkv.tools.inspect.reader_failures import why_killed
+from shardkv.tools.inspect.messages.json_lines import NOTHING, write_error
+from shardkv.tools.inspect.reader_failures import explain_signal
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
@@ -36,7 +36,7 @@ async def _call(rpc: RpcClient, address: str, what: str, argument: Any) -> list[
     return body[1:]
 
 
-async def show(words: list[str], address: str) -> int:
+async def relay_answer(words: list[str], address: str) -> int:
     """Write the answer to standard output. Returns the exit code. Raises `NetworkError`, `ViewRefused`."""
     async with TcpRpcClient(token=find_token()) as rpc:
         (number,) = await _call(rpc, address, "open", words)
@@ -46,7 +46,7 @@ async def show(words: list[str], address: str) -> int:
             sys.stdout.buffer.write(page)
             sys.stdout.buffer.flush()
     if code < 0:
-        return fail(*why_killed(-code, "the peer's reader"))
+        return write_error(*explain_signal(-code, "the peer's reader"))
     if complaint:
         sys.stderr.write(complaint + "\n")
     return int(code)
@@ -56,18 +56,18 @@ def main(arguments: list[str]) -> int:
     """Do what the arguments say. Returns the exit code."""
     *words, address = arguments
     try:
-        return trio.run(show, words, address)
+        return trio.run(relay_answer, words, address)
     except* BrokenPipeError:  # the reader of the answer is gone; the peer ends a view that is not asked for more
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
     except* TurnedAway as group:  # its text begins with the address
-        code = fail(str(leaves(group)[0]), NOTHING)
+        code = write_error(str(leaves(group)[0]), NOTHING)
     except* (NetworkError, OSError) as group:
-        code = fail(f"{address} does not answer: {leaves(group)[0]}", NOTHING)
+        code = write_error(f"{address} does not answer: {leaves(group)[0]}", NOTHING)
     except* ValueError as group:  # SHARDKV_TOKEN is no token
-        code = fail(str(leaves(group)[0]), NOTHING)
+        code = write_error(str(leaves(group)[0]), NOTHING)
     except* ViewRefused as group:
-        code = fail(f"{address}: {leaves(group)[0]}", NOTHING)
+        code = write_error(f"{address}: {leaves(group)[0]}", NOTHING)
     return code
 
 

@@ -1,4 +1,4 @@
-"""What the peers beside a directory add to it: the number of shards, the names of tokens, and later commits.
+"""What the sibling peers of a directory add to it: the number of shards, the names of tokens, and later commits.
 
 The peers are read by other processes, so a damaged one does no harm.
 """
@@ -17,17 +17,24 @@ from pathlib import Path
 from shardkv.peer.cut_entries import is_cut_file
 from shardkv.places import peer_directories, split_name
 from shardkv.raftlog.types import RESTORED_AT
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, gaps_in
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address, log_lines, maybe, maybe_each
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, describe_gaps
+from shardkv.tools.inspect.cluster.reader_client import (
+    Unreadable,
+    ask,
+    ask_each_or_empty,
+    ask_or_empty,
+    is_address,
+    log_lines,
+)
 from shardkv.tools.inspect.messages.commit_proof import Committed
 from shardkv.tools.inspect.messages.configs import shard_config_in
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row
 
 
-def heading_of(place: Path) -> PeerSummary:
-    """Return what `info.who` says of a peer. Raises `Unreadable`."""
+def read_peer_summary(place: Path) -> PeerSummary:
+    """Return what `peer_info.summary_with_shard_count` says of a peer. Raises `Unreadable`."""
     (found,) = ask("heading", place)
     return PeerSummary.from_row(found)
 
@@ -35,13 +42,13 @@ def heading_of(place: Path) -> PeerSummary:
 def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
     """Return the names of tokens, by id in hex, from the histories of the readable controllers of this cluster."""
     names: dict[str, str] = {}
-    for found in maybe_each("tokens", controllers).values():
+    for found in ask_each_or_empty("tokens", controllers).values():
         names |= found["names"] if found.get("cluster") == cluster else {}
     return names
 
 
 @dataclass
-class AtHand:
+class PeerWithSiblings:
     """A peer and those beside it.
 
     Each question is asked once, and what cannot be read adds nothing. `group` is its group's history, if the caller has
@@ -52,14 +59,14 @@ class AtHand:
     group: GroupHistory | None = None
 
     @cached_property
-    def head(self) -> PeerSummary | None:
+    def summary(self) -> PeerSummary | None:
         """The peer's heading."""
         with suppress(Unreadable):
-            return heading_of(self.place)
+            return read_peer_summary(self.place)
         return None
 
     @cached_property
-    def others(self) -> dict[Path, int]:
+    def siblings(self) -> dict[Path, int]:
         """The other directories of peers, each with the group that its name says."""
         own = Path(os.path.normpath(self.place.absolute()))  # a link stays among the directories beside it
         found = [] if is_address(self.place) else peer_directories(own.parent)
@@ -68,101 +75,102 @@ class AtHand:
     @cached_property
     def shards(self) -> int | None:
         """The cluster's number of shards, None if no peer at hand says it."""
-        if self.head is None:
+        if self.summary is None:
             return None
-        if self.head.shard_count is not None:
-            return self.head.shard_count
-        for path, gid in sorted(self.others.items(), key=lambda other: other[1] == 0):
-            other = maybe("heading" if gid else "info", path)
+        if self.summary.shard_count is not None:
+            return self.summary.shard_count
+        for path, gid in sorted(self.siblings.items(), key=lambda other: other[1] == 0):
+            other = ask_or_empty("heading" if gid else "info", path)
             config = shard_config_in(other.get("config_committed"))
             count = len(config.shards) if config else other.get("shard_count")
-            if count and other["cluster"] == self.head.cluster:
+            if count and other["cluster"] == self.summary.cluster:
                 return int(count)
         return None
 
     @cached_property
     def token_names(self) -> dict[str, str]:
         """The names of the tokens that the logs of the controllers have, by id in hex."""
-        controllers = [path for path, gid in self.others.items() if gid == 0]
-        return token_names_of(controllers, self.head.cluster) if self.head else {}
+        controllers = [path for path, gid in self.siblings.items() if gid == 0]
+        return token_names_of(controllers, self.summary.cluster) if self.summary else {}
 
     @cached_property
-    def _history(self) -> GroupHistory:
-        if self.head is None:
+    def _group_history(self) -> GroupHistory:
+        if self.summary is None:
             return GroupHistory("", 0, {})
-        places = [self.place, *(path for path, gid in self.others.items() if gid == self.head.gid)]
-        return self.group or GroupHistory(self.head.cluster, self.head.gid, {str(path): path for path in places})
+        places = [self.place, *(path for path, gid in self.siblings.items() if gid == self.summary.gid)]
+        return self.group or GroupHistory(self.summary.cluster, self.summary.gid, {str(path): path for path in places})
 
     @property
     def stored_commit(self) -> int:
         """The last index that the peer's own disk marks as committed."""
-        return 0 if self.head is None else self.head.durable
+        return 0 if self.summary is None else self.summary.durable_commit
 
     @property
     def committed(self) -> int:
         """The last index of the peer's log that is certainly committed."""
-        if self.head is None or self.stored_commit >= self.head.last.index:
+        if self.summary is None or self.stored_commit >= self.summary.last.index:
             return self.stored_commit
-        own = self._history.shape_at(self.place)
-        return max(self.stored_commit, self._history.commitment().through(own) if own else 0)
+        own = self._group_history.shape_at(self.place)
+        return max(self.stored_commit, self._group_history.commitment().committed_through(own) if own else 0)
 
     @property
-    def rest_is_lost(self) -> bool:
+    def tail_is_lost(self) -> bool:
         """Whether the entries after `committed` can never be committed: the group has gone on with others."""
-        own = self._history.shape_at(self.place)
+        own = self._group_history.shape_at(self.place)
         at = own.position(self.committed + 1) if own else None
-        return at is not None and self._history.commitment().of(at) == "no"
+        return at is not None and self._group_history.commitment().commit_status(at) == "no"
 
-    def fate(self, term: int, index: int) -> Committed:
+    def commit_status(self, term: int, index: int) -> Committed:
         """Return whether an entry of the peer's log is committed."""
-        return "yes" if index <= self.stored_commit else self._history.commitment().of((term, index))
+        return "yes" if index <= self.stored_commit else self._group_history.commitment().commit_status((term, index))
 
-    def options(self, shards: int | None, *, through_log: bool = False) -> Row:
+    def query_options(self, shards: int | None, *, through_log: bool = False) -> Row:
         """Return the options `shards` and `committed` for a question, adding only what the peer does not know itself.
 
         `shards` is what the user has given.
         """
-        if self.head is not None and shards is None and self.head.gid and self.head.shard_count is None:
+        if self.summary is not None and shards is None and self.summary.gid and self.summary.shard_count is None:
             shards = self.shards
         more = through_log and self.committed > self.stored_commit
         return {"shards": shards, **({"committed": self.committed} if more else {})}
 
-    def reach(self, first: int) -> tuple[Row, list[str]]:
-        """Return the options of `listing.log` for the entries from `first` on (0: the log only), and what is missing."""
-        if self.head is None or max(first, 1) > (base := self.head.base.index):
+    def log_range_options(self, first: int) -> tuple[Row, list[str]]:
+        """Return the options of `dump_log.dump_log` for the entries from `first` on (0: the log only), and what is
+        missing."""
+        if self.summary is None or max(first, 1) > (base := self.summary.base.index):
             return {}, []
-        if self.head.base == RESTORED_AT:  # its log has all entries that there ever were
+        if self.summary.base == RESTORED_AT:  # its log has all entries that there ever were
             return {}, []
         if not first:
-            gone = self.head.first.index - 1 if self.head.first else base
+            gone = self.summary.first.index - 1 if self.summary.first else base
             if not gone:
                 return {}, []
-            kept = maybe("kept", self.place)
+            kept = ask_or_empty("kept", self.place)
             # After a snapshot from its leader, a peer has no recent past.
             has_more = kept.get("last") and kept["first"] <= gone
             advice = ": --from 1 also reads the recent past" if has_more else ", and this peer has kept none of them"
             return {}, [f"entries up to {gone} are compacted{advice}"]
-        kept = maybe("kept", self.place)  # a running peer before 0.7.0 has kept nothing
+        kept = ask_or_empty("kept", self.place)  # a running peer before 0.7.0 has kept nothing
         oldest = kept["first"] if kept.get("last") else base + 1
-        problems = {self.head.name: kept.get("problem", "")}
+        problems = {self.summary.name: kept.get("problem", "")}
         not_wanted = (0, max(first - 1, RESTORED_AT.index if kept.get("restored") else 0))
-        return {"kept": oldest <= base}, gaps_in(self.head.gid, [not_wanted, (oldest, base)], base, problems)
+        return {"kept": oldest <= base}, describe_gaps(self.summary.gid, [not_wanted, (oldest, base)], base, problems)
 
 
-def unknown_author(by: str | None, names: Mapping[str, str]) -> Iterator[str]:
+def unknown_author_warning(by: str | None, names: Mapping[str, str]) -> Iterator[str]:
     """Yield a limit if `log --by` gives a token's name that the controllers do not know."""
     name = (by or "").removeprefix("token ")
     if name not in ("", "operator", "peer", "unknown", *names.values()) and not re.search(r" |^[0-9a-f]{16}$", name):
         yield f"no controller at hand knows a token {name!r}: if it was revoked, its writes are listed under its id"
 
 
-def end_of_logs(paths: Iterable[Path]) -> int:
+def last_entry_time(paths: Iterable[Path]) -> int:
     """Return the time of the last entry at these places, or in these clusters. 0 if none has a time."""
-    scope = scope_of(paths)
-    return max(map(_end_of_log, (*scope.places, *scope.aside)), default=0)
+    scope = discover_peers(paths)
+    return max(map(_last_entry_time_of, (*scope.places, *scope.aside)), default=0)
 
 
-def _end_of_log(place: Path) -> int:
+def _last_entry_time_of(place: Path) -> int:
     with suppress(Unreadable):  # the answer itself reports that
         if is_cut_file(place):
             rows = ask("cut_log", place, form="jsonl", tail=1, since_ms=1, raw=True)

@@ -10,8 +10,8 @@ An export is one file, written and read as a stream. docs/reference/disk-format.
 `restore_peer` creates a peer of a new cluster. The first import into a folder creates its `cluster.toml`, with a new
 cluster id and free ports of this machine, and the others add their groups. The old cluster and the new one can run
 side by side: servers refuse callers from another cluster (`shardkv.raftlog.net.frames`), and controllers ignore the
-addresses that their state has from another one. From level 4 on, the exports must fit together (`fit`), and the first `up`
-gives the shards a floor of versions (`shardkv.tools.cluster.old_keys`).
+addresses that their state has from another one. From level 4 on, the exports must fit together (`import_consistency`),
+and the first `up` gives the shards a floor of versions (`shardkv.tools.cluster.old_keys`).
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ from shardkv.store.directory import (
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
-from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new
+from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new_error
 from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.inspect.copies.import_consistency import fit_of
+from shardkv.tools.inspect.copies.import_consistency import compare_imported_peers
 from shardkv.tools.inspect.disk.peer_directory import (
-    NotThere,
+    NothingToRead,
     OpenPeer,
-    View,
+    PeerView,
     environments,
     open_peer,
     structure_findings,
@@ -79,11 +79,11 @@ class ExportWriter(FrameWriter):
         self._tables = self._records = 0
         self._here: int | None = None
         version = VERSION if any(stamp.version > PLAIN_VERSION for stamp in stamps) else 1
-        self._frame(b"H", dumps([version, [_pack(stamp) for stamp in stamps]]))
+        self._frame(b"H", dumps([version, [_pack_stamp(stamp) for stamp in stamps]]))
 
     def begin(self, kind: str, table: str) -> None:
         """Begin the next table."""
-        self._finish()
+        self._finish_table()
         self._here = 0
         self._tables += 1
         self._frame(b"T", dumps([kind, table]))
@@ -94,7 +94,7 @@ class ExportWriter(FrameWriter):
         self._here += 1
         self._frame(b"R", len(key).to_bytes(2, "big") + key + payload)
 
-    def _finish(self) -> None:
+    def _finish_table(self) -> None:
         if self._here is not None:
             self._frame(b"E", dumps([self._here]))
             self._records += self._here
@@ -102,7 +102,7 @@ class ExportWriter(FrameWriter):
 
     def end(self) -> Row:
         """Write the trailer. Returns {tables, records, bytes}."""
-        self._finish()
+        self._finish_table()
         self._frame(b"Z", dumps([self._tables, self._records, self._sha.digest()]))
         return {"tables": self._tables, "records": self._records, "bytes": self._offset}
 
@@ -121,12 +121,12 @@ class ExportReader(FrameReader):
         try:
             version, rows = array(loads(body, ITEMS_MAX), 2)
             if version not in range(1, VERSION + 1):
-                raise too_new(name, "export format", version, VERSION)
-            self.stamps = [_unpack(row) for row in array(rows)]
+                raise too_new_error(name, "export format", version, VERSION)
+            self.stamps = [_unpack_stamp(row) for row in array(rows)]
         except CodecError as error:
             raise self._bad(f"has an unreadable header: {error}", len(MAGIC)) from error
         if (newest := max((stamp.version for stamp in self.stamps), default=0)) > FORMAT_VERSION:
-            raise too_new(name, "data of format", newest, FORMAT_VERSION)
+            raise too_new_error(name, "data of format", newest, FORMAT_VERSION)
         kinds = [stamp.kind for stamp in self.stamps]
         if kinds not in (["state"], ["log", "state"]):
             raise self._bad(f"has the environments {kinds!r:.60}, which no peer has", len(MAGIC))
@@ -144,7 +144,7 @@ class ExportReader(FrameReader):
                     case b"T" if in_table is None:  # a table begins
                         in_table = 0
                         last_key = b""
-                        kind, table = map(_text, array(loads(body, ITEMS_MAX), 2))
+                        kind, table = map(_expect_text, array(loads(body, ITEMS_MAX), 2))
                         self.tables.append([kind, table])
                     case b"R" if in_table is not None:  # a record: the length of its key, the key, the payload
                         key_end = 2 + int.from_bytes(body[:2], "big")
@@ -177,18 +177,18 @@ class ExportReader(FrameReader):
         self._end()
 
 
-def _text(value: Any) -> str:
+def _expect_text(value: Any) -> str:
     if type(value) is not str:
         raise CodecError(f"not a name: {value!r:.40}")
     return value
 
 
-def _pack(stamp: Stamp) -> list[Any]:
+def _pack_stamp(stamp: Stamp) -> list[Any]:
     row = [stamp.kind, stamp.cluster, stamp.gid, stamp.peer, stamp.incarnation]
     return [*row, stamp.engine, stamp.generation, stamp.version]
 
 
-def _unpack(value: Any) -> Stamp:
+def _unpack_stamp(value: Any) -> Stamp:
     row = array(value, len(_STAMP_TYPES))
     if not all(type(item) is kind for item, kind in zip(row, _STAMP_TYPES, strict=True)) or len(row[1]) != 16:
         raise CodecError(f"not a stamp: {row!r:.80}")
@@ -218,7 +218,7 @@ def new_directory(
     if `path` exists, or what was written is not fine. `admit` gets the verified directory before it has its name, and may
     refuse it. For `like`, see `inheriting_owner`.
     """
-    must_be_new(path)
+    check_path_unused(path)
     try:
         make_directory(path.parent)
     except OSError as error:
@@ -236,7 +236,7 @@ def new_directory(
             for lock in temporary.glob("*/lock.mdb"):
                 lock.unlink()
             sync_directory(temporary)
-            must_be_new(path)
+            check_path_unused(path)
             temporary.rename(path)
             sync_directory(path.parent)
         except OSError as error:
@@ -246,7 +246,7 @@ def new_directory(
                 shutil.rmtree(temporary)
 
 
-def must_be_new(path: Path) -> None:
+def check_path_unused(path: Path) -> None:
     """Raise `CannotOpen` if something has this name."""
     if path.exists() or path.is_symlink():
         raise CannotOpen(f"{path} exists already: nothing is overwritten")
@@ -272,7 +272,7 @@ def make_environment(
         more = True
         while more:
             with engine.write() as txn:
-                written, more = _some(txn, source)
+                written, more = _write_batch(txn, source)
             count += written
         if finish is not None:
             with engine.write() as txn:
@@ -282,7 +282,7 @@ def make_environment(
     return count
 
 
-def _some(txn: WriteTxn, source: Iterator[Record]) -> tuple[int, bool]:
+def _write_batch(txn: WriteTxn, source: Iterator[Record]) -> tuple[int, bool]:
     size = rows = 0
     for table, key, payload in source:
         rows += 1
@@ -299,28 +299,28 @@ def _some(txn: WriteTxn, source: Iterator[Record]) -> tuple[int, bool]:
 # --- export, import, copy --------------------------------------------------------------------------------------------
 
 
-def _must_be_intact(directory: Path) -> None:
+def _check_intact(directory: Path) -> None:
     for path in environments(directory).values():
         for finding in structure_findings(path):
             raise CannotOpen(f"{directory}: {finding}")
 
 
-def _halves(view: View) -> dict[str, ReadTxn]:
+def _txns_by_environment(view: PeerView) -> dict[str, ReadTxn]:
     return {"state": view.meta} if view.log is None else {"log": view.log, "state": view.meta}
 
 
 def export_peer(directory: Path, file: Path) -> Row:
     """Write a peer's directory to the new `file`, and sync it. Returns {file, tables, records, bytes, applied}: the
     state is as of the index `applied`, null for a kvsrv. Raises `StoreError`; then there is no file."""
-    must_be_new(file)
-    _must_be_intact(directory)
+    check_path_unused(file)
+    _check_intact(directory)
     temporary = file.with_name(f"{file.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
     try:
         with inheriting_owner(temporary):
             temporary.touch(0o600, exist_ok=False)
         with temporary.open("wb") as stream:
             with open_peer(directory) as peer, peer.view() as view:
-                halves = _halves(view)
+                halves = _txns_by_environment(view)
                 applied = None if view.log is None else read_applied(view.meta)[0].index
                 writer = ExportWriter(stream, [peer.stamps[kind] for kind in halves])
                 for kind, txn in halves.items():
@@ -344,9 +344,9 @@ def import_peer(
     file: Path, directory: Path, cluster: bytes | None = None, admit: Callable[[Path], None] = lambda made: None
 ) -> Row:
     """Create `directory` from an export, as a peer of `cluster`, or of its own one. Returns {directory, records}. See
-    `new_directory` for `admit`. Raises `NotThere`, `BadFile`, `StoreError`; then there is no directory."""
+    `new_directory` for `admit`. Raises `NothingToRead`, `BadFile`, `StoreError`; then there is no directory."""
     old = _is_old_export(file)
-    with _opened(file) as stream:
+    with _open_export(file) as stream:
         reader = ExportReader(stream, str(file))
         with_log = len(reader.stamps) == 2
         kinds = groupby(reader.records(), key=itemgetter(0))
@@ -376,7 +376,7 @@ def is_export(file: Path) -> bool:
 
 def count_records(file: Path) -> int:
     """Check the frames of an export. Only an import checks what is in its records. Raises as `ExportReader`."""
-    with _opened(file) as stream:
+    with _open_export(file) as stream:
         return sum(1 for _ in ExportReader(stream, str(file)).records())
 
 
@@ -386,7 +386,7 @@ def _is_old_export(file: Path) -> bool:
     The first record of a shard says so. A peer without one has no keys, so the end of its export is near, where all tables
     are known.
     """
-    with _opened(file) as stream:
+    with _open_export(file) as stream:
         reader = ExportReader(stream, str(file))
         stamp = reader.stamps[-1]
         # The first release wrote no higher version. A low one proves nothing: later releases write it too.
@@ -400,11 +400,11 @@ def _is_old_export(file: Path) -> bool:
 
 
 @contextmanager
-def _opened(file: Path) -> Iterator[IO[bytes]]:
+def _open_export(file: Path) -> Iterator[IO[bytes]]:
     try:
         stream = file.open("rb")
     except OSError as error:
-        raise NotThere(f"{file} cannot be read: {error.strerror}") from error
+        raise NothingToRead(f"{file} cannot be read: {error.strerror}") from error
     with stream:
         yield stream
 
@@ -421,10 +421,10 @@ def _known_tables(
 def copy_peer(directory: Path, new: Path) -> Row:
     """Copy a peer's directory to `new`, without unused space. Returns {directory, records}. Raises `StoreError`; then
     there is no `new`."""
-    _must_be_intact(directory)
+    _check_intact(directory)
     count = 0
     with new_directory(new) as made, open_peer(directory) as peer, peer.view() as view:
-        for kind, txn in _halves(view).items():
+        for kind, txn in _txns_by_environment(view).items():
             tables = peer.engines[kind].tables
             records = ((table, key, payload) for table in tables for key, payload in txn.scan(table))
             count += make_environment(made, peer.stamps[kind], tables, records)
@@ -445,9 +445,9 @@ OF_FOLDER = (
 
 def restore_peer(file: Path, directory: Path) -> Row:
     """Create `directory` from an export, as a peer of the new cluster in its folder. Returns {directory, records,
-    cluster}. Raises `NotThere`, `StoreError`; then there is no directory. A peer of the first release stays as it was,
+    cluster}. Raises `NothingToRead`, `StoreError`; then there is no directory. A peer of the first release stays as it was,
     until `shardkv upgrade` makes a cluster of its folder. A folder of `shardkv.open` stays a folder."""
-    with _opened(file) as stream:
+    with _open_export(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
     # A folder of `shardkv.open` has a cluster id of zeros.
     if (is_old := _is_old_export(file)) or not any(stamp.cluster):
@@ -462,7 +462,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
     # The controllers' level is the cluster's. They are imported first, and leave this origin if it has floors.
     has_floor = manifest.origin.kind == "import" or level_of(stamp.version) >= features.FLOORS
     if has_floor:
-        _must_be_stopped(folder, manifest)
+        _check_stopped(folder, manifest)
 
     def admit(made: Path) -> None:
         """Write the manifest before the peer gets its name.
@@ -470,8 +470,8 @@ def restore_peer(file: Path, directory: Path) -> Row:
         After a crash, no peer may be there that `up` would start without its floor.
         """
         with open_peer(made) as peer, peer.view() as view:
-            new = _with_peer(manifest, folder, peer, view)
-        write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
+            new = _manifest_with_peer(manifest, folder, peer, view)
+        write_manifest(folder, _manifest_after_import_check(file, new, stamp, made) if has_floor else new)
 
     imported = import_peer(file, directory, manifest.cluster, admit)
     return {**imported, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
@@ -499,7 +499,7 @@ def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
     return manifest
 
 
-def _must_be_stopped(folder: Path, manifest: Manifest) -> None:
+def _check_stopped(folder: Path, manifest: Manifest) -> None:
     """Raise `CannotOpen` if a peer of the cluster runs.
 
     Running controllers would lead clients to the new peer before it has its floor.
@@ -511,7 +511,7 @@ def _must_be_stopped(folder: Path, manifest: Manifest) -> None:
             )
 
 
-def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:
+def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:
     """Return the manifest of a cluster that waits for its floor.
 
     Raises `CannotOpen` unless the new peer in `made` fits the others in its folder.
@@ -520,7 +520,7 @@ def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifes
     # The manifest also names members that are not imported yet. The new peer still has its temporary name.
     there = {gid: [path for path in paths if (path / "state").is_dir()] for gid, paths in peers.items()}
     there[stamp.gid].append(made)
-    fit = fit_of(there)
+    fit = compare_imported_peers(there)
     if fit.why:
         raise CannotOpen(
             f"{file} does not fit the exports in {made.parent}: {fit.why}. They are from different moments: "
@@ -534,7 +534,7 @@ def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifes
     )
 
 
-def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> Manifest:
+def _manifest_with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: PeerView) -> Manifest:
     """Return the manifest with the group of this peer, as the peer knows it."""
     from shardkv.tools.cluster.processes import free_ports  # which loads Trio
 
@@ -565,7 +565,7 @@ def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> 
     return replace(manifest, store="kvraft" if view.log is not None else "kvsrv")
 
 
-def _membership(view: View, stamp: Stamp) -> Membership:
+def _membership(view: PeerView, stamp: Stamp) -> Membership:
     """Return the latest membership that the peer knows."""
     if view.log is None:  # a kvsrv is its only member
         return Membership((Member(stamp.peer, stamp.incarnation),))

@@ -4,8 +4,8 @@ between, no group may have it, or two.
 Each log is played to its end. Of the peers of a group, the one with the newest log shows what *may have happened*. The one
 with the oldest log that can still win an election shows what the group *certainly has*.
 
-Whatever may have happened, the other groups must certainly have the steps before it (`rules.required_steps`). The
-disks of a cluster that was stopped or killed always pass.
+Whatever may have happened, the other groups must certainly have the steps before it
+(`consistency_rules.required_move_steps`). The disks of a cluster that was stopped or killed always pass.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.raftlog.types import ZERO
-from shardkv.tools.inspect.consistency_rules import required_steps
+from shardkv.tools.inspect.consistency_rules import required_move_steps
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.read_facts import shards_in, survey
-from shardkv.tools.inspect.disk.stored_state import overlaid
-from shardkv.tools.inspect.messages.disk_facts import Facts, Shard, Stage
+from shardkv.tools.inspect.disk.read_facts import read_facts, shards_in
+from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
+from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFacts, ShardFacts
 
 Changes = Sequence[tuple[int, int, int, int]]
-Groups = Mapping[int, Mapping[int, Shard]]
+Groups = Mapping[int, Mapping[int, ShardFacts]]
 
 
-class Fit(NamedTuple):
+class ConsistencyResult(NamedTuple):
     """The result of comparing imported peers.
 
     `why` is "" if the peers fit together. `num` is the last change that the controllers know of, and `shards` how many
@@ -37,43 +37,43 @@ class Fit(NamedTuple):
     shards: int
 
 
-class _Peer(NamedTuple):
+class _ImportedPeer(NamedTuple):
     directory: Path
-    facts: Facts
+    facts: DiskFacts
 
 
-def fit_of(directories: Mapping[int, Sequence[Path]]) -> Fit:
+def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> ConsistencyResult:
     """Compare these stopped peers, which are by gid. Raises `StoreError` and `CodecError`."""
-    ends = {gid: _ends(paths) for gid, paths in directories.items()}
+    ends = {gid: _newest_and_oldest_electable(paths) for gid, paths in directories.items()}
     # Group 0 are the controllers. Their `stages` say which change is posted and which in force, the latest last.
-    # `_ends` returns no controller without them, so they are tested below only for their type.
+    # `_newest_and_oldest_electable` returns no controller without them, so they are tested below only for their type.
     newest, certain = (peer.facts if peer else None for peer in ends.pop(0, (None, None)))
     if newest is None or not newest.stages:  # without the controllers' records there is nothing to compare with
-        return Fit("", 0, 0)
+        return ConsistencyResult("", 0, 0)
     shards = len({shard for _, shard, _, _ in newest.changes})
     stage = newest.stages[-1]
     happened = {gid: _shards(peer, shards) for gid, (peer, _) in ends.items() if peer}
     certainly_has = {gid: _shards(peer, shards) for gid, (_, peer) in ends.items() if peer}
     # The groups must have the steps of each change that may be in force.
-    misfits = [*_old_groups(newest.changes, stage, {}, certainly_has)]
+    misfits = [*_stale_group_problems(newest.changes, stage, {}, certainly_has)]
     # While too few controllers are imported to elect one, nothing is certain about them.
     if certain is not None and certain.stages:
         # And whatever a group may have done, the controllers and the other groups must have the steps before it.
-        misfits += _old_controllers(certain.changes, certain.stages[-1], happened)
-        # `required_steps` looks for a shard's source only among these keys. A group is missing in `happened` if its
+        misfits += _stale_controller_problems(certain.changes, certain.stages[-1], happened)
+        # `required_move_steps` looks for a shard's source only among these keys. A group is missing in `happened` if its
         # newest peer is not usable.
-        misfits += _old_groups(
+        misfits += _stale_group_problems(
             certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has
         )
-    return Fit(misfits[0] if misfits else "", max(stage.posted, stage.current), shards)
+    return ConsistencyResult(misfits[0] if misfits else "", max(stage.posted, stage.current), shards)
 
 
-def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
+def _newest_and_oldest_electable(directories: Sequence[Path]) -> tuple[_ImportedPeer | None, _ImportedPeer | None]:
     """Return the peer with the newest log, and the one with the oldest that can be elected.
 
     Each is None if there is no such peer.
     """
-    peers = [_Peer(directory, Facts.from_row(survey(directory))) for directory in directories]
+    peers = [_ImportedPeer(directory, DiskFacts.from_row(read_facts(directory))) for directory in directories]
     # A single configuration server has no log, and so no shape. It is its own quorum.
     peers.sort(key=lambda peer: ZERO if peer.facts.shape is None else peer.facts.shape.last)
     # A group may be in the manifest without any directory, as after an interrupted import.
@@ -83,26 +83,26 @@ def _ends(directories: Sequence[Path]) -> tuple[_Peer | None, _Peer | None]:
     voters = [peer for peer in peers if peer.facts.shape is None or peer.facts.shape.counts]
     # A candidate needs a quorum of logs that are no newer than its own.
     # With fewer voters than that, the slice is empty.
-    return _usable(peers[-1:]), _usable(voters[quorum - 1 : quorum])
+    return _first_usable_peer(peers[-1:]), _first_usable_peer(voters[quorum - 1 : quorum])
 
 
-def _usable(peers: Sequence[_Peer]) -> _Peer | None:
+def _first_usable_peer(peers: Sequence[_ImportedPeer]) -> _ImportedPeer | None:
     """Return the first peer whose shards or configurations are known, if any."""
     # Neither is known if the state cannot be used, or the log does not continue it.
     return next((peer for peer in peers if peer.facts.shards is not None or peer.facts.stages), None)
 
 
-def _shards(peer: _Peer, shards: int) -> Mapping[int, Shard]:
+def _shards(peer: _ImportedPeer, shards: int) -> Mapping[int, ShardFacts]:
     with open_peer(peer.directory) as opened, opened.view(shards or None) as view:
-        with overlaid(view, to_the_end=True) as player:
-            return {row[0]: Shard(*row[1:]) for row in shards_in(view.machine, player.view)}
+        with open_overlay_replayer(view, to_the_end=True) as player:
+            return {row[0]: ShardFacts(*row[1:]) for row in shards_in(view.machine, player.view)}
 
 
-def _old_groups(changes: Changes, stage: Stage, happened: Groups, has: Groups) -> Iterator[str]:
-    for gid, steps in required_steps(changes, stage.current, happened).items():
+def _stale_group_problems(changes: Changes, stage: ControllerRecords, happened: Groups, has: Groups) -> Iterator[str]:
+    for gid, steps in required_move_steps(changes, stage.current, happened).items():
         # Nothing is certain about a group with too few imported peers to elect one.
         for shard, step in steps.items() if gid in has else ():
-            record, (num, gains, other) = has[gid].get(shard, Shard("absent", 0, 0)), step
+            record, (num, gains, other) = has[gid].get(shard, ShardFacts("absent", 0, 0)), step
             # A group can miss giving up a shard only if it had it: it still serves it, or `other` has got it from there.
             if step.is_missed((record.num, True), record.state == "serving" or bool(other)):
                 done = f"gave it shard {shard}" if gains else f"took shard {shard} from it"
@@ -110,7 +110,7 @@ def _old_groups(changes: Changes, stage: Stage, happened: Groups, has: Groups) -
                 yield got if other else f"group {gid} is from before change {num}, which {done}"
 
 
-def _old_controllers(changes: Changes, stage: Stage, happened: Groups) -> Iterator[str]:
+def _stale_controller_problems(changes: Changes, stage: ControllerRecords, happened: Groups) -> Iterator[str]:
     owners = {shard: new for _, shard, _, new in changes}
     for gid, held in happened.items():
         for shard, record in held.items():

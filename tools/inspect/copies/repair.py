@@ -59,12 +59,12 @@ from shardkv.store.directory import DATA_FILE, has_owner, inheriting_owner, sync
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
-from shardkv.tools.inspect.copies.export import Record, make_environment, must_be_new, new_directory
+from shardkv.tools.inspect.copies.export import Record, check_path_unused, make_environment, new_directory
 from shardkv.tools.inspect.disk.peer_directory import environments, structure_findings, tables_of
 from shardkv.tools.inspect.disk.verify import record_name, verify_peer
 from shardkv.tools.inspect.messages.disk_facts import NO_STATE
-from shardkv.tools.inspect.stopped_peer_guard import Started, watching
-from shardkv.tools.inspect.text.formatting import Row, position
+from shardkv.tools.inspect.stopped_peer_guard import PeerStarted, guard_against_start
+from shardkv.tools.inspect.text.formatting import Row, format_position
 
 SUMMARY_FILE = "repair.json"
 SAFE = ("whole", "drop-state")
@@ -75,7 +75,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class Half:
+class DamagedEnvironment:
     """One environment of the damaged peer. `bad`: what cannot be read, by table."""
 
     kind: str
@@ -87,7 +87,7 @@ class Half:
 
 
 @dataclass
-class Survey:
+class DamageSurvey:
     """What can still be read of the damaged peer. `last` is the index of its last entry, and `last_id` the position
     if that can be read. `good` is the last entry that follows `base` without a gap. `at_applied`: the log has the
     entry at `applied`."""
@@ -125,32 +125,32 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
         raise CannotOpen(f"{directory} has no log, and so no group to get its data from: restore a copy")
     if any(has_owner(path) for path in paths.values()):
         raise CannotOpen(f"{directory} is in use: stop its peer first")
-    must_be_new(new)
+    check_path_unused(new)
     with ExitStack() as stack:
         # Only this block reads the peer's databases. The rest works on copies.
-        with watching(paths.values()) as stopped:
+        with guard_against_start(paths.values()) as stopped:
             # The peer has started since the check above.
             if not stopped:
-                raise Started(directory)
+                raise PeerStarted(directory)
             # An older commit may have an older term and vote, with which the peer could vote twice.
-            if unclear := _unclear_commit(paths["log"]):
+            if unclear := _meta_page_problems(paths["log"]):
                 raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
             page_damage = {kind: structure_findings(path) for kind, path in paths.items()}
             # Unlike term and vote, a state can be filled again. So here an unclear commit is only a loss.
-            unclear_state = _unclear_commit(paths["state"])
-            halves = _halves(stack, paths, new.absolute().parent)
-        survey = _survey(directory, halves)
+            unclear_state = _meta_page_problems(paths["state"])
+            halves = _open_environment_copies(stack, paths, new.absolute().parent)
+        survey = _survey_damage(directory, halves)
         losses = [text for half in halves.values() for texts in half.bad.values() for text in texts]
         losses += unclear_state
         last_error = ""
-        for plan in _plans(survey, halves, losses):
+        for plan in _candidate_plans(survey, halves, losses):
             if plan.way not in SAFE and not unsafe:
                 # Without a damaged record, the way "whole" was tried first, and its error is the reason.
                 why = losses[0] if losses else last_error or "log and state do not fit together"
                 raise CannotOpen(f"{directory}: {why}: to repair the rest, give --unsafe")
             summary = _summary(directory, plan, survey, losses, page_damage)
             try:
-                _make(halves, survey, plan, new, summary, paths["log"])
+                _write_repaired_peer(halves, survey, plan, new, summary, paths["log"])
             except BAD as error:
                 last_error = str(error)  # the next plan keeps less, and may leave the damage out
                 continue
@@ -161,7 +161,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
 # --- reading what is left --------------------------------------------------------------------------------------------
 
 
-def _unclear_commit(path: Path) -> list[str]:
+def _meta_page_problems(path: Path) -> list[str]:
     """Return why the meta pages of an environment do not say which commit is the last one. The list is empty if they do."""
     try:
         read_file_sizes(path)
@@ -183,13 +183,13 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
         return None
 
 
-def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, Half]:
+def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, DamagedEnvironment]:
     """Open both environments as copies that are as long as their meta pages say."""
     with inheriting_owner(*reversed(beside.parents), beside):
         beside.mkdir(0o700, parents=True, exist_ok=True)
     engines: dict[str, LmdbEngine] = {}
     stamps: dict[str, Stamp] = {}
-    halves: dict[str, Half] = {}
+    halves: dict[str, DamagedEnvironment] = {}
     copies = {}
     for kind, path in paths.items():
         copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=".repair-", dir=beside)))
@@ -222,18 +222,18 @@ def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str,
             LmdbEngine.create(path / "empty", tables, stamp, fill_state)
             engines[kind] = LmdbEngine.open_readonly(path / "empty", tables)
         stack.callback(engines[kind].close)
-        halves[kind] = Half(kind, engines[kind], stamp, bad)
+        halves[kind] = DamagedEnvironment(kind, engines[kind], stamp, bad)
     return halves
 
 
-def _or_none(read: Callable[[], T]) -> T | None:
+def _read_or_none(read: Callable[[], T]) -> T | None:
     try:
         return read()
     except BAD:
         return None
 
 
-def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
+def _survey_damage(directory: Path, halves: dict[str, DamagedEnvironment]) -> DamageSurvey:
     """Read all that is left, and note the damage in `halves`. Raise `CannotOpen` if term and vote are unknown."""
     log, state = halves["log"], halves["state"]
     with log.engine.read() as txn, state.engine.read() as meta:
@@ -241,11 +241,13 @@ def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
             hard = read_hard(txn)
         except BAD as error:
             raise CannotOpen(f"{directory}: term and vote are unknown ({error}): use `shardkv peer replace`") from error
-        base = _or_none(lambda: read_base(txn))
-        applied = _or_none(lambda: read_applied(meta)[:2])
-        slot = _or_none(lambda: read_slot(meta))
-        survey = Survey(hard, _or_none(lambda: read_boot(txn)) or 0, base, applied, _or_none(lambda: read_intent(txn)))
-        survey.clock = _or_none(lambda: read_clock(txn, survey.boot))
+        base = _read_or_none(lambda: read_base(txn))
+        applied = _read_or_none(lambda: read_applied(meta)[:2])
+        slot = _read_or_none(lambda: read_slot(meta))
+        survey = DamageSurvey(
+            hard, _read_or_none(lambda: read_boot(txn)) or 0, base, applied, _read_or_none(lambda: read_intent(txn))
+        )
+        survey.clock = _read_or_none(lambda: read_clock(txn, survey.boot))
         # The intent is the position of a snapshot that is being installed. If the state is already there, only the log's
         # base is left to move, as the peer's next start would do.
         if survey.intent is not None and applied is not None and survey.intent[0] == applied[0]:
@@ -257,7 +259,7 @@ def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
             # If `slot` cannot be read, either may be in use.
             is_unused = half.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
             if not is_unused:
-                _walk(half, table, survey)
+                _scan_table(half, table, survey)
     # The walk misses a record that is absent or cannot be decoded. A peer can do without boot, intent and clock.
     required = {"base": survey.base, "applied": survey.applied, "slot": slot}
     for name, value in required.items():
@@ -267,7 +269,7 @@ def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
     return survey
 
 
-def _walk(half: Half, table: str, survey: Survey) -> None:
+def _scan_table(half: DamagedEnvironment, table: str, survey: DamageSurvey) -> None:
     """Read every record of a table. Notes what is damaged, and for the log how far its entries are good."""
     is_log = table == "entries"
     survey.good = survey.base[0] if is_log and survey.base else survey.good
@@ -275,7 +277,7 @@ def _walk(half: Half, table: str, survey: Survey) -> None:
     try:
         for key, payload in half.engine.salvage(table):
             if is_log:
-                problem = _entry(survey, key, payload)
+                problem = _survey_entry(survey, key, payload)
             elif (half.kind, table, key) == ("log", "meta", b"clock"):
                 continue  # it promises nothing, and the leader tells the time again
             else:
@@ -289,7 +291,7 @@ def _walk(half: Half, table: str, survey: Survey) -> None:
         half.bad.setdefault(table, []).extend(bad)
 
 
-def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
+def _survey_entry(survey: DamageSurvey, key: bytes, payload: bytes | None) -> str:
     """Add the next record of the log to the survey. Return what is wrong with it, or ""."""
     index = int.from_bytes(key, "big")
     survey.last = index
@@ -317,17 +319,19 @@ def _entry(survey: Survey, key: bytes, payload: bytes | None) -> str:
         # Without the base, a log that does not begin at entry 1 may be compacted, so its entries are not to blame. Once
         # `good` has moved, the log did begin there, and this is a real gap. No entry has the index 0.
         return ""
-    return f"it follows {position(survey.good)}"
+    return f"it follows {format_position(survey.good)}"
 
 
 # --- deciding --------------------------------------------------------------------------------------------------------
 
 
-def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterator[RepairPlan]:
+def _candidate_plans(
+    survey: DamageSurvey, halves: dict[str, DamagedEnvironment], losses: list[str]
+) -> Iterator[RepairPlan]:
     """Yield the plans to try, beginning with the one that keeps the most."""
     hard = survey.hard
     base = survey.base
-    # `_survey` counts a missing `base` as damage of the log, and a missing `applied` as damage of the state. So for
+    # `_survey_damage` counts a missing `base` as damage of the log, and a missing `applied` as damage of the state. So for
     # "whole", "drop-state" and "cut", the tests for None only narrow the types.
     if not losses and base is not None:
         yield RepairPlan("whole", base, survey.good.index, True, hard)
@@ -336,10 +340,10 @@ def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterat
         yield RepairPlan("drop-state", base, survey.good.index, False, hard, dropped)
 
     # The other ways may drop committed entries, so the peer must not vote until it has them again.
-    to = _recover_to(survey, is_broken="entries" in halves["log"].broken)
+    to = _recovery_target(survey, is_broken="entries" in halves["log"].broken)
     recovering = replace(hard, mode=Mode.RECOVERING, recover_to=to)
     if not halves["state"].bad and survey.applied is not None:
-        yield _cut_plan(survey, survey.applied, recovering)
+        yield _truncation_plan(survey, survey.applied, recovering)
     # Only a log that was never compacted, and has entries, can rebuild the state alone.
     # Damage in its other tables, such as the journal, does not hinder that.
     if base is not None and base[0] == ZERO and not halves["log"].bad.get("entries") and survey.last:
@@ -350,7 +354,7 @@ def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterat
     yield RepairPlan("empty", (ZERO, EMPTY), 0, False, replace(recovering, commit=0), dropped)
 
 
-def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
+def _recovery_target(survey: DamageSurvey, *, is_broken: bool) -> LogId:
     """Return the position that the peer must reach before it votes. `is_broken`: its log cannot be read to the end."""
     hard = survey.hard
     if went_back(hard):  # only its leader can name the position
@@ -371,7 +375,7 @@ def _recover_to(survey: Survey, *, is_broken: bool) -> LogId:
     return LogId(to.term, max(to.index, index))
 
 
-def _cut_plan(survey: Survey, applied: tuple[LogId, Membership], recovering: HardState) -> RepairPlan:
+def _truncation_plan(survey: DamageSurvey, applied: tuple[LogId, Membership], recovering: HardState) -> RepairPlan:
     """Return the plan that keeps the state, and the log up to its first damaged entry."""
     base = survey.base
     # A state that is right at the base needs no entry to reach it.
@@ -386,7 +390,9 @@ def _cut_plan(survey: Survey, applied: tuple[LogId, Membership], recovering: Har
     return RepairPlan("cut", base, last, True, replace(recovering, commit=commit), dropped)
 
 
-def _summary(directory: Path, plan: RepairPlan, survey: Survey, losses: list[str], found: dict[str, list[str]]) -> Row:
+def _summary(
+    directory: Path, plan: RepairPlan, survey: DamageSurvey, losses: list[str], found: dict[str, list[str]]
+) -> Row:
     marked = plan.hard.mode is Mode.RECOVERING
     return {
         "source": directory.name,
@@ -411,7 +417,9 @@ def _summary(directory: Path, plan: RepairPlan, survey: Survey, losses: list[str
 # --- making ----------------------------------------------------------------------------------------------------------
 
 
-def _make(halves: dict[str, Half], survey: Survey, plan: RepairPlan, new: Path, summary: Row, like: Path) -> None:
+def _write_repaired_peer(
+    halves: dict[str, DamagedEnvironment], survey: DamageSurvey, plan: RepairPlan, new: Path, summary: Row, like: Path
+) -> None:
     with new_directory(new, check=False, like=like) as made:
         log, state = halves["log"], halves["state"]
         base, _ = plan.base
@@ -428,14 +436,14 @@ def _make(halves: dict[str, Half], survey: Survey, plan: RepairPlan, new: Path, 
         sync_file(made / SUMMARY_FILE)
 
 
-def _kept_log(half: Half, first: int, last: int) -> Iterator[Record]:
-    yield from _good(half, "journal")
-    for table, key, payload in _good(half, "entries"):
+def _kept_log(half: DamagedEnvironment, first: int, last: int) -> Iterator[Record]:
+    yield from _intact_records(half, "journal")
+    for table, key, payload in _intact_records(half, "entries"):
         if first <= int.from_bytes(key, "big") <= last:
             yield table, key, payload
 
 
-def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -> None:
+def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: Row) -> None:
     hard = plan.hard
     if plan.way not in SAFE:
         # A start takes a log that ends before `log_end` for a loss, so that must follow the cut. `highest` bounds what the
@@ -452,7 +460,7 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -
     write_journal(txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIRED}{plan.way}", plan.hard.term, None)])
 
 
-def _kept_state(half: Half) -> Iterator[Record]:
+def _kept_state(half: DamagedEnvironment) -> Iterator[Record]:
     """Yield the records of the table meta and the slot in use.
 
     The other slot has at most a part of a snapshot, which is sent again.
@@ -461,10 +469,10 @@ def _kept_state(half: Half) -> Iterator[Record]:
         slot = read_slot(txn)
     for table in half.engine.tables:
         if not table.endswith(f"@{1 - slot}"):
-            yield from _good(half, table)
+            yield from _intact_records(half, table)
 
 
-def _good(half: Half, table: str) -> Iterator[Record]:
+def _intact_records(half: DamagedEnvironment, table: str) -> Iterator[Record]:
     with suppress(StoreError):
         for key, payload in half.engine.salvage(table):
             if payload is not None:

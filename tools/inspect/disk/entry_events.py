@@ -1,4 +1,4 @@
-"""What an entry says of leaders, members, moves and configurations. `survey` and `traces` have no decoder of their own."""
+"""What an entry says of leaders, members, moves and configurations. `read_facts` and `event_trace` share it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,15 @@ from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
 from shardkv.tools.inspect.messages.configs import config_record_of
-from shardkv.tools.inspect.messages.json_lines import ConfigRecord, Elected, Logged, Members, Move, NewEpoch, Repaired
+from shardkv.tools.inspect.messages.json_lines import (
+    ConfigRecord,
+    Elected,
+    EntryEvent,
+    MembersChanged,
+    Move,
+    NewEpoch,
+    Repaired,
+)
 from shardkv.wire.protocol import (
     DeleteShard,
     Freeze,
@@ -25,7 +33,7 @@ from shardkv.wire.protocol import (
     LiveChunk,
     Put,
     decode_command,
-    prefixes,
+    encoded_prefixes,
     split_epoch,
 )
 
@@ -36,18 +44,18 @@ PROBE = "probe"
 COPYING = (PROBE, "chunk", "note")
 """The steps that hand nothing over."""
 
-_TOLD = prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
+_TOLD = encoded_prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
 _MAY_TELL = re.compile(b"|".join(map(re.escape, _TOLD))).search
 _STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
 
 
-def events_of(entry: Entry, *, controller: bool = False) -> list[Logged]:
+def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
     """Return the events in an entry.
 
     What cannot be decoded had no effect, and gives none. A shard group's entry with only clients' commands is not decoded
     at all.
     """
-    found: list[Logged] = []
+    found: list[EntryEvent] = []
     if entry.kind is EntryKind.COMMAND and not controller and not _MAY_TELL(entry.data):
         return found
     with suppress(CodecError):
@@ -55,15 +63,15 @@ def events_of(entry: Entry, *, controller: bool = False) -> list[Logged]:
             found.append(Elected(*leader_in(entry)))
         elif entry.kind is EntryKind.MEMBERSHIP:
             voters, learners = pack_membership(members_in(entry))[:2]
-            found.append(Members(voters, learners, entry.level))
+            found.append(MembersChanged(voters, learners, entry.level))
         else:
             for operation in decode_operations(entry.data):
                 with suppress(CodecError):
-                    found += _of_controllers(operation) if controller else _of_group(operation.command)
+                    found += _controller_events(operation) if controller else _shard_group_events(operation.command)
     return [replace(one, index=entry.index, term=entry.term, time_ms=entry.time_ms) for one in found]
 
 
-def _of_group(data: bytes) -> Iterator[Logged]:
+def _shard_group_events(data: bytes) -> Iterator[EntryEvent]:
     epoch, bare = split_epoch(data)
     match command := decode_command(data) if bare.startswith(_TOLD) else None:
         case ListShards() if epoch:
@@ -80,16 +88,16 @@ def _of_group(data: bytes) -> Iterator[Logged]:
             yield Move(_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num)
 
 
-def _of_controllers(operation: Operation) -> Iterator[Logged]:
+def _controller_events(operation: Operation) -> Iterator[EntryEvent]:
     put = decode_command(operation.command)
-    if isinstance(put, Put) and (found := record_of(put.key, put.value)):
+    if isinstance(put, Put) and (found := controller_record_event(put.key, put.value)):
         if isinstance(found, ConfigRecord):
             client = f"{operation.client:016x}" if operation.client else None
             found = replace(found, client=client, seq=operation.seq, version=put.version)
         yield found
 
 
-def record_of(key: bytes, value: bytes) -> Logged | None:
+def controller_record_event(key: bytes, value: bytes) -> EntryEvent | None:
     """Decode a record of the controllers, from a put or a state, to its event if it has one. Raises `CodecError`."""
     if key == REPAIRS.encode():
         return Repaired([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])

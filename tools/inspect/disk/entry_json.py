@@ -17,11 +17,11 @@ from shardkv.config import shard_of
 from shardkv.raftlog.codec import CodecError, loads, pack_membership
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
-from shardkv.tools.inspect.disk.entry_text import Narrator
-from shardkv.tools.inspect.disk.peer_directory import NotThere
+from shardkv.tools.inspect.disk.entry_text import EntryFormatter
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead
 from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
 from shardkv.tools.inspect.disk.token_names import without_verifiers
-from shardkv.tools.inspect.text.formatting import Row, safe, shown
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_bytes
 from shardkv.wire.protocol import Command, KeyCommand, Put, Transact, decode_command, keys_of
 
 KIND_NAMES = {kind: kind.name.lower() for kind in EntryKind}
@@ -31,7 +31,7 @@ COMMAND_NAMES = {kind: kind.__name__.lower() for kind in get_args(Command)}
 
 
 @dataclass(frozen=True)
-class Style:
+class DisplayStyle:
     """How to show entries. `raw` shows the data in hex, not decoded. `in_hex` shows keys and values in hex, complete.
     `salt` (hex) shows each key and value as a salted hash and its length. `machine` is MODULE:CLASS of the state machine
     whose commands these are, None for our own. `brief` leaves out tokens and the fields of commands, which a table does not
@@ -39,7 +39,7 @@ class Style:
     in the words.
 
     Keys get their shard only with the number of `shards`. The values of a `controller` are records of the configuration.
-    `author` words the token of each operation. For `members`, see `Narrator`.
+    `author` words the token of each operation. For `members`, see `EntryFormatter`.
     """
 
     raw: bool = False
@@ -54,20 +54,22 @@ class Style:
     author: Callable[[bytes | None], str] | None = None
     members: Callable[[Entry], str] | None = None
 
-    def narrator(self) -> Narrator:
-        """Create a new narrator for this style."""
+    def make_formatter(self) -> EntryFormatter:
+        """Create a new formatter for this style."""
         if self.salt is not None and self.keep_keys:
-            return Narrator(controller=self.controller, hide=partial(redacted, salt=self.salt), members=self.members)
+            return EntryFormatter(
+                controller=self.controller, hide=partial(redacted, salt=self.salt), members=self.members
+            )
         if self.salt is not None:
-            return Narrator(show=partial(redacted, salt=self.salt), members=self.members)
+            return EntryFormatter(show=partial(redacted, salt=self.salt), members=self.members)
         show = bytes.hex if self.in_hex and not self.exact else None
-        return Narrator(controller=self.controller, show=show, members=self.members)
+        return EntryFormatter(controller=self.controller, show=show, members=self.members)
 
 
-PLAIN = Style()
+PLAIN = DisplayStyle()
 
 
-class Decoded(NamedTuple):
+class DecodedOperation(NamedTuple):
     """An operation with its command. If that cannot be decoded, `why` says so."""
 
     operation: Operation
@@ -76,17 +78,17 @@ class Decoded(NamedTuple):
 
 
 @lru_cache(maxsize=1)  # an entry is filtered, replayed and described in turn
-def decoded(entry: Entry) -> Sequence[Decoded]:
+def decode_entry_operations(entry: Entry) -> Sequence[DecodedOperation]:
     """Decode the operations of a command entry. Raises `CodecError`."""
     return [decoded_operation(operation) for operation in decode_operations(entry.data)]
 
 
-def decoded_operation(operation: Operation) -> Decoded:
+def decoded_operation(operation: Operation) -> DecodedOperation:
     """Decode an operation's command, or note why that fails."""
     try:
-        return Decoded(operation, decode_command(operation.command))
+        return DecodedOperation(operation, decode_command(operation.command))
     except CodecError as error:
-        return Decoded(operation, None, str(error))
+        return DecodedOperation(operation, None, str(error))
 
 
 def keys_in(command: Command | None) -> list[bytes]:
@@ -98,13 +100,13 @@ def keys_in(command: Command | None) -> list[bytes]:
     return [command.key] if isinstance(command, KeyCommand) else []
 
 
-def showable(entry: Entry, style: Style) -> Entry:
+def hide_token_verifiers(entry: Entry, style: DisplayStyle) -> Entry:
     """Return the entry with the verifiers of tokens hidden."""
     if not style.controller or entry.kind is not EntryKind.COMMAND:
         return entry
     data = entry.data
     with suppress(CodecError):
-        for _, command, _ in decoded(entry):
+        for _, command, _ in decode_entry_operations(entry):
             if isinstance(command, Put):
                 data = data.replace(command.value, without_verifiers(command.value))
     return entry._replace(data=data)
@@ -121,16 +123,16 @@ def entry_heading(entry: Entry) -> Row:
     }
 
 
-def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
+def describe_entry(entry: Entry, style: DisplayStyle, narrator: EntryFormatter) -> Row:
     """Return an entry as an object. It has `text`, or `operations` that have it."""
-    entry = showable(entry, style)
+    entry = hide_token_verifiers(entry, style)
     row = entry_heading(entry)
     if style.raw:
         return {**row, "data": entry.data.hex()}
     try:
         match entry.kind:
             case EntryKind.COMMAND:
-                row["operations"] = [describe_operation(one, style, narrator) for one in decoded(entry)]
+                row["operations"] = [describe_operation(one, style, narrator) for one in decode_entry_operations(entry)]
                 if row["operations"]:
                     return row
             case EntryKind.NOOP:
@@ -144,7 +146,7 @@ def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
     return row
 
 
-def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
+def describe_operation(one: DecodedOperation, style: DisplayStyle, narrator: EntryFormatter) -> Row:
     """Return an operation as an object.
 
     It has the client and sequence number of its session, its command with its fields, and its `text`. From level 3 on it
@@ -157,17 +159,22 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
         row["client"] = f"{operation.client:016x}"
         row["seq"] = operation.seq
     if operation.token is not None and not style.brief:
-        row["token"] = operation.token.hex() if len(operation.token) == TOKEN_ID_BYTES else shown(operation.token)
+        row["token"] = (
+            operation.token.hex() if len(operation.token) == TOKEN_ID_BYTES else format_bytes(operation.token)
+        )
     if style.author is not None:
         row["by"] = style.author(operation.token)
     # Only a user's state machine can decode its own commands.
     if style.machine is not None:
-        description = plain(_describer(style.machine)(operation.command), style)
-        return {**row, "command": description, "text": safe(str(description))}
+        description = to_json_value(_load_custom_describer(style.machine)(operation.command), style)
+        return {**row, "command": description, "text": escape_unprintable(str(description))}
     if command is None:
         # The reason may quote the command, so a redacted listing omits it.
         row |= {"command": "undecodable", "why": "" if style.salt is not None else why}
-        return row | {"data": plain(operation.command, style), "text": narrator.encoded(operation.command)}
+        return row | {
+            "data": to_json_value(operation.command, style),
+            "text": narrator.format_encoded(operation.command),
+        }
     row["command"] = COMMAND_NAMES[type(command)]
     # All keys of a put, a delete or a transaction are in one shard.
     # Any other command has its shard as a field, or is for the whole group.
@@ -179,37 +186,42 @@ def describe_operation(one: Decoded, style: Style, narrator: Narrator) -> Row:
     return row
 
 
-def _add_fields(row: Row, command: Command, style: Style) -> None:
+def _add_fields(row: Row, command: Command, style: DisplayStyle) -> None:
     if isinstance(command, Transact):
-        # `plain` would turn these named tuples into lists, without their kinds and the names of their fields.
-        row["checks"] = [_part(check, style) for check in command.checks]
-        row["steps"] = [_part(step, style) for step in command.steps]
-        row["otherwise"] = [_part(step, style) for step in command.otherwise]
+        # `to_json_value` would turn these named tuples into lists, without their kinds and the names of their fields.
+        row["checks"] = [_describe_txn_part(check, style) for check in command.checks]
+        row["steps"] = [_describe_txn_part(step, style) for step in command.steps]
+        row["otherwise"] = [_describe_txn_part(step, style) for step in command.otherwise]
         return
     for field, value in zip(command._fields, command, strict=True):
-        # `plain` would return None and numbers unchanged, so the call is saved.
-        row[field] = value if value is None or type(value) is int else plain(value, style)
+        # `to_json_value` would return None and numbers unchanged, so the call is saved.
+        row[field] = value if value is None or type(value) is int else to_json_value(value, style)
     # A controller's value is a record in CBOR. Its fields say more than its bytes, unless those are wanted in hex or must
     # be hidden. A value that is no CBOR stays as it is.
     if style.controller and isinstance(command, Put) and not style.in_hex and style.salt is None:
         with suppress(CodecError):
-            row["value"] = plain(loads(command.value), style)
+            row["value"] = to_json_value(loads(command.value), style)
 
 
-def _part(part: Any, style: Style) -> Row:
+def _describe_txn_part(part: Any, style: DisplayStyle) -> Row:
     """Describe a check or a step of a transaction, without the fields that say nothing."""
     if isinstance(part, Transact):
         inside = zip(part._fields, part, strict=True)
-        return {"do": "transact", **{name: [_part(one, style) for one in parts] for name, parts in inside if parts}}
-    fields = {name: plain(value, style) for name, value in zip(part._fields, part, strict=True) if value is not None}
+        return {
+            "do": "transact",
+            **{name: [_describe_txn_part(one, style) for one in parts] for name, parts in inside if parts},
+        }
+    fields = {
+        name: to_json_value(value, style) for name, value in zip(part._fields, part, strict=True) if value is not None
+    }
     return {"do": type(part).__name__.removesuffix("Step").lower(), **fields}
 
 
 @lru_cache
-def _describer(machine: str) -> Callable[[bytes], Any]:
-    """Load the method `describe` of the state machine MODULE:CLASS.
+def _load_custom_describer(machine: str) -> Callable[[bytes], Any]:
+    """Load the method "describe" of the state machine MODULE:CLASS.
 
-    If it has none, commands are shown as bytes. The module may be in the current directory. Raises `NotThere`.
+    If it has none, commands are shown as bytes. The module may be in the current directory. Raises `NothingToRead`.
     """
     module, _, name = machine.partition(":")
     sys.path.insert(0, str(Path.cwd()))
@@ -217,23 +229,23 @@ def _describer(machine: str) -> Callable[[bytes], Any]:
         made = getattr(import_module(module), name)()
     # An empty MODULE gives a `ValueError`, and a CLASS that needs arguments a `TypeError`.
     except (ImportError, AttributeError, ValueError, TypeError) as error:
-        raise NotThere(f"--machine {machine}: {error}") from error
+        raise NothingToRead(f"--machine {machine}: {error}") from error
     finally:
         sys.path.pop(0)
     found: Callable[[bytes], Any] = getattr(made, "describe", bytes)
     return found
 
 
-def plain(value: Any, style: Style = PLAIN) -> Any:
+def to_json_value(value: Any, style: DisplayStyle = PLAIN) -> Any:
     """Convert a value for JSON: bytes become text and stay whole, also inside lists and maps."""
     if type(value) is bytes:
         if style.salt is not None:
             return redacted(value, style.salt)
-        return value.hex() if style.in_hex else shown(value, len(value))
+        return value.hex() if style.in_hex else format_bytes(value, len(value))
     if isinstance(value, tuple | list):
-        return [plain(item, style) for item in value]
+        return [to_json_value(item, style) for item in value]
     if isinstance(value, dict):
-        return {str(plain(key, style)): plain(item, style) for key, item in value.items()}
+        return {str(to_json_value(key, style)): to_json_value(item, style) for key, item in value.items()}
     return value
 
 
@@ -242,7 +254,7 @@ def redacted(data: bytes, salt: str) -> str:
     return f"#{blake2b(data, key=bytes.fromhex(salt), digest_size=5).hexdigest()} ({len(data)} bytes)"
 
 
-def diagnostic(entry: Entry, *, in_hex: bool = False) -> str:
+def cbor_diagnostic(entry: Entry, *, in_hex: bool = False) -> str:
     """Format the stored record in the diagnostic notation of CBOR (RFC 8610, appendix G).
 
     Items that are encoded in byte strings are shown as <<items>>. Byte strings of printable ASCII are shown as 'text'
@@ -251,25 +263,25 @@ def diagnostic(entry: Entry, *, in_hex: bool = False) -> str:
     head = ", ".join(map(str, (entry.id.term, entry.id.index, int(entry.kind), entry.level, entry.time_ms)))
     try:
         if entry.kind is not EntryKind.COMMAND:
-            return f"[{head}, <<{_item(loads(entry.data), in_hex)}>>]"
+            return f"[{head}, <<{_format_cbor_item(loads(entry.data), in_hex)}>>]"
         operations = ", ".join(
-            f"[{', '.join(map(str, op[:4]))}, {_embedded(op.command, in_hex)}"
-            + ("]" if op.token is None else f", {_item(op.token, in_hex)}]")
+            f"[{', '.join(map(str, op[:4]))}, {_format_embedded_cbor(op.command, in_hex)}"
+            + ("]" if op.token is None else f", {_format_cbor_item(op.token, in_hex)}]")
             for op in decode_operations(entry.data)
         )
         return f"[{head}, <<[{operations}]>>]"
     except CodecError:
-        return f"[{head}, {_item(entry.data, in_hex=True)}]"
+        return f"[{head}, {_format_cbor_item(entry.data, in_hex=True)}]"
 
 
-def _embedded(data: bytes, in_hex: bool) -> str:
+def _format_embedded_cbor(data: bytes, in_hex: bool) -> str:
     try:
-        return f"<<{_item(loads(data), in_hex)}>>"
+        return f"<<{_format_cbor_item(loads(data), in_hex)}>>"
     except CodecError:
-        return _item(data, in_hex=True)
+        return _format_cbor_item(data, in_hex=True)
 
 
-def _item(value: Any, in_hex: bool) -> str:
+def _format_cbor_item(value: Any, in_hex: bool) -> str:
     """Format a decoded value in the diagnostic notation."""
     match value:
         case bytes():
@@ -277,8 +289,9 @@ def _item(value: Any, in_hex: bool) -> str:
             needs_no_escapes = is_text and "'" not in text and "\\" not in text
             return f"'{text}'" if needs_no_escapes else f"h'{value.hex()}'"
         case list():
-            return f"[{', '.join([_item(item, in_hex) for item in value])}]"
+            return f"[{', '.join([_format_cbor_item(item, in_hex) for item in value])}]"
         case dict():
-            return f"{{{', '.join(f'{_item(k, in_hex)}: {_item(v, in_hex)}' for k, v in value.items())}}}"
+            pairs = (f"{_format_cbor_item(k, in_hex)}: {_format_cbor_item(v, in_hex)}" for k, v in value.items())
+            return f"{{{', '.join(pairs)}}}"
     # The notation writes numbers, text, booleans and null as JSON does.
     return json.dumps(value)

@@ -15,8 +15,8 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.readable_entries import (
     Gap,
-    backwards,
-    indexes,
+    entries_backwards,
+    index_range,
     members_before,
     members_in,
     readable_entries,
@@ -24,29 +24,30 @@ from shardkv.tools.inspect.disk.readable_entries import (
 from shardkv.tools.inspect.text.formatting import Row
 
 if TYPE_CHECKING:
-    from shardkv.tools.inspect.disk.undo_window import Window
+    from shardkv.tools.inspect.disk.undo_window import UndoWindow
 
 
 class EntrySource:
     """The entries `low` to `high`. The kept past is loaded as far as the index `back_to`, and not at all for None. Unless it
-    is there `to_read`, it only counts for `reach`. No transaction stays open, so a slow reader pins no pages of a peer."""
+    is there `to_read`, it only counts for `available_range`. No transaction stays open, so a slow reader pins no pages
+    of a peer."""
 
     def __init__(
-        self, peer: OpenPeer, back_to: int | None = 1, window: Window | None = None, *, to_read: bool = True
+        self, peer: OpenPeer, back_to: int | None = 1, window: UndoWindow | None = None, *, to_read: bool = True
     ) -> None:
         self._peer, self._log = peer, peer.log
-        self._window: Window | None = None
+        self._window: UndoWindow | None = None
         with peer.log.read() as txn:
-            self.low, self.high = self._logged = indexes(txn)
+            self.low, self.high = self._logged = index_range(txn)
         self._joint, self._kept_to, self._problem = self.low, 0, ""
         self._is_restored = False
         try:
             if back_to is not None:
-                self._extend(max(back_to, 1), window, to_read)
+                self._load_compacted(max(back_to, 1), window, to_read)
         except (StoreError, CodecError) as error:
             self._problem = f"the recent past cannot be used: {error}"
 
-    def _extend(self, back_to: int, opened: Window | None, to_read: bool) -> None:
+    def _load_compacted(self, back_to: int, opened: UndoWindow | None, to_read: bool) -> None:
         with self._log.read() as txn:
             base = read_base(txn)[0].index
         if back_to > base:
@@ -56,31 +57,31 @@ class EntrySource:
 
         self._kept_to = min(self.low - 1, base) if self.high else base
         with nullcontext(opened) if opened else open_window(self._peer, None, [Kind.ENTRIES] * to_read) as window:
-            earliest = window.start_for(back_to - 1)
+            earliest = window.checkpoint_for_index(back_to - 1)
             self._is_restored = earliest == RESTORED_AT
             if (start := earliest.index) <= self._kept_to and start < base:
                 self._window, self._joint, self.low, self.high = window, base + 1, start + 1, max(self.high, base)
 
-    def reach(self) -> Row:
+    def available_range(self) -> Row:
         """Return {first, last, problem}: the range of its entries, and why it may lack some that the peer had kept, or "".
 
         It also has `restored` if the kept past begins with the state that a restore has written."""
         problem = ""
         if self._kept_to and not self.low == 1 <= self.high:
-            from shardkv.tools.inspect.disk.undo_window import past_damage
+            from shardkv.tools.inspect.disk.undo_window import undo_log_damage
 
-            problem = self._problem or past_damage(self._peer.directory)
+            problem = self._problem or undo_log_damage(self._peer.directory)
         restored = {"restored": True} if self._is_restored else {}
         return {"first": self.low, "last": self.high, "problem": problem, **restored}
 
     def __iter__(self) -> Iterator[Entry | Gap]:
-        return chain(self.compacted(self.high), self.logged())
+        return chain(self.compacted(self.high), self.log_entries())
 
     def compacted(self, last: int) -> Iterator[Entry | Gap]:
         """Yield the entries up to `last` that only the kept past has."""
         return self.forwards(self.low, min(last, self._kept_to) if self._window else 0)
 
-    def logged(self) -> Iterator[Entry | Gap]:
+    def log_entries(self) -> Iterator[Entry | Gap]:
         """Yield the entries of the log."""
         return readable_entries(self._log, *self._logged)
 
@@ -96,7 +97,7 @@ class EntrySource:
         yield from readable_entries(self._log, max(first, self._joint), last)
 
     def members_before(self, index: int) -> Membership | None:
-        """Return the membership before an entry, like `readable.members_before`, but also from the recent past."""
+        """Return the membership before an entry, like `readable_entries.members_before`, but also from the recent past."""
         if self._window is None or index >= self._joint:
             return members_before(self._log, index)
         earlier = self.backwards(self.low, index - 1)
@@ -104,15 +105,17 @@ class EntrySource:
 
     def backwards(self, first: int, last: int) -> Iterator[Entry]:
         """Yield the readable entries from `last` down to `first`."""
-        yield from (one for one in backwards(self._log, max(first, self._joint), last) if isinstance(one, Entry))
+        yield from (
+            one for one in entries_backwards(self._log, max(first, self._joint), last) if isinstance(one, Entry)
+        )
         last = min(last, self._joint - 1)
         while self._window is not None and last >= first:
-            start = max(self._window.start_for(last - 1).index + 1, first)
+            start = max(self._window.checkpoint_for_index(last - 1).index + 1, first)
             yield from reversed(list(self._window.kept_entries(start, last)))
             last = start - 1
 
 
-def kept(directory: Path) -> Row:
-    """Return the `reach` of a peer's log and kept past."""
+def retained_range(directory: Path) -> Row:
+    """Return the `available_range` of a peer's log and kept past."""
     with open_log(directory) as peer:
-        return EntrySource(peer, to_read=False).reach()
+        return EntrySource(peer, to_read=False).available_range()

@@ -1,4 +1,4 @@
-"""Log entries in words. `Narrator.lines` is the one function for it: the log, the history and the pages all use it.
+"""Log entries in words. `EntryFormatter.lines` is the one function for it: the log, the history and the pages all use it.
 
 The first word of a line is a kind that `inspect log --kind` takes. A command or a step that has no words here is
 shown with its name and its fields.
@@ -17,7 +17,15 @@ from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import GIVEN_UP, Entry, EntryKind, Membership
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
-from shardkv.tools.inspect.text.formatting import Row, counted, is_text, named, quoted, safe, span
+from shardkv.tools.inspect.text.formatting import (
+    Row,
+    escape_unprintable,
+    format_duration,
+    format_numbered,
+    is_text,
+    pluralize,
+    quote_bytes,
+)
 from shardkv.wire.protocol import (
     IF_EARLIER,
     IF_EXPIRING,
@@ -70,11 +78,11 @@ LISTED_KEYS = 3
 """The history of a key names the others in a transaction of at most so many keys."""
 
 
-class Narrator:
+class EntryFormatter:
     """A translator of one log's entries into words.
 
     `controller`: the log is the controllers'. Give it their entries in order: it then says only what is new in each record.
-    `show` turns keys and values into text. `members` is `change_of_members` for this log. `hide` replaces only the values.
+    `show` turns keys and values into text. `members` is `format_member_change` for this log. `hide` replaces only the values.
     """
 
     def __init__(
@@ -86,28 +94,32 @@ class Narrator:
         members: Callable[[Entry], str] | None = None,
     ) -> None:
         self._members = members
-        self._key: Show = show or (lambda key: quoted(key, len(key)))
-        self._value: Show = hide or show or quoted
+        self._key: Show = show or (lambda key: quote_bytes(key, len(key)))
+        self._value: Show = hide or show or quote_bytes
         self._hide = hide
-        self._records = _Records() if controller else None
+        self._records = _ControllerRecordFormatter() if controller else None
 
     def lines(self, entry: Entry) -> list[str]:
         """Return one line for each operation of an entry, or one for the entry. They have only printable characters."""
         try:
             if entry.kind is EntryKind.NOOP:
                 leader, boot = leader_in(entry)
-                return [safe(f"noop from leader {leader}, in its start number {boot}")]
+                return [escape_unprintable(f"noop from leader {leader}, in its start number {boot}")]
             if entry.kind is EntryKind.MEMBERSHIP:
                 members = members_in(entry)
-                learners = f", {named('learner', (one.id for one in members.learners))}" if members.learners else ""
+                learners = (
+                    f", {format_numbered('learner', (one.id for one in members.learners))}" if members.learners else ""
+                )
                 change = f"{text}; now " if self._members and (text := self._members(entry)) else ""
-                return [f"membership: {change}{named('voter', members.voting)}{learners}, level {entry.level}"]
-            lines = [self.encoded(operation.command) for operation in decode_operations(entry.data)]
+                return [
+                    f"membership: {change}{format_numbered('voter', members.voting)}{learners}, level {entry.level}"
+                ]
+            lines = [self.format_encoded(operation.command) for operation in decode_operations(entry.data)]
             return lines or ["empty entry: a snapshot was requested"]
         except CodecError:
-            return [f"{entry.kind.name.lower()} that cannot be decoded, {counted(len(entry.data), 'byte')}"]
+            return [f"{entry.kind.name.lower()} that cannot be decoded, {pluralize(len(entry.data), 'byte')}"]
 
-    def encoded(self, data: bytes) -> str:
+    def format_encoded(self, data: bytes) -> str:
         """Describe an encoded command."""
         try:
             return self.command(decode_command(data))
@@ -117,25 +129,29 @@ class Narrator:
     def command(self, command: Command) -> str:
         """Describe a command."""
         if isinstance(command, Put):
-            if self._records is not None and (text := self._records.told(command)):
-                return safe(text)
-            return f"put {self._key(command.key)} = {self._value(command.value)}{_condition(command.version)}"
+            if self._records is not None and (text := self._records.format_put(command)):
+                return escape_unprintable(text)
+            return f"put {self._key(command.key)} = {self._value(command.value)}{_format_condition(command.version)}"
         if isinstance(command, Delete):
-            return f"delete {self._key(command.key)}{_condition(command.version)}"
+            return f"delete {self._key(command.key)}{_format_condition(command.version)}"
         if isinstance(command, Transact):
-            return self._lock(command) or f"transact: {self._transaction(command)}"
+            return self._format_lock(command) or f"transact: {self._format_transaction(command)}"
         if isinstance(command, Expire):
             return "expire the keys whose time is over"
-        return _move(command) or self._fields(command)
+        return _format_move(command) or self._format_fields(command)
 
-    def for_key(self, command: Command | None, key: bytes) -> str | None:
+    def format_for_key(self, command: Command | None, key: bytes) -> str | None:
         """Say what a transaction or a live page does to one key.
 
         Return None if the words of the whole command say that well.
         """
-        return _live_row(command, key) if isinstance(command, LiveChunk) else self.for_keys(command, key.__eq__)
+        return (
+            _format_live_row(command, key)
+            if isinstance(command, LiveChunk)
+            else self.format_for_keys(command, key.__eq__)
+        )
 
-    def for_keys(self, command: Command | None, wanted: Callable[[bytes], bool]) -> str | None:
+    def format_for_keys(self, command: Command | None, wanted: Callable[[bytes], bool]) -> str | None:
         """Describe a transaction that also has other keys, with the wanted ones first: the line may be cut.
 
         Return None for any other command.
@@ -151,22 +167,22 @@ class Narrator:
         if not is_plain and not _is_conditional_batch(command):
             # Its steps depend on checks, so they stay whole and in their order.
             names = ", ".join(self._key(key) for key in sorted(command.keys) if wanted(key))
-            return f"transact: (on {names}) {self._transaction(command)}"
-        own = self._steps(step for step in command.steps if wanted(step.key))
+            return f"transact: (on {names}) {self._format_transaction(command)}"
+        own = self._format_steps(step for step in command.steps if wanted(step.key))
         if len(command.keys) <= LISTED_KEYS:
-            return f"transact: {own}, {self._steps(step for step in command.steps if not wanted(step.key))}"
+            return f"transact: {own}, {self._format_steps(step for step in command.steps if not wanted(step.key))}"
         what = "puts of" if all(isinstance(step, SetStep) for step in command.steps) else "steps on"
-        return f"transact: {own}, and {what} {counted(others, 'other key')}"
+        return f"transact: {own}, and {what} {pluralize(others, 'other key')}"
 
-    def _fields(self, command: Any) -> str:
+    def _format_fields(self, command: Any) -> str:
         fields = (
-            f"{name}={self._value(value) if type(value) is bytes else safe(str(value))}"
+            f"{name}={self._value(value) if type(value) is bytes else escape_unprintable(str(value))}"
             for name, value in command._asdict().items()
             if value is not None
         )
         return " ".join([type(command).__name__.removesuffix("Step").lower(), *fields])
 
-    def _lock(self, command: Transact) -> str:
+    def _format_lock(self, command: Transact) -> str:
         """Describe one of the three transactions of `shardkv.Lock`, or return "".
 
         The log does not mark them: they are known by their shape. Another transaction may have that shape too, so the words
@@ -177,37 +193,37 @@ class Narrator:
         name = self._key(command.key)
         match command:
             case ((Check(_, 0, None),), (SetStep(_, holder, int(ttl)),), (GetStep(),)):
-                if _is_holder(holder) and ttl > 0:
-                    return f"lock {name} = {self._value(holder)} for {span(ttl)} if it is free"
+                if _is_lock_holder(holder) and ttl > 0:
+                    return f"lock {name} = {self._value(holder)} for {format_duration(ttl)} if it is free"
             case ((Check(_, int(version), None),), (ExpireStep(_, int(ttl)),), ()) if version:
-                return f"renew {name} for {span(ttl)} if it has version {version}"
-            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if _is_holder(holder):
+                return f"renew {name} for {format_duration(ttl)} if it has version {version}"
+            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if _is_lock_holder(holder):
                 return f"unlock {name} if it is {self._value(holder)}"
         return ""
 
-    def _transaction(self, command: Transact) -> str:
-        text = self._steps(command.steps)
+    def _format_transaction(self, command: Transact) -> str:
+        text = self._format_steps(command.steps)
         if command.checks:
-            text = f"if {' and '.join(map(self._check, command.checks))}, {text}"
-        return f"{text}; else {self._steps(command.otherwise)}" if command.otherwise else text
+            text = f"if {' and '.join(map(self._format_check, command.checks))}, {text}"
+        return f"{text}; else {self._format_steps(command.otherwise)}" if command.otherwise else text
 
-    def _check(self, check: Check) -> str:
+    def _format_check(self, check: Check) -> str:
         wanted = [] if check.version is None else [f"has version {check.version}" if check.version else "is missing"]
         wanted += [] if check.value is None else [f"is {self._value(check.value)}"]
         return f"{self._key(check.key)} {' and '.join(wanted) or 'exists'}"
 
-    def _steps(self, steps: Iterable[Step]) -> str:
-        return ", ".join(map(self._step, steps)) or "nothing"
+    def _format_steps(self, steps: Iterable[Step]) -> str:
+        return ", ".join(map(self._format_step, steps)) or "nothing"
 
-    def _step(self, step: Step) -> str:
+    def _format_step(self, step: Step) -> str:
         if isinstance(step, Transact):
-            return f"({self._transaction(step)})"
+            return f"({self._format_transaction(step)})"
         key = self._key(step.key)
         match step:
             case SetStep(_, value, ttl):
                 if ttl == KEEP_TTL:
                     return f"put {key} = {self._value(value)} keeping its ttl"
-                lasts = "" if ttl is None else f" for {span(ttl)}"
+                lasts = "" if ttl is None else f" for {format_duration(ttl)}"
                 return f"put {key} = {self._value(value)}{lasts}"
             case AddStep(_, amount):
                 # The amount gives away a value, so it is hidden like one.
@@ -215,33 +231,37 @@ class Narrator:
             case AppendStep(_, value):
                 return f"append {self._value(value)} to {key}"
             case ExpireStep(_, ttl):
-                return f"keep {key} forever" if ttl is None else f"let {key} expire in {span(ttl)}"
+                return f"keep {key} forever" if ttl is None else f"let {key} expire in {format_duration(ttl)}"
             case ExpireIfStep(_, ttl, _, only, new):
                 # The step may also store a `new` value. `only` has a bit for each condition.
                 text = f"let {key} expire in" if new is None else f"put {key} = {self._value(new)} for"
                 conditions = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
-                return f"{text} {span(ttl)} if {conditions}" if conditions else f"{text} {span(ttl)}"
+                return (
+                    f"{text} {format_duration(ttl)} if {conditions}" if conditions else f"{text} {format_duration(ttl)}"
+                )
             case ExpiryStep():
                 return f"get the expiry of {key}"
             case DeleteStep():
                 return f"delete {key}"
             case GetStep():
                 return f"get {key}"
-        return self._fields(step)
+        return self._format_fields(step)
 
 
-def change_of_members(before: Callable[[int], Membership | None], gid: int, entry: Entry) -> str:
+def format_member_change(before: Callable[[int], Membership | None], gid: int, entry: Entry) -> str:
     """Say what a membership changes: "server-1-3 added as a learner". Return "" if the one before it is not known."""
     with suppress(StoreError, CodecError):
         if old := before(entry.index):
             new = members_in(entry)
-            peers = ((peer_name(gid, peer), _fate_of(peer, old, new)) for peer in sorted({*old.peers, *new.peers}))
+            peers = (
+                (peer_name(gid, peer), _format_peer_change(peer, old, new)) for peer in sorted({*old.peers, *new.peers})
+            )
             level = [f"level raised from {old.level}"] if old.level < new.level else []
             return ", ".join([*(f"{name} {fate}" for name, fate in peers if fate), *level])
     return ""
 
 
-def _fate_of(peer: int, old: Membership, new: Membership) -> str:
+def _format_peer_change(peer: int, old: Membership, new: Membership) -> str:
     """Say what a change of the membership does to one peer, or return ""."""
     if peer not in new.peers:
         return "removed"
@@ -274,29 +294,29 @@ def _is_conditional_batch(command: Transact) -> bool:
     )
 
 
-def _is_holder(value: bytes) -> bool:
+def _is_lock_holder(value: bytes) -> bool:
     return len(value) == HOLDER_BYTES and not is_text(value)
 
 
-def _condition(version: int | None) -> str:
+def _format_condition(version: int | None) -> str:
     if version is None:
         return ""
     return f" if it has version {version}" if version else " if it is missing"
 
 
-def _move(command: Command) -> str:
+def _format_move(command: Command) -> str:
     """Describe a command that the controllers send to a group. Return "" for any other."""
     match command:
         case Freeze(shard, num, gid):
-            return f"freeze shard {shard} for {_group(gid)} (change {num})"
+            return f"freeze shard {shard} for {_format_group(gid)} (change {num})"
         case InstallChunk(shard, num, _, entries):
-            return f"copy shard {shard}: {_chunk(entries)} (change {num})"
+            return f"copy shard {shard}: {_format_chunk(entries)} (change {num})"
         case Note(shard, num):
             return f"note which keys of shard {shard} change, while it is copied and served (change {num})"
         case LiveChunk(shard, num):
-            return f"copy shard {shard} live: {_live_chunk(command)} (change {num})"
+            return f"copy shard {shard} live: {_format_live_chunk(command)} (change {num})"
         case Install(shard, num, summary):
-            return f"install shard {shard} with {counted(summary.rows, 'key')} (change {num})"
+            return f"install shard {shard} with {pluralize(summary.rows, 'key')} (change {num})"
         case DeleteShard(shard, num):
             return f"drop shard {shard} unless it is served here (change {num})"
         case Keep(shard, num):
@@ -307,7 +327,7 @@ def _move(command: Command) -> str:
             return "listshards for a rebuild or a recovery"
         case Identify(identity, shards):
             # `shards` has two bytes for each shard.
-            held = f", if it holds its {counted(len(shards) // 2, 'shard')}" if shards else ""
+            held = f", if it holds its {pluralize(len(shards) // 2, 'shard')}" if shards else ""
             return f"take the identity {identity:016x} unless the group has one{held}"
         case RaiseFloor(floor, only):
             where = "" if only is None else f" in shard {only}"
@@ -315,7 +335,7 @@ def _move(command: Command) -> str:
     return ""
 
 
-def _chunk(entries: bytes) -> str:
+def _format_chunk(entries: bytes) -> str:
     try:
         names = [name for name, _ in decode_entries(entries)]
     except CodecError:
@@ -324,10 +344,10 @@ def _chunk(entries: bytes) -> str:
     # The controller sends an empty chunk as a probe, to learn where the copy stands.
     if not names:
         return "how much has arrived?"
-    return f"{counted(keys, 'key')} and {counted(len(names) - keys, 'record')} of sessions"
+    return f"{pluralize(keys, 'key')} and {pluralize(len(names) - keys, 'record')} of sessions"
 
 
-def _live_row(chunk: LiveChunk, key: bytes) -> str | None:
+def _format_live_row(chunk: LiveChunk, key: bytes) -> str | None:
     from shardkv.machine.versioned import version_of
 
     try:
@@ -340,7 +360,7 @@ def _live_row(chunk: LiveChunk, key: bytes) -> str | None:
     )
 
 
-def _live_chunk(chunk: LiveChunk) -> str:
+def _format_live_chunk(chunk: LiveChunk) -> str:
     # `reached` is the position to which the chunk brings the copy. An empty one is the order to drop the copy.
     if not chunk.reached:
         return "drop what has arrived, and start again"
@@ -350,22 +370,22 @@ def _live_chunk(chunk: LiveChunk) -> str:
         return "a part that cannot be decoded"
     # A patch without a payload removes its key.
     deleted = payloads.count(b"")
-    parts = [_chunk(chunk.entries)] if chunk.entries else []
+    parts = [_format_chunk(chunk.entries)] if chunk.entries else []
     if payloads:
-        parts.append(f"{counted(len(payloads) - deleted, 'key')} changed and {deleted} deleted meanwhile")
+        parts.append(f"{pluralize(len(payloads) - deleted, 'key')} changed and {deleted} deleted meanwhile")
     text = ", ".join(parts) or "nothing new"
     # Any other position says that the copy agrees with the frozen shard, and needs no more patches.
     return text if is_live_position(chunk.reached) else f"{text}, up to the freeze"
 
 
-def _group(gid: int) -> str:
+def _format_group(gid: int) -> str:
     return "no group" if gid == NOBODY else f"group {gid}"
 
 
 # --- the controllers' records ----------------------------------------------------------------------------------------
 
 
-class _Records:
+class _ControllerRecordFormatter:
     """Words for the records of `shardkv.ctrler.config_store`. It remembers what they held before."""
 
     def __init__(self) -> None:
@@ -376,13 +396,13 @@ class _Records:
         self._current: ShardConfig | None = None
         self._versions: dict[bytes, int] = {}
 
-    def told(self, put: Put) -> str:
+    def format_put(self, put: Put) -> str:
         """Describe the put of a record. Return "" for any other put."""
         # A controller writes only a version that it has read. So of several puts for one version, the first one counts.
         late = put.version is not None and put.version <= self._versions.get(put.key, -1)
         before = self._change, self._current
         with suppress(CodecError, ValueError, TypeError):
-            text = self._record(put.key.decode(), put.value)
+            text = self._format_record(put.key.decode(), put.value)
             if text and late:
                 self._change, self._current = before
                 return (
@@ -393,25 +413,25 @@ class _Records:
             return text
         return ""
 
-    def _record(self, key: str, value: bytes) -> str:
+    def _format_record(self, key: str, value: bytes) -> str:
         store = self._store
         kind, _, rest = key.partition("/")
         if key == store.NEXT:
-            return self._next(value)
+            return self._format_next_config(value)
         if key == store.CURRENT:
             config = self._current = store.unpack_config(value)
-            return f"change {config.num} ends, configuration {config.num} is in force: {_owners(config)}"
+            return f"change {config.num} ends, configuration {config.num} is in force: {_format_owners(config)}"
         if key == store.CLEANED:
             num, tasks = store.unpack_cleanup(value)
-            left = f", except for {named('shard', {task.shard for task in tasks})}" if tasks else ""
+            left = f", except for {format_numbered('shard', {task.shard for task in tasks})}" if tasks else ""
             return f"change {num} cleaned up{left}"
         if key == store.TOKENS:
             grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
             return f"tokens are now: {', '.join(grants) or 'none'}"
         if key == self._repairs.REPAIRS:
-            return self._repair_words(value)
+            return self._format_repair(value)
         if key == self._first.RESTORING:
-            return f"a restore begins: {safe(self._first.unpack_restoring(value)[0])}"
+            return f"a restore begins: {escape_unprintable(self._first.unpack_restoring(value)[0])}"
         # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
         if kind == "config":
             return f"change {store.unpack_past(value).config.num} recorded in the history"
@@ -426,16 +446,16 @@ class _Records:
             return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}{known}"
         return ""
 
-    def _repair_words(self, value: bytes) -> str:
+    def _format_repair(self, value: bytes) -> str:
         epoch, retired, _, made, asked = self._repairs.unpack_repairs(value)
-        text = f"repairs: epoch {epoch}, given up: {named('group', retired)}"
+        text = f"repairs: epoch {epoch}, given up: {format_numbered('group', retired)}"
         if made:
             text += f"; the last one is change {made[-1].num}, {made[-1].text}"
         if asked:
             text += f"; request {asked[-1].id.hex()[:8]}: {asked[-1]}"
         return text
 
-    def _next(self, value: bytes) -> str:
+    def _format_next_config(self, value: bytes) -> str:
         change = self._store.unpack_change(value)
         before, self._change = self._change, change
         num = change.config.num
@@ -452,20 +472,20 @@ class _Records:
         if change.installs:
             # The controller adds a shard to this set before it sends the INSTALL, so only the new ones are named.
             new = change.installs - (before.installs if before else frozenset())
-            return f"change {num}: {named('shard', new)} may now be installed"
+            return f"change {num}: {format_numbered('shard', new)} may now be installed"
         # Moves can be named only if the preceding configuration is known. Its entry may be compacted, or not read.
         old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
         if old is not None and old.num == num - 1:
-            return f"change {num} posted: {_moves(old, change.config)}"
-        return f"change {num} posted: {_owners(change.config)}"
+            return f"change {num} posted: {_format_moves(old, change.config)}"
+        return f"change {num} posted: {_format_owners(change.config)}"
 
 
-def _owners(config: ShardConfig) -> str:
+def _format_owners(config: ShardConfig) -> str:
     gids = sorted({*config.groups, *config.shards})
-    return "; ".join(f"{_group(gid)} has {named('shard', config.shards_of(gid))}" for gid in gids)
+    return "; ".join(f"{_format_group(gid)} has {format_numbered('shard', config.shards_of(gid))}" for gid in gids)
 
 
-def _moves(old: ShardConfig, new: ShardConfig) -> str:
+def _format_moves(old: ShardConfig, new: ShardConfig) -> str:
     parts = [f"group {gid} joins" for gid in sorted(new.groups.keys() - old.groups.keys())]
     parts += [f"group {gid} leaves" for gid in sorted(old.groups.keys() - new.groups.keys())]
     ways: dict[tuple[int, int], list[int]] = {}
@@ -473,7 +493,9 @@ def _moves(old: ShardConfig, new: ShardConfig) -> str:
         if source != target:
             ways.setdefault((source, target), []).append(shard)
     for (source, target), shards in sorted(ways.items()):
-        parts.append(f"{named('shard', shards)}{f' from group {source}' if source else ''} to {_group(target)}")
+        parts.append(
+            f"{format_numbered('shard', shards)}{f' from group {source}' if source else ''} to {_format_group(target)}"
+        )
     return "; ".join(parts) or "no shard moves"
 
 
@@ -491,23 +513,23 @@ _REFUSALS = {
 }
 
 
-def outcome_words(command: Command | None, outcome: Row) -> str:
+def format_outcome(command: Command | None, outcome: Row) -> str:
     """Say what became of a command. `outcome` has effect, code and fields, as in `inspect history --json`."""
     code, fields = outcome["code"], outcome["fields"]
     if outcome["effect"] == "duplicate":
         return "a repeat, no effect"
     if code != "OK":
         why = _REFUSALS[code].format(*fields) if code in _REFUSALS else " ".join([code, *map(str, fields)])
-        return safe(f"refused: {why}")
+        return escape_unprintable(f"refused: {why}")
     if isinstance(command, Transact):
-        return _transaction_words(command, fields[0], outcome["effect"])
+        return _format_txn_outcome(command, fields[0], outcome["effect"])
     if isinstance(command, Put):
         return f"done, version {fields[0]}"
     return "no change" if outcome["effect"] == "none" else "done"
 
 
 def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
-    """Return the outcome, with a text that is about the steps that `Narrator.for_keys` shows."""
+    """Return the outcome, with a text that is about the steps that `EntryFormatter.format_for_keys` shows."""
     # Only in a conditional batch can one key be written and another one not. Which ones, the reply in `fields` says, if the
     # outcome is known and has one.
     if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
@@ -528,11 +550,13 @@ def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Calla
         part = Transact((), tuple(step for step, _ in own))
         result = [True, *(result for _, result in own)]
     # Replacing keeps what follows these words, such as "as its session remembers".
-    text = outcome["text"].replace(outcome_words(command, outcome), _transaction_words(part, result, outcome["effect"]))
+    text = outcome["text"].replace(
+        format_outcome(command, outcome), _format_txn_outcome(part, result, outcome["effect"])
+    )
     return outcome | {"text": text}
 
 
-def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str:
+def _format_txn_outcome(command: Transact, reply: Any, effect: str | None) -> str:
     """Say what a transaction did. Its reply is [whether its checks held, the result of each step ...]."""
     # If a session has not kept a reply, such as a long one, a text stands in for it.
     if not isinstance(reply, list):
@@ -549,7 +573,7 @@ def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str
     # An inner transaction can fail its checks while the outer one goes on. Only those with checks are numbered.
     inner = [result[0] for step, result in steps_done(command, reply) if isinstance(step, Transact) and step.checks]
     failed = [number for number, held in enumerate(inner, 1) if not held]
-    return f"{text}, but {named('inner check', failed)} failed" if failed else text
+    return f"{text}, but {format_numbered('inner check', failed)} failed" if failed else text
 
 
 def steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:

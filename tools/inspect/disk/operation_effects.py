@@ -10,15 +10,15 @@ from shardkv.machine.shards import ShardRecord, scope_of
 from shardkv.machine.versioned import ROWS, StoredRow, decode_row
 from shardkv.raftlog.machine import Operation
 from shardkv.tools.inspect.disk.entry_json import keys_in
-from shardkv.tools.inspect.disk.entry_text import has_written, outcome_words
-from shardkv.tools.inspect.disk.stored_state import Player, reply_row
+from shardkv.tools.inspect.disk.entry_text import format_outcome, has_written
+from shardkv.tools.inspect.disk.stored_state import Replayer, reply_row
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Command, Expire, GroupCommand, Identify, KeyCommand, RaiseFloor, Transact
 from shardkv.wire.replies import ok_fields
 
 
-class Applied(NamedTuple):
-    """An operation after its replay. `by_session` is as of `Player.effect_of_session`.
+class AppliedOperation(NamedTuple):
+    """An operation after its replay. `by_session` is as of `Replayer.effect_of_session`.
 
     A client's command has its `shard` and that one's `scope`. `payloads` has each key that it names, with the encoded row
     before and after it, or None. A row may have expired.
@@ -47,21 +47,27 @@ class Applied(NamedTuple):
                 not isinstance(command, Transact) or has_written(command, reply["fields"][0])
             )
         outcome = {"effect": self.by_session or ("applied" if changed else "none"), **reply, "told_by": "replay"}
-        outcome["text"] = outcome_words(command, outcome)
+        outcome["text"] = format_outcome(command, outcome)
         return outcome
 
 
-def apply(player: Player, operation: Operation, command: Command | None, *, rows_only: bool = False) -> Applied:
+def apply(
+    player: Replayer, operation: Operation, command: Command | None, *, rows_only: bool = False
+) -> AppliedOperation:
     """Apply an operation of the player's present entry. `command` is None if it cannot be decoded.
 
     `rows_only` saves asking its session, so the caller must not use the `outcome`.
     """
     by_session = None if rows_only else player.effect_of_session(operation)
     if not (keys := keys_in(command)):
-        records = _records(player, command)
-        reply = player.do(operation)
-        return Applied(
-            command, by_session, reply, isinstance(command, Expire) or _records(player, command) != records, []
+        records = _affected_shard_records(player, command)
+        reply = player.apply_operation(operation)
+        return AppliedOperation(
+            command,
+            by_session,
+            reply,
+            isinstance(command, Expire) or _affected_shard_records(player, command) != records,
+            [],
         )
     view, machine = player.view, player.machine
     # All keys of a command are in one shard. No write changes its scope, so its record need not be settled.
@@ -69,9 +75,9 @@ def apply(player: Player, operation: Operation, command: Command | None, *, rows
     scope = scope_of(shard, machine.record(view, shard))
     names = [scope + key for key in keys]
     before = player.load_rows(names)
-    reply = player.do(operation)
+    reply = player.apply_operation(operation)
     after = [view.get(ROWS, name) for name in names]
-    return Applied(
+    return AppliedOperation(
         command, by_session, reply, before != after, list(zip(keys, before, after, strict=True)), shard, scope
     )
 
@@ -83,7 +89,7 @@ def shard_for(command: Command, shards: int) -> int | None:
     return None if isinstance(command, GroupCommand) else command.shard
 
 
-def _records(player: Player, command: Command | None) -> ShardRecord | list[ShardRecord] | int | None:
+def _affected_shard_records(player: Replayer, command: Command | None) -> ShardRecord | list[ShardRecord] | int | None:
     """Return the part of the state that shows whether a command of the controllers has had an effect."""
     if isinstance(command, Identify):
         return player.machine.identity(player.view)

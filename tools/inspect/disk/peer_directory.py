@@ -5,7 +5,7 @@ maps: a file that is cut off kills the process, and a damaged meta page makes LM
 one. So the first part of this module checks a file before LMDB opens it. The second part opens both environments,
 checks that they belong to one peer, and gives consistent views of them.
 
-A running peer is read through LMDB's table of readers. Of a stopped one no byte changes: see `stopped`.
+A running peer is read through LMDB's table of readers. Of a stopped one no byte changes: see `stopped_peer_guard`.
 
 Only a process that may die opens peers: see `verbs`.
 """
@@ -33,7 +33,7 @@ from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_sl
 from shardkv.store.data_file import (
     check_meta_pages,
     check_structure,
-    cut_off,
+    format_truncated,
     online_copy,
     read_file_sizes,
     table_names,
@@ -43,10 +43,10 @@ from shardkv.store.directory import DATA_FILE, LOCK_FILE
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
-from shardkv.tools.inspect.reader_failures import is_shortage
-from shardkv.tools.inspect.stopped_peer_guard import guard_of, watching
+from shardkv.tools.inspect.reader_failures import is_resource_error
+from shardkv.tools.inspect.stopped_peer_guard import guard_against_start, guard_of
 from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
-from shardkv.tools.inspect.text.formatting import has_no_log
+from shardkv.tools.inspect.text.formatting import no_log_message
 
 PROBLEMS_MAX = 10
 """How many problems of one file are shown. One flipped bit can cause hundreds."""
@@ -57,47 +57,47 @@ VIEWS_MAX = 20
 commit is taken."""
 
 
-class NotThere(CannotOpen):
+class NothingToRead(CannotOpen):
     """There is nothing to read: this is not a peer's directory, a file is missing, or this user may not read it."""
 
 
-class LogMissing(NotThere):
+class LogMissing(NothingToRead):
     """log/ is gone, and state/ shows that there was one."""
 
 
 def environments(directory: Path) -> dict[str, Path]:
     """Return the environments of a peer's directory, by kind: "log" and "state".
 
-    Raises `NotThere`, and `FormatMismatch` for a directory of the first release.
+    Raises `NothingToRead`, and `FormatMismatch` for a directory of the first release.
     """
-    paths = _paths(directory)
+    paths = _environment_paths(directory)
     for path in paths.values():
-        _must_be_there(path)
+        _check_exists(path)
     return paths
 
 
-def _paths(directory: Path) -> dict[str, Path]:
+def _environment_paths(directory: Path) -> dict[str, Path]:
     """Return the paths of `environments`, including those that are missing."""
     if not directory.is_dir():
         if not directory.exists():
-            raise NotThere(f"{directory} does not exist")
-        raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
+            raise NothingToRead(f"{directory} does not exist")
+        raise NothingToRead(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
     # Without this right, nothing in the directory can be looked up.
     if not os.access(directory, os.X_OK):
-        raise NotThere(f"this user may not read {directory}")
+        raise NothingToRead(f"this user may not read {directory}")
     # If a running peer's files were deleted, its disk may be a copy that it has rescued into this directory.
     disk = find_disk(directory)
     present = [kind for kind, path in disk.databases.items() if path.is_dir()]
     # A directory with a state/ of its own is read as a peer, whatever else it contains.
     if "state" not in present and (peers := peer_directories(directory)):
-        raise NotThere(
+        raise NothingToRead(
             f"{directory} is the directory of a cluster: give that of one peer, such as {example_peer(peers)}"
         )
     # There is a rescued copy, and it is in doubt which files are the peer's disk.
     if not disk.databases:
-        raise NotThere(f"{directory}: {disk.refusal}. To read a copy, give its path")
+        raise NothingToRead(f"{directory}: {disk.refusal}. To read a copy, give its path")
     if not present:  # the message names what every peer has, even a kvsrv
-        raise NotThere(f"{directory} is not the directory of a peer: it has no state/")
+        raise NothingToRead(f"{directory} is not the directory of a peer: it has no state/")
     # The first release had another format.
     refuse_old_peer(directory)
     # A kvsrv has neither log/ nor slots. So a state with slots ("rows@0") shows that there was a log/, even if it is gone.
@@ -107,26 +107,26 @@ def _paths(directory: Path) -> dict[str, Path]:
     return {kind: disk.databases[kind] for kind in kinds}
 
 
-def _must_be_there(path: Path) -> None:
+def _check_exists(path: Path) -> None:
     file = path / DATA_FILE
     if not path.is_dir():
         # The verdict must tell a peer that has lost its log from a kvsrv, which never had one.
-        raise (LogMissing if path.name == "log" else NotThere)(f"{path.parent}: {path.name}/ is missing")
+        raise (LogMissing if path.name == "log" else NothingToRead)(f"{path.parent}: {path.name}/ is missing")
     # In a directory that this user may not enter, the file may well exist.
     if os.access(path, os.X_OK) and not file.is_file():
-        raise NotThere(f"{path} is empty: {DATA_FILE} is missing")
+        raise NothingToRead(f"{path} is empty: {DATA_FILE} is missing")
     if not os.access(file, os.R_OK):
-        raise NotThere(f"this user may not read {file}")
+        raise NothingToRead(f"this user may not read {file}")
 
 
-def _must_take_locks(path: Path) -> None:
-    """Raise `NotThere` unless this user may write LMDB's lock file.
+def _check_lock_writable(path: Path) -> None:
+    """Raise `NothingToRead` unless this user may write LMDB's lock file.
 
     On a read-only file system, LMDB would silently go on without its table of readers.
     """
     # LMDB creates the file if it is missing.
     if not os.access(path / LOCK_FILE if (path / LOCK_FILE).exists() else path, os.W_OK):
-        raise NotThere(
+        raise NothingToRead(
             f"{path.parent} belongs to a running peer, and this user may not write {path.name}/{LOCK_FILE}: "
             "give the peer's address instead"
         )
@@ -135,21 +135,21 @@ def _must_take_locks(path: Path) -> None:
 def structure_findings(path: Path) -> list[str]:
     """List what is wrong with the pages of an environment.
 
-    The list is empty for one that a peer uses, because its file changes meanwhile: see `live_findings`.
+    The list is empty for one that a peer uses, because its file changes meanwhile: see `live_structure_findings`.
     """
-    with watching([path]) as stopped:
-        return _shortened(path, _wrong_pages(path)) if stopped else []
+    with guard_against_start([path]) as stopped:
+        return _truncate_findings(path, _page_problems(path)) if stopped else []
 
 
-def _wrong_pages(path: Path) -> list[str]:
+def _page_problems(path: Path) -> list[str]:
     try:
         shape = read_file_sizes(path)
         check_meta_pages(path)
         problems = verify_pages(path)
         if problems and shape.size_bytes < shape.needed_bytes:
-            problems.insert(0, f"{path / DATA_FILE} is damaged: {cut_off(shape)}")
+            problems.insert(0, f"{path / DATA_FILE} is damaged: {format_truncated(shape)}")
     except (StoreError, OSError) as error:
-        if is_shortage(error):
+        if is_resource_error(error):
             raise
         problems = [str(error)]
     except (struct.error, ValueError, IndexError, KeyError, OverflowError, RecursionError) as error:
@@ -157,22 +157,22 @@ def _wrong_pages(path: Path) -> list[str]:
     return problems
 
 
-def live_findings(path: Path) -> list[str]:
+def live_structure_findings(path: Path) -> list[str]:
     """List what is wrong with the pages of an environment that a peer uses.
 
-    Checks an online copy in the directory for temporary files. Raises `NotThere` if there is no room for it.
+    Checks an online copy in the directory for temporary files. Raises `NothingToRead` if there is no room for it.
     """
-    _must_take_locks(path)
+    _check_lock_writable(path)
     with TemporaryDirectory(prefix="shardkv-inspect-") as folder:
         needed, room = read_file_sizes(path).needed_bytes, shutil.disk_usage(folder).free
         if needed > room:
-            raise NotThere(f"{path}: an online copy needs {needed} bytes, {folder} has {room}: set TMPDIR")
-        with watching([path]):
+            raise NothingToRead(f"{path}: an online copy needs {needed} bytes, {folder} has {room}: set TMPDIR")
+        with guard_against_start([path]):
             online_copy(path, Path(folder), lock=guard_of(path).lock)
-        return _shortened(path, verify_pages(Path(folder)))
+        return _truncate_findings(path, verify_pages(Path(folder)))
 
 
-def _shortened(path: Path, found: list[str]) -> list[str]:
+def _truncate_findings(path: Path, found: list[str]) -> list[str]:
     more = [f"... and {len(found) - PROBLEMS_MAX} more"] if len(found) > PROBLEMS_MAX else []
     return [f"{path.name}/: {problem}" for problem in found[:PROBLEMS_MAX] + more]
 
@@ -180,12 +180,12 @@ def _shortened(path: Path, found: list[str]) -> list[str]:
 # --- open it ---------------------------------------------------------------------------------------------------------
 
 
-class TwoPeers(StoreError):
+class MixedPeerDatabases(StoreError):
     """log/ belongs to one peer and state/ to another one."""
 
 
 @dataclass(frozen=True)
-class View:
+class PeerView:
     """Both environments at one moment. `log` is None for a kvsrv, and if it cannot be used.
     `state` shows the slot of state/ that is in use,
     with the names that the machine gives its tables. `meta` shows all of state/."""
@@ -216,7 +216,7 @@ class OpenPeer:
         return "log" not in self.engines and not self.without_log
 
     @property
-    def has_own_machine(self) -> bool:
+    def has_custom_machine(self) -> bool:
         """Whether state/ is that of a user's state machine. Its engine is open, but there is no `view`."""
         return self.without_state == OWN_MACHINE
 
@@ -227,11 +227,11 @@ class OpenPeer:
 
     @property
     def log(self) -> LmdbEngine:
-        """The environment log/. Raises `NotThere` for a kvsrv, and `StoreError` if it cannot be used."""
+        """The environment log/. Raises `NothingToRead` for a kvsrv, and `StoreError` if it cannot be used."""
         if self.without_log:
             raise StoreError(self.without_log)
         if "log" not in self.engines:
-            raise NotThere(has_no_log(str(self.directory), self.stamp.cluster))
+            raise NothingToRead(no_log_message(str(self.directory), self.stamp.cluster))
         return self.engines["log"]
 
     @property
@@ -250,7 +250,7 @@ class OpenPeer:
         return peer_name(self.stamp.gid, self.stamp.peer)
 
     @contextmanager
-    def view(self, shards: int | None = None) -> Iterator[View]:
+    def view(self, shards: int | None = None) -> Iterator[PeerView]:
         """Open a view of both environments.
 
         Keep it short: while it is open, a running peer cannot reuse pages. `shards` is the cluster's number of shards, for
@@ -260,8 +260,8 @@ class OpenPeer:
         if self.without_state:
             raise StoreError(self.without_state)
         with ExitStack() as stack:
-            log, meta = self.pair(stack)
-            machine = _machine(self.stamps["state"])
+            log, meta = self.begin_reads(stack)
+            machine = _state_machine_for(self.stamps["state"])
             state = meta
             if not self.is_kvsrv:
                 slot = read_slot(meta)
@@ -271,9 +271,9 @@ class OpenPeer:
                 if shards is not None and stored not in (None, shards):
                     raise FormatMismatch(f"the state has {stored} shards, not {shards} as --shards says")
                 machine = GroupMachine(stored or shards or NSHARDS)
-            yield View(log, meta, state, machine)
+            yield PeerView(log, meta, state, machine)
 
-    def pair(self, stack: ExitStack) -> tuple[ReadTxn | None, ReadTxn]:
+    def begin_reads(self, stack: ExitStack) -> tuple[ReadTxn | None, ReadTxn]:
         """Begin to read log/ and state/ at one moment, until `stack` is closed."""
         state = self.engines["state"]
         if "log" not in self.engines:
@@ -289,7 +289,7 @@ class OpenPeer:
         raise AssertionError("the last attempt is taken")
 
 
-def _machine(stamp: Stamp) -> VersionedMachine:
+def _state_machine_for(stamp: Stamp) -> VersionedMachine:
     return KvMachine() if stamp.gid == 0 else GroupMachine()
 
 
@@ -297,11 +297,11 @@ def tables_of(stamp: Stamp, *, with_log: bool) -> tuple[str, ...]:
     """Return the tables of the environment that a stamp names. `with_log`: the peer has a log, so it is not a kvsrv."""
     if stamp.kind == "log":
         return LOG_TABLES
-    machine = _machine(stamp)
+    machine = _state_machine_for(stamp)
     return state_tables(machine.tables) if with_log else kvsrv_tables(machine)
 
 
-def _own_tables(path: Path) -> tuple[str, ...]:
+def _custom_machine_tables(path: Path) -> tuple[str, ...]:
     """Return the tables of a state/ that belongs to a user's state machine, or else none.
 
     Each table exists in two slots. Damage to a name would break such a pair, so it does not pass for another machine.
@@ -314,7 +314,7 @@ def _own_tables(path: Path) -> tuple[str, ...]:
     return tuple(sorted(names)) if is_whole and not tables.issuperset(KvMachine().tables) else ()
 
 
-def mismatch(stamps: Mapping[str, Stamp]) -> str:
+def stamp_mismatch(stamps: Mapping[str, Stamp]) -> str:
     """Return what is wrong if log/ and state/ belong to two peers, else ""."""
     a, b = stamps.get("log", stamps["state"]), stamps["state"]
     if (a.cluster, a.gid, a.peer, a.incarnation) == (b.cluster, b.gid, b.peer, b.incarnation):
@@ -324,8 +324,8 @@ def mismatch(stamps: Mapping[str, Stamp]) -> str:
 
 
 def open_peer(directory: Path, *, mixed: bool = False) -> AbstractContextManager[OpenPeer]:
-    """Open a peer's directory. Raises `StoreError`, also for two peers' databases (`TwoPeers`) or a user's
-    state machine, unless `mixed` allows those. At the end of the block it may raise `stopped.Started`."""
+    """Open a peer's directory. Raises `StoreError`, also for two peers' databases (`MixedPeerDatabases`) or a user's
+    state machine, unless `mixed` allows those. At the end of the block it may raise `stopped_peer_guard.PeerStarted`."""
     return _open(directory, ("log", "state"), mixed=mixed)
 
 
@@ -351,65 +351,67 @@ def open_either(directory: Path) -> AbstractContextManager[OpenPeer]:
 @contextmanager
 def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut: bool = False) -> Iterator[OpenPeer]:
     """Open both environments. Raise the error of one that is `needed`, and note that of another in the result."""
-    paths = _paths(directory)
-    with watching(paths.values()) as stopped, ExitStack() as stack:
+    paths = _environment_paths(directory)
+    with guard_against_start(paths.values()) as stopped, ExitStack() as stack:
         engines: dict[str, LmdbEngine] = {}
         stamps: dict[str, Stamp] = {}
         errors: dict[str, StoreError | CodecError] = {}
         first_cut = ""
         for kind, path in paths.items():
             try:
-                _must_be_there(path)
+                _check_exists(path)
                 # A file that is cut off costs a copy and a warning. If it is not needed, it just counts as unusable.
-                source, cut_text = _source(stack, path, stopped=stopped, cut=cut and kind in needed)
-                with _because(cut_text):
-                    stamps[kind], engines[kind] = _opened(stack, path, source, not stopped, with_log="log" in paths)
+                source, cut_text = _safe_path_to_open(stack, path, stopped=stopped, cut=cut and kind in needed)
+                with _errors_as_damage(cut_text):
+                    stamps[kind], engines[kind] = _open_environment(
+                        stack, path, source, not stopped, with_log="log" in paths
+                    )
                 first_cut = first_cut or cut_text
             except (StoreError, CodecError) as error:
                 # A newer format and the reader's own shortage must not pass for damage of one environment.
-                if kind in needed or isinstance(error, TooNew) or is_shortage(error):
+                if kind in needed or isinstance(error, TooNew) or is_resource_error(error):
                     raise
                 errors[kind] = error
         # Even if none is `needed`, at least one must be usable.
         if not engines:
             raise next(iter(errors.values()))
         # After an error there is only one stamp, and nothing to compare.
-        if not mixed and not errors and (wrong := mismatch(stamps)):
-            raise TwoPeers(wrong)
+        if not mixed and not errors and (wrong := stamp_mismatch(stamps)):
+            raise MixedPeerDatabases(wrong)
         unusable = {kind: str(error) for kind, error in errors.items()}
         # We cannot interpret the tables of a user's state machine. `verify` passes `mixed`, and still checks their records.
-        if "state" in engines and _own_tables(paths["state"]):
+        if "state" in engines and _custom_machine_tables(paths["state"]):
             if "state" in needed and not mixed:
-                raise NotThere(f"{directory}: {OWN_MACHINE}")
+                raise NothingToRead(f"{directory}: {OWN_MACHINE}")
             unusable["state"] = OWN_MACHINE
-        with _because(first_cut):
+        with _errors_as_damage(first_cut):
             without_state = unusable.get("state", "")
             without_log = unusable.get("log", "")
             yield OpenPeer(directory, stamps, engines, not stopped, without_state, without_log, first_cut)
 
 
 @contextmanager
-def _because(cause: str) -> Iterator[None]:
+def _errors_as_damage(cause: str) -> Iterator[None]:
     """Report a `StoreError` as damage with this `cause`, if one is given. LMDB's errors name only the symptom."""
     try:
         yield
     except StoreError as error:
         # These two mean that there is nothing to read. They are no damage, and have another exit code.
-        if cause and not isinstance(error, NotThere | FormatMismatch):
+        if cause and not isinstance(error, NothingToRead | FormatMismatch):
             # These two say which record is lost, so their text is kept.
             lost = f"{error}. " if isinstance(error, CorruptLog | CorruptRecord) else ""
             raise DamagedFile(lost + cause) from error
         raise
 
 
-def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[Path, str]:
+def _safe_path_to_open(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[Path, str]:
     """Return the path that LMDB may open, and what is wrong with it.
 
     For a stopped peer whose file is too short, that is a copy which is filled up with zeros. To read a missing page in the
     file itself would kill the process.
     """
     if not stopped:  # its file changes meanwhile, so a plain copy would not be consistent
-        _must_take_locks(path)
+        _check_lock_writable(path)
         check_structure(path)
         return path, ""
     shape, lack = read_file_sizes(path), ""
@@ -429,14 +431,18 @@ def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[
         os.truncate(whole / DATA_FILE, shape.size_bytes - shape.size_bytes % shape.page_bytes)  # half a page hides keys
         os.truncate(whole / DATA_FILE, shape.needed_bytes)
     except OSError as error:
-        raise NotThere(f"{lack or path}: it is read from a copy, which cannot be made ({error}): set TMPDIR") from error
+        raise NothingToRead(
+            f"{lack or path}: it is read from a copy, which cannot be made ({error}): set TMPDIR"
+        ) from error
     return whole, lack
 
 
-def _opened(stack: ExitStack, path: Path, source: Path, running: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
+def _open_environment(
+    stack: ExitStack, path: Path, source: Path, running: bool, *, with_log: bool
+) -> tuple[Stamp, LmdbEngine]:
     """Return the stamp and the engine of the environment at `path`, read from `source`."""
 
-    # `_source` has checked the file, and may have accepted damage. If the peer runs, its file may grow.
+    # `_safe_path_to_open` has checked the file, and may have accepted damage. If the peer runs, its file may grow.
     def open_tables(tables: Sequence[str]) -> LmdbEngine:
         open_it = partial(LmdbEngine.open_readonly, source, tables, check=False, growing=running)
         return guard_of(path).open(lambda lock: open_it(lock=lock))
@@ -445,17 +451,22 @@ def _opened(stack: ExitStack, path: Path, source: Path, running: bool, *, with_l
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:
             stamp = read_stamp(txn, str(path))
         # Only the tables of state/ depend on the state machine, which may be a user's.
-        tables = LOG_TABLES if path.name == "log" else _own_tables(source) or tables_of(stamp, with_log=with_log)
+        tables = (
+            LOG_TABLES if path.name == "log" else _custom_machine_tables(source) or tables_of(stamp, with_log=with_log)
+        )
         return stamp, stack.enter_context(closing(open_tables(tables)))
     except CannotOpen as error:
         # The user knows the peer's path, and not that of a temporary copy.
         raise type(error)(str(error).replace(str(source), str(path))) from error
 
 
-def probe(path: Path, tables: list[str]) -> dict[str, int]:
+def probe_records(path: Path, tables: list[str]) -> dict[str, int]:
     """Read every record of a stopped environment. If this process survives that, another one can read it too. Returns
     {damaged}: how many records fail their check. Raises `StoreError` if its pages are damaged."""
     for finding in structure_findings(path):
         raise StoreError(finding)
-    with watching([path]), closing(LmdbEngine.open_readonly(path, tables, lock=guard_of(path).lock)) as engine:
+    with (
+        guard_against_start([path]),
+        closing(LmdbEngine.open_readonly(path, tables, lock=guard_of(path).lock)) as engine,
+    ):
         return {"damaged": sum(1 for table in tables for _ in engine.damaged(table))}

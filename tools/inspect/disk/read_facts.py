@@ -1,7 +1,7 @@
 """What one peer's disk says about its group and its cluster, for those who put several peers together.
 
 The answer is small whatever the length of the log: the shape of the log, the journal, and where the shards and the
-configuration stand. `facts.Facts` has its keys.
+configuration stand. `disk_facts.DiskFacts` has its keys.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from shardkv.ctrler.first_change import RESTORING, is_renewed, pending_work
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.shards import State, brought_by
+from shardkv.machine.shards import State, arrival_config_num
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import (
     EMPTY,
@@ -47,16 +47,16 @@ from shardkv.store.data_file import FAILED_FILE, failed_commit
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.inspect.disk.entry_events import COPYING, events_of
-from shardkv.tools.inspect.disk.peer_directory import OpenPeer, View, open_log
+from shardkv.tools.inspect.disk.peer_directory import OpenPeer, PeerView, open_log
 from shardkv.tools.inspect.disk.readable_entries import members_in
-from shardkv.tools.inspect.disk.stored_state import overlaid, record_in
+from shardkv.tools.inspect.disk.stored_state import controller_record, open_overlay_replayer
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.disk_facts import CHANGES_MAX
 from shardkv.tools.inspect.messages.json_lines import Elected, Move
 from shardkv.tools.inspect.text.formatting import Row
 
 
-class Unapplied:
+class UnappliedEntries:
     """What the entries after the stored state say. `members` are the memberships, by index. `moves` has for each shard
     the number of the last change with a step here, and whether that was more than a part of a copy."""
 
@@ -64,7 +64,7 @@ class Unapplied:
         self.members: dict[int, Membership] = {}
         self.moves: dict[int, tuple[int, bool]] = {}
 
-    def see(self, entry: Entry) -> None:
+    def add_entry(self, entry: Entry) -> None:
         """Look at the next entry."""
         if entry.kind is EntryKind.MEMBERSHIP:
             self.members[entry.index] = members_in(entry)
@@ -77,7 +77,7 @@ class Unapplied:
 # --- the answers -----------------------------------------------------------------------------------------------------
 
 
-def shape(directory: Path) -> Row:
+def read_log_shape(directory: Path) -> Row:
     """Return {cluster, gid, shape}: the fields of `LogShape`, null for a kvsrv. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         found = asdict(log_shape(peer)) if "log" in peer.engines else None
@@ -90,23 +90,23 @@ def log_shape(peer: OpenPeer) -> LogShape:
     with suppress(StoreError, CodecError), peer.view() as view:
         applied = read_applied(view.meta)[:2]
     with peer.log.read() as log:  # after the state, so that its term is not older than what was applied
-        return _shape(peer, log, applied, None)[0]
+        return _shape_and_members(peer, log, applied, None)[0]
 
 
-def survey(directory: Path, with_state: bool = True) -> Row:
+def read_facts(directory: Path, with_state: bool = True) -> Row:
     """Read the facts of a peer; only those of its log if state/ cannot be used. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
         if "log" not in peer.engines:
             with peer.view() as view:
-                return facts(peer, view)
+                return peer_facts(peer, view)
         if with_state:
             with suppress(StoreError, CodecError), peer.view() as view:
-                return facts(peer, view)
+                return peer_facts(peer, view)
         with peer.log.read() as log:
             return {**_identity(peer), **_log_facts(peer, log, (ZERO, EMPTY), None)}
 
 
-def facts(peer: OpenPeer, view: View, unapplied: Unapplied | None = None) -> Row:
+def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedEntries | None = None) -> Row:
     """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this view."""
     found, applied = _identity(peer), ZERO
     if view.log is not None:
@@ -123,7 +123,7 @@ def facts(peer: OpenPeer, view: View, unapplied: Unapplied | None = None) -> Row
     return found
 
 
-def own_machine_facts(peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: Unapplied | None) -> Row:
+def custom_machine_facts(peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: UnappliedEntries | None) -> Row:
     """Return the facts of a peer with a user's state machine: those of its log, and where its state stands."""
     applied, members, _ = read_applied(meta)
     return (
@@ -136,10 +136,14 @@ def own_machine_facts(peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: Un
 def _identity(peer: OpenPeer) -> Row:
     stamp = peer.stamp
     owner = [stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation]
-    return {"owner": owner, "running": peer.running, "failed": [] if peer.running else list(_failed(peer))}
+    return {
+        "owner": owner,
+        "running": peer.running,
+        "failed": [] if peer.running else list(_failed_commit_databases(peer)),
+    }
 
 
-def _failed(peer: OpenPeer) -> Iterator[str]:
+def _failed_commit_databases(peer: OpenPeer) -> Iterator[str]:
     """Yield the databases whose last commit has failed. The file that says so stays when the peer goes on."""
     for kind, engine in peer.engines.items():
         if (number := failed_commit(engine.path)) is None or number < (last := engine.info().last_txnid):
@@ -165,8 +169,10 @@ def _disk_ids(log: ReadTxn) -> list[tuple[int, int]]:
     return []
 
 
-def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: Unapplied | None) -> Row:
-    found, agreed, latest, unapplied = _shape(peer, log, applied, unapplied)
+def _log_facts(
+    peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: UnappliedEntries | None
+) -> Row:
+    found, agreed, latest, unapplied = _shape_and_members(peer, log, applied, unapplied)
     hard = read_hard(log)
     return {
         "shape": asdict(found),
@@ -182,22 +188,22 @@ def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], 
         "last_learners": latest.learners,
         "members_at": max(unapplied.members, default=0),
         "level": agreed.level if agreed.voters else 0,
-        "last_ms": _last_time(log, found),
+        "last_ms": _last_entry_time(log, found),
         "leaders": list(_leaders(log, found)),
         "moves": [[shard, *reached] for shard, reached in unapplied.moves.items()],
         "journal": [[line.time_ms, line.boot, line.name, line.term, line.peer] for line in read_journal(log)],
     }
 
 
-def _shape(
-    peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: Unapplied | None
-) -> tuple[LogShape, Membership, Membership, Unapplied]:
+def _shape_and_members(
+    peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: UnappliedEntries | None
+) -> tuple[LogShape, Membership, Membership, UnappliedEntries]:
     """Return the shape, the memberships at its commit index and at its end, and what follows the stored state."""
     hard = read_hard(log)
     intent = read_intent(log)
     applied = stored[0]
     base, members = read_base(log)
-    first, ends = _terms(log, base)
+    first, ends = _term_boundaries(log, base)
     # `holds` looks only at `first` and `ends`, so the other fields are placeholders.
     in_log = LogShape(peer.stamp.peer, 0, hard.term, 0, first, ends, ()).holds(applied)
     # Installing a snapshot stores an intent in log/, then replaces the state, and empties the log last. In between, the old
@@ -207,15 +213,15 @@ def _shape(
         base, members = stored
         first = applied
         ends = (applied,)
-        unapplied = Unapplied()
+        unapplied = UnappliedEntries()
     elif applied > base and in_log:
         # The state has the membership up to there, so fewer entries must be read. A state that the log does not lead to,
         # as when log/ is an old copy, says nothing about this log.
         base, members = stored
     if unapplied is None:
-        unapplied = Unapplied()
+        unapplied = UnappliedEntries()
         for entry in read_entries(log, base.index + 1):
-            unapplied.see(entry)
+            unapplied.add_entry(entry)
     # What is applied or compacted is committed, even if the stored commit index lags.
     # A commit index beyond the log's end is damage, which `verify` reports. A shape has no position there.
     commit = min(max(hard.commit, base.index), ends[-1].index)
@@ -229,7 +235,7 @@ def _shape(
     return result, agreed, latest, unapplied
 
 
-def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
+def _term_boundaries(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
     """Return the lowest known position, and the last one of each term. Terms never fall, so they are found by bisection."""
 
     def term_at(index: int) -> int:
@@ -254,7 +260,7 @@ def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
     return base, tuple(ends(base.index, last))
 
 
-def _last_time(log: ReadTxn, found: LogShape) -> int:
+def _last_entry_time(log: ReadTxn, found: LogShape) -> int:
     """Return the time of the last entry that has one, or 0. Only elections and changes of members have none."""
     with suppress(CodecError, StoreError):
         for index in range(found.last.index, found.first.index - 1, -1):
@@ -266,7 +272,7 @@ def _last_time(log: ReadTxn, found: LogShape) -> int:
 
 def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
     """Yield (term, peer) for each term whose first entry is here."""
-    for term, first, _ in found.runs():
+    for term, first, _ in found.term_ranges():
         with suppress(CodecError, StoreError):
             for entry in read_entries(log, first, first):
                 yield from (
@@ -278,37 +284,38 @@ def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
 
 
 def shards_in(machine: VersionedMachine, state: ReadTxn) -> Iterator[tuple[int, str, int, int]]:
-    """Yield each shard that a group has or had, with the fields of `facts.Shard`."""
+    """Yield each shard that a group has or had, with the fields of `disk_facts.ShardFacts`."""
     for shard, record in enumerate(machine.records(state, slice(None))):
         if record.state is not State.ABSENT:
-            yield shard, record.state.name.lower(), record.num, brought_by(record)
+            yield shard, record.state.name.lower(), record.num, arrival_config_num(record)
 
 
-def _configurations(view: View, applied: LogId, renewed: bool) -> Row:
+def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
     """Return {stages, changes} of a controller.
 
-    There is a stage for the stored state, and for each later entry that changes it, committed or not. See also `_changes`.
+    There is a stage for the stored state, and for each later entry that changes it, committed or not. See also
+    `_shard_moves`.
     """
-    with overlaid(view) as player:
-        value = partial(record_in, view.machine, player.view)
+    with open_overlay_replayer(view) as player:
+        value = partial(controller_record, view.machine, player.view)
 
         def read() -> tuple[bytes | None, ...]:
             outcomes = (request_key(one.id) for one in unpack_repairs(value(REPAIRS)).asked)
             return tuple(map(value, (CURRENT, NEXT, REPAIRS, RESTORING, *outcomes)))
 
         records = read()
-        stages = [{"at": applied, **_stage(records, renewed)}]
+        stages = [{"at": applied, **_decode_controller_records(records, renewed)}]
         for entry in player.catch_up(view.log):
             if records != (records := read()):
-                stages.append({"at": entry.id, **_stage(records, renewed)})
+                stages.append({"at": entry.id, **_decode_controller_records(records, renewed)})
         last = stages[-1]["current"]
         past = ((num, value(config_key(num))) for num in range(max(last - CHANGES_MAX, 1), last + 1))
         owners = ((num, unpack_past(record).config.shards) for num, record in past if record is not None)
-        return {"stages": stages, "changes": list(_changes(owners, unpack_repairs(records[2])))}
+        return {"stages": stages, "changes": list(_shard_moves(owners, unpack_repairs(records[2])))}
 
 
-def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
-    """Decode the records that `_configurations` reads to the fields of `facts.Stage`, except `at`."""
+def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool) -> Row:
+    """Decode the records that `_configurations` reads to the fields of `disk_facts.ControllerRecords`, except `at`."""
     current, following, packed_repairs, restoring, *outcomes = records
     repairs = unpack_repairs(packed_repairs)
     # New controllers have neither record: `next` comes with the first change, and `current` when that ends.
@@ -319,7 +326,7 @@ def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
     groups = {} if config is None else config.groups
     wanted_owners = () if change is None else change.config.shards
     # A repair is recorded before its change is posted, so the last one may not be in force.
-    repairs_in_force = repairs.until(num)
+    repairs_in_force = repairs.up_to_config(num)
     return {
         "current": num,
         "posted": num if change is None else change.config.num,
@@ -346,7 +353,9 @@ def _stage(records: tuple[bytes | None, ...], renewed: bool) -> Row:
     }
 
 
-def _changes(owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs) -> Iterator[tuple[int, int, int, int]]:
+def _shard_moves(
+    owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs
+) -> Iterator[tuple[int, int, int, int]]:
     """Yield (number of the change, shard, old group, new group) for each move.
 
     A shard that is where it was in the oldest of these configurations counts as given by change 1: whichever did it, its
@@ -357,5 +366,5 @@ def _changes(owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs) ->
         for shard, gid in enumerate(shards):
             old = before[shard] if before else NOBODY
             if gid != old:
-                yield num if before and repairs.of(num) is None else 1, shard, old, gid
+                yield num if before and repairs.repair_for_config(num) is None else 1, shard, old, gid
         before = shards

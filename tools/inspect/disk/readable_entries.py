@@ -34,7 +34,7 @@ class Gap(NamedTuple):
         return f"{which} cannot be read: {self.why}"
 
 
-def indexes(txn: ReadTxn) -> tuple[int, int]:
+def index_range(txn: ReadTxn) -> tuple[int, int]:
     """Return the first and the last index that a log has, readable or not; (1, 0) if it is empty.
 
     Entries at or below the base may be among them.
@@ -55,9 +55,9 @@ def _index_of(record: Callable[[], tuple[bytes, bytes] | None], otherwise: Calla
     return None if found is None else int.from_bytes(found[0], "big")
 
 
-def ends(txn: ReadTxn) -> tuple[LogId, LogId] | None:
+def readable_bounds(txn: ReadTxn) -> tuple[LogId, LogId] | None:
     """Return the positions of the first and the last entry that can be read; None if there is none."""
-    first, last = indexes(txn)
+    first, last = index_range(txn)
     low = _first_readable(txn, range(first, last + 1))
     high = _first_readable(txn, range(last, first - 1, -1))
     return None if low is None or high is None else (low, high)
@@ -80,7 +80,7 @@ def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | 
     """
     while first <= last:
         with engine.read() as txn:
-            batch = batch_from(txn, first, last)
+            batch = read_batch(txn, first, last)
         if not batch:
             return
         yield from batch
@@ -103,8 +103,8 @@ def members_before(engine: Engine, index: int) -> Membership | None:
     Raises `StoreError`, `CodecError`.
     """
     with engine.read() as txn:
-        (base, members), first = read_base(txn), indexes(txn)[0]
-    for found in backwards(engine, base.index + 1 if index > base.index else first, index - 1):
+        (base, members), first = read_base(txn), index_range(txn)[0]
+    for found in entries_backwards(engine, base.index + 1 if index > base.index else first, index - 1):
         if isinstance(found, Gap):
             return None
         if found.kind is EntryKind.MEMBERSHIP:
@@ -112,7 +112,7 @@ def members_before(engine: Engine, index: int) -> Membership | None:
     return members if index > base.index > 0 else None
 
 
-def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
+def read_batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
     """Read one batch of `readable_entries`, from the index `expected` on."""
     batch: list[Entry | Gap] = []
     size = 0
@@ -124,7 +124,7 @@ def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
                 raise StoreError(f"entry {index} stands in its place")
             if index > expected:
                 # A running peer may have compacted them since the last batch. Then its log now begins here.
-                compacted = read_base(txn)[0].index >= index - 1 and indexes(txn)[0] == index
+                compacted = read_base(txn)[0].index >= index - 1 and index_range(txn)[0] == index
                 why = "compacted just now" if compacted else "missing from the log"
                 batch.append(Gap(expected, min(index - 1, last), why, not compacted))
             # After a gap, the next entry may lie beyond the range.
@@ -145,7 +145,7 @@ def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
     return batch
 
 
-def backwards(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
+def entries_backwards(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
     """Yield the `readable_entries` from `last` down to `first`."""
     for end in range(last, first - 1, -BATCH):
         yield from reversed(list(readable_entries(engine, max(first, end - BATCH + 1), end)))
@@ -157,7 +157,7 @@ def digest(entry: Entry) -> bytes:
     return blake2b(head + entry.data, digest_size=8).digest()
 
 
-class Skipping:
+class DamageSkippingTxn:
     """A view whose forward scans go on after a damaged record. `skipped` has the errors."""
 
     def __init__(self, txn: ReadTxn) -> None:

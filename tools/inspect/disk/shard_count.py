@@ -9,11 +9,11 @@ from shardkv.machine.group_machine import stored_shards
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import StoreError
-from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer
 from shardkv.user_files import read_toml
 
 
-class ShardsUnknown(NotThere):
+class ShardsUnknown(NothingToRead):
     """The answer depends on the number of shards, and nothing at hand says it."""
 
     def __init__(self) -> None:

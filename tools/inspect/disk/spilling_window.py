@@ -1,4 +1,4 @@
-"""A `Window` for replaying a peer's whole past in bounded memory. What exceeds the bound goes to temporary files."""
+"""A `UndoWindow` for replaying a peer's whole past in bounded memory. What exceeds the bound goes to temporary files."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import cast
 
-from shardkv.peer.past_format import Checkpoint, Piece
+from shardkv.peer.past_format import Checkpoint, FlushRecord
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.overlay import Overlay, Readable, overlaid
-from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer, View
+from shardkv.store.overlay import Overlay, Readable, merge_layers
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView
 from shardkv.tools.inspect.disk.shard_count import shard_count
-from shardkv.tools.inspect.disk.undo_window import Window
+from shardkv.tools.inspect.disk.undo_window import UndoWindow
 
 MEMORY_BYTES = 8 << 20
 """When the replayed changes reach this size, they move from memory to a temporary database."""
@@ -24,10 +24,10 @@ _PRESENT, _DELETED = b"+", b"-"
 
 
 @contextmanager
-def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[Window]:
+def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[UndoWindow]:
     """Open a peer's window for a replay in bounded memory. If `shards` is None, their number is found on the disk.
 
-    Unlike with `open_window`, the caller may have only one `Player` at a time,
+    Unlike with `open_window`, the caller may have only one `Replayer` at a time,
     and must call the window's `limit_memory` between entries.
     """
     _ = peer.log
@@ -36,21 +36,21 @@ def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[Window]
         yield SpillingWindow(peer, view, shards, stack)
 
 
-class SpillingWindow(Window):
-    """A `Window` that keeps bulky data on disk.
+class SpillingWindow(UndoWindow):
+    """A `UndoWindow` that keeps bulky data on disk.
 
     The pieces that it has read go to a temporary file. A replay's changes go to a temporary database when they grow large.
     `stack` closes and deletes both.
     """
 
-    def __init__(self, peer: OpenPeer, view: View, shards: int | None, stack: ExitStack) -> None:
+    def __init__(self, peer: OpenPeer, view: PeerView, shards: int | None, stack: ExitStack) -> None:
         super().__init__(peer, view, shards)
         self._file = stack.enter_context(TemporaryFile(buffering=0))  # noqa: SIM115
         self._places: dict[Checkpoint, list[tuple[int, int, int]]] = {}
         self._changes: _ChangesOnDisk | None = None
         self._database = stack.enter_context(ExitStack())
 
-    def _put_away(self, piece: Piece) -> Piece:
+    def _stash_piece(self, piece: FlushRecord) -> FlushRecord:
         places = self._places[piece.after] = []
         try:
             for kind, payload in piece.frames:
@@ -58,16 +58,16 @@ class SpillingWindow(Window):
                 while payload:
                     payload = payload[self._file.write(payload) :]
         except OSError as error:  # the caller would take it for the end of the past
-            raise NotThere(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
+            raise NothingToRead(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
         return piece._replace(frames=[])
 
-    def _fetch(self, piece: Piece) -> Piece:
+    def _load_piece(self, piece: FlushRecord) -> FlushRecord:
         places = self._places[piece.after]
         return piece._replace(frames=[(kind, os.pread(self._file.fileno(), size, at)) for kind, size, at in places])
 
-    def _old_rows(self, pieces: list[Piece]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
+    def _old_rows(self, pieces: list[FlushRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
         for piece in pieces:
-            yield from self._fetch(piece).rows()
+            yield from self._load_piece(piece).rows()
 
     def _overlay(self, state: Readable) -> Overlay:
         self._database.close()  # that of the previous player
@@ -84,18 +84,20 @@ class SpillingWindow(Window):
             return
         if self._changes.engine is None:
             path = Path(self._database.enter_context(TemporaryDirectory(prefix="shardkv-inspect-"))) / "changes"
-            tables = ["meta", *map(_own, self._changes.tables)]
+            tables = ["meta", *map(_temp_table_name, self._changes.tables)]
             LmdbEngine.create(path, tables, self._peer.stamps["state"], lambda _: None)
             self._changes.engine = self._database.enter_context(closing(LmdbEngine.open(path, tables, None)))
         state.freeze()
         with self._changes.engine.write() as txn:
             for table, layer in state.frozen.items():
                 rows = sorted(layer.writes.items())
-                txn._put_rows(_own(table), [(key, _DELETED if new is None else _PRESENT + new) for key, new in rows])
+                txn._put_rows(
+                    _temp_table_name(table), [(key, _DELETED if new is None else _PRESENT + new) for key, new in rows]
+                )
         state.flushed()
 
 
-def _own(table: str) -> str:
+def _temp_table_name(table: str) -> str:
     """Name the temporary table for changes to `table`. It differs, because the temporary database needs its own "meta"."""
     return f"changed_{table}"
 
@@ -117,17 +119,17 @@ class _ChangesOnDisk:
                 yield state
                 return
             with self.engine.read() as changes:
-                yield cast("ReadTxn", _Both(changes, state, self.tables))
+                yield cast("ReadTxn", _OverlayTxn(changes, state, self.tables))
 
 
-class _Both:
+class _OverlayTxn:
     """Two transactions read as one: a row that is written or deleted in `changes` hides that in `state`.
 
     `tables` are those of `state`. It has only `get` and `scan`, because its only user, an `Overlay`, calls nothing else.
     """
 
     def __init__(self, changes: ReadTxn, state: ReadTxn, tables: Sequence[str]) -> None:
-        self._changes, self._state, self._names = changes, state, {table: _own(table) for table in tables}
+        self._changes, self._state, self._names = changes, state, {table: _temp_table_name(table) for table in tables}
 
     def get(self, table: str, key: bytes) -> bytes | None:
         change = self._changes.get(self._names[table], key)
@@ -140,5 +142,5 @@ class _Both:
     ) -> Iterator[tuple[bytes, bytes]]:
         changes = self._changes.scan(self._names[table], start, stop, reverse=reverse)
         upper = ((key, None if found == _DELETED else found[1:]) for key, found in changes)
-        both = overlaid(upper, iter(self._state.scan(table, start, stop, reverse=reverse)), reverse=reverse)
+        both = merge_layers(upper, iter(self._state.scan(table, start, stop, reverse=reverse)), reverse=reverse)
         return ((key, payload) for key, payload in both if payload is not None)

@@ -1,7 +1,7 @@
 """What a peer's state holds: keys with their values, and the clients' sessions.
 
-The stored state is older than the log. `moment` returns it as it is, or with the committed rest of the log applied. A
-`Player` does that the way a peer does, but the effects stay in memory or go to a directory of our own.
+The stored state is older than the log. `open_state_view` returns it as it is, or with the committed rest of the log
+applied. A `Replayer` does that the way a peer does, but the effects stay in memory or go to a directory of our own.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 from shardkv.config import shard_of
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.reasons import worded
+from shardkv.machine.reasons import encoded_with_reason_text
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
@@ -38,12 +38,12 @@ from shardkv.raftlog.types import FIRST_LEVEL, ZERO, Entry, EntryKind, LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.records import prefix_stop, u64
-from shardkv.tools.inspect.disk.entry_json import plain
-from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer, View, open_state
-from shardkv.tools.inspect.disk.readable_entries import Skipping, indexes
+from shardkv.tools.inspect.disk.entry_json import to_json_value
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView, open_state
+from shardkv.tools.inspect.disk.readable_entries import DamageSkippingTxn, index_range
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.disk.token_names import without_verifiers
-from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, key_meant, position, shown
+from shardkv.tools.inspect.text.formatting import CLIENT_DIGITS, Row, format_bytes, format_position, parse_displayed_key
 from shardkv.wire.limits import MAX_KEY_BYTES
 from shardkv.wire.replies import decode_reply
 
@@ -58,7 +58,7 @@ HELD = (State.STAGING, State.SERVING, State.FROZEN)
 # --- apply a log to a state ------------------------------------------------------------------------------------------
 
 
-class OneView:
+class SingleTxnEngine:
     """One read transaction in the role of an engine, for an overlay over it."""
 
     def __init__(self, txn: ReadTxn, tables: Sequence[str]) -> None:
@@ -71,14 +71,16 @@ class OneView:
         yield self._txn
 
 
-def check_follows(entry: Entry, at: LogId) -> None:
+def check_applicable(entry: Entry, at: LogId) -> None:
     """Raise `StoreError` unless this program can apply the entry to the state at this position."""
     if entry.id.index != at.index + 1 or entry.id.term < at.term:
-        raise CorruptLog(f"log/entries, record {entry.id.index} ({position(entry.id)}) follows {position(at)}")
+        raise CorruptLog(
+            f"log/entries, record {entry.id.index} ({format_position(entry.id)}) follows {format_position(at)}"
+        )
     check_level(entry)
 
 
-class Player:
+class Replayer:
     """A state to which entries are applied as a peer applies them.
 
     `at` is the position of the last one, and `time_ms` the group's time there. The effects stay in memory, or with `spill`
@@ -109,9 +111,10 @@ class Player:
         """The state as of `at`."""
         return self._overlay
 
-    def go_to(self, entry: Entry) -> list[Operation]:
-        """Begin the next entry. Returns its operations, for `do`. Raises `CorruptLog` if it is not the next one."""
-        check_follows(entry, self.at)
+    def begin_entry(self, entry: Entry) -> list[Operation]:
+        """Begin the next entry. Returns its operations, for `apply_operation`. Raises `CorruptLog` if it is not the
+        next one."""
+        check_applicable(entry, self.at)
         self.at, self._level = entry.id, entry.level
         if entry.kind is not EntryKind.COMMAND:
             return []
@@ -121,10 +124,10 @@ class Player:
         except CodecError:
             return []  # its clients got an error, and it had no effect
 
-    def do(self, operation: Operation) -> bytes:
+    def apply_operation(self, operation: Operation) -> bytes:
         """Apply one operation of the entry at `at`. Returns the encoded reply.
 
-        The view shows its rows at once, but its shard's record and its session only after `settle`. The machine holds
+        The view shows its rows at once, but its shard's record and its session only after `flush`. The machine holds
         the record until then, so settle before another player uses that machine.
         """
         return self._sessions.apply(operation, AppliedAt(self.at, self.time_ms, self._level))
@@ -149,21 +152,21 @@ class Player:
             return None
         return "duplicate" if isinstance(verdict, Replay) else "refused"
 
-    def do_all(self, operations: Sequence[Operation]) -> None:
+    def apply_operations(self, operations: Sequence[Operation]) -> None:
         """Apply operations without their replies. Then write the records and the sessions."""
         at = AppliedAt(self.at, self.time_ms, self._level)
         for operation in operations:
             self._sessions.apply(operation, at)
         self._sessions.settle()
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Write the sessions, and limit the memory that is used. Call it between entries. Raises `StoreError` if there is
         too much and no `spill`."""
         self._sessions.settle()
         if self._spill is None:
             if self._bounded and self._overlay.size_bytes > OVERLAY_BYTES_MAX:
                 raise StoreError(
-                    f"the log up to {position(self.at)} has too many effects for memory: use inspect replay"
+                    f"the log up to {format_position(self.at)} has too many effects for memory: use inspect replay"
                 )
         elif self._overlay.size_bytes > SPILL_BYTES:
             job = self._overlay.freeze()
@@ -171,16 +174,16 @@ class Player:
                 job(txn)
             self._overlay.flushed()
 
-    def play(self, entry: Entry) -> None:
+    def apply_entry(self, entry: Entry) -> None:
         """Apply the next entry."""
-        self.do_all(self.go_to(entry))
-        self.settle()
+        self.apply_operations(self.begin_entry(entry))
+        self.flush()
 
     def catch_up(self, log: ReadTxn | None, last: int | None = None) -> Iterator[Entry]:
-        """Apply the entries after `at`, up to index `last`, if the log `joins` the state. Yields each afterwards."""
-        if log is not None and (last is None or last > self.at.index) and joins(log, self.at):
+        """Apply the entries after `at`, up to index `last`, if the log continues the state. Yields each afterwards."""
+        if log is not None and (last is None or last > self.at.index) and log_continues_state(log, self.at):
             for entry in read_entries(log, self.at.index + 1, last):
-                self.play(entry)
+                self.apply_entry(entry)
                 yield entry
 
     def close(self) -> None:
@@ -189,16 +192,16 @@ class Player:
 
 
 @contextmanager
-def overlaid(view: View, *, to_the_end: bool = False) -> Iterator[Player]:
+def open_overlay_replayer(view: PeerView, *, to_the_end: bool = False) -> Iterator[Replayer]:
     """Open a player over a view of a peer's state. Its effects stay in memory. `to_the_end`: it has applied the whole log."""
-    engine = OneView(view.state, ("meta", *view.machine.tables))
+    engine = SingleTxnEngine(view.state, ("meta", *view.machine.tables))
     applied = ZERO if view.log is None else read_applied(view.meta)[0]  # a kvsrv has no log
-    with closing(Player(view.machine, engine, applied)) as player:
+    with closing(Replayer(view.machine, engine, applied)) as player:
         deque(player.catch_up(view.log) if to_the_end else (), 0)
         yield player
 
 
-def joins(log: ReadTxn, applied: LogId) -> bool:
+def log_continues_state(log: ReadTxn, applied: LogId) -> bool:
     """Return whether the log continues the state at `applied`.
 
     It does not while a snapshot is being installed: the old entries are removed at the end of that. Raises `CorruptLog` if
@@ -214,15 +217,15 @@ def joins(log: ReadTxn, applied: LogId) -> bool:
     intent = read_intent(log)
     if intent is not None and intent[0] == applied:
         return False
-    found = "nothing" if in_log is None else position(in_log)
-    raise CorruptLog(f"applied is {position(applied)}, but the log has {found} there")
+    found = "nothing" if in_log is None else format_position(in_log)
+    raise CorruptLog(f"applied is {format_position(applied)}, but the log has {found} there")
 
 
 # --- the state as of a position --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class Moment:
+class StateView:
     """A state to look at. `at` is the position that it is as of, and `stored` that of the state on disk; both are
     None for a kvsrv. `through_log`: the entries between them were applied in memory. `last` is where the
     log ends. Without `shards_known`, the machine's number of shards is not the cluster's, and the state has no shard."""
@@ -244,39 +247,39 @@ class Moment:
 
 
 @contextmanager
-def moment(
+def open_state_view(
     peer: OpenPeer, *, through_log: bool = False, shards: int | None = None, committed: int = 0
-) -> Iterator[Moment]:
+) -> Iterator[StateView]:
     """Open the stored state, or with `through_log` the state as of the durable commit.
 
     The index `committed` counts instead if it is greater. Keep the block short: see `OpenPeer.view`, which also explains
-    `shards`. Raises `StoreError`, `ShardsUnknown`, and `NotThere` for the log of a kvsrv.
+    `shards`. Raises `StoreError`, `ShardsUnknown`, and `NothingToRead` for the log of a kvsrv.
     """
     if through_log:
         _ = peer.log  # raises for a kvsrv
     shards = shard_count(peer, shards)
     with peer.view(shards) as view:
         stored = None if peer.is_kvsrv else read_applied(view.meta)[0]
-        last = None if view.log is None else indexes(view.log)[1]
+        last = None if view.log is None else index_range(view.log)[1]
         known = shards is not None or peer.stamp.gid == 0
-        now = Moment(peer.name, peer.is_controller, stored, stored, False, view.state, view.machine, last, known)
+        now = StateView(peer.name, peer.is_controller, stored, stored, False, view.state, view.machine, last, known)
         if not through_log or view.log is None or stored is None:
             yield now
             return
         commit = max(read_hard(view.log).commit, committed)
-        with overlaid(view) as player:
+        with open_overlay_replayer(view) as player:
             for entry in player.catch_up(view.log, commit):
-                need_shards(peer, shards, entry)
+                require_shard_count(peer, shards, entry)
             yield replace(now, at=player.at, through_log=True, txn=player.view)
 
 
-def need_shards(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
+def require_shard_count(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
     """Raise `ShardsUnknown` if the entry cannot be applied without the number of shards, and `shards` is None."""
     if shards is None and peer.stamp.gid and entry.kind is EntryKind.COMMAND:
         raise ShardsUnknown
 
 
-def record_in(machine: VersionedMachine, txn: ReadTxn, key: str) -> bytes | None:
+def controller_record(machine: VersionedMachine, txn: ReadTxn, key: str) -> bytes | None:
     """Return a record in the state of a controller, or None if it is missing."""
     row = versioned.live_row(txn, scope_of(0, machine.record(txn, 0)), key.encode(), 0)
     return None if row is None else row.value
@@ -288,37 +291,37 @@ def record_in(machine: VersionedMachine, txn: ReadTxn, key: str) -> bytes | None
 def get(directory: Path, key: str, in_hex: bool, exact: bool = False, **options: Any) -> Row:
     """Look up a key that is given in hex.
 
-    The result has the fields of `Moment.heading` and `meant_row`, or with `exact` of `key_row`. `options` are those of
-    `moment`.
+    The result has the fields of `StateView.heading` and `resolve_key_row`, or with `exact` of `key_row`. `options` are
+    those of `open_state_view`.
     """
-    with open_state(directory) as peer, moment(peer, **options) as now:
-        row = (key_row if exact else meant_row)(now, bytes.fromhex(key), in_hex)
+    with open_state(directory) as peer, open_state_view(peer, **options) as now:
+        row = (key_row if exact else resolve_key_row)(now, bytes.fromhex(key), in_hex)
         return {**now.heading(), **peer.warning(), **row}
 
 
 def scan(directory: Path, through_log: bool, shards: int | None, committed: int = 0, **bounds: Any) -> Iterator[Row]:
-    """Yield the heading, then `rows`, which explains `bounds`."""
+    """Yield the heading, then `scan_rows`, which explains `bounds`."""
     with (
         open_state(directory) as peer,
-        moment(peer, through_log=through_log, shards=shards, committed=committed) as now,
+        open_state_view(peer, through_log=through_log, shards=shards, committed=committed) as now,
     ):
         yield now.heading() | peer.warning()
-        yield from rows(now, **bounds)
+        yield from scan_rows(now, **bounds)
 
 
 def key_text(key: bytes, in_hex: bool) -> str:
     """Show a whole key: in hex if it is binary or `in_hex` is true, else as text."""
-    return key.hex() if in_hex else shown(key, MAX_KEY_BYTES)
+    return key.hex() if in_hex else format_bytes(key, MAX_KEY_BYTES)
 
 
-def meant_row(now: Moment, key: bytes, in_hex: bool) -> Row:
+def resolve_key_row(now: StateView, key: bytes, in_hex: bool) -> Row:
     """Return the `key_row` of a key. If it is missing, but a binary key is shown like it, return that one's."""
     row = key_row(now, key, in_hex)
-    other = row if row["found"] or in_hex else key_row(now, key_meant(key), in_hex)
+    other = row if row["found"] or in_hex else key_row(now, parse_displayed_key(key), in_hex)
     return other if other["found"] else row
 
 
-def key_row(now: Moment, key: bytes, in_hex: bool) -> Row:
+def key_row(now: StateView, key: bytes, in_hex: bool) -> Row:
     """Return a key with its shard, version and value.
 
     If it is not there, `found` is false, the version 0 and the value null. The shard is null if the number of shards is not
@@ -334,8 +337,8 @@ def key_row(now: Moment, key: bytes, in_hex: bool) -> Row:
     return {**row, "found": True, **_value_row(now, found, in_hex)}
 
 
-def rows(
-    now: Moment,
+def scan_rows(
+    now: StateView,
     prefix: str = "",
     start: str = "",
     stop: str | None = None,
@@ -350,15 +353,19 @@ def rows(
     shown.
     """
     if not in_hex:
-        prefix, start, stop = _meant_prefix(now, prefix), _meant_bound(now, start), stop and _meant_bound(now, stop)
-    txn = Skipping(now.txn)
+        prefix, start, stop = (
+            _resolve_prefix(now, prefix),
+            _resolve_bound(now, start),
+            stop and _resolve_bound(now, stop),
+        )
+    txn = DamageSkippingTxn(now.txn)
     now = replace(now, txn=txn)
     prefix_end = prefix_stop(bytes.fromhex(prefix))
     first = max(bytes.fromhex(prefix), bytes.fromhex(start))
     last = min(
         (one for one in (prefix_end, None if stop is None else bytes.fromhex(stop)) if one is not None), default=None
     )
-    streams = [_stream(now, number, record, first, last) for number, record in held(now, shard)]
+    streams = [_scan_shard(now, number, record, first, last) for number, record in held_shards(now, shard)]
     count, following = 0, None
     for key, number, row in islice(merge(*streams), limit + 1):
         if count == limit:
@@ -366,35 +373,35 @@ def rows(
             break
         record = now.machine.record(now.txn, number)
         value = _value_row(now, row, in_hex)
-        if not in_hex and key_meant(key) != key:  # a binary key is shown like it
+        if not in_hex and parse_displayed_key(key) != key:  # a binary key is shown like it
             value["key_is_text"] = True
         yield {"key": key_text(key, in_hex), "shard": number, "state": record.state.name.lower(), **value}
         count += 1
-    yield {"shown": count, "next": following, **_unreadable(txn)}
+    yield {"shown": count, "next": following, **_unreadable_records_row(txn)}
 
 
-def _meant_prefix(now: Moment, typed: str) -> str:
+def _resolve_prefix(now: StateView, typed: str) -> str:
     """Return the binary prefix that is shown like this text, unless a key begins with the text. Both are in hex."""
-    meant = key_meant(bytes.fromhex(typed)).hex()
-    return typed if meant == typed or "key" in next(rows(now, typed, limit=1, in_hex=True)) else meant
+    meant = parse_displayed_key(bytes.fromhex(typed)).hex()
+    return typed if meant == typed or "key" in next(scan_rows(now, typed, limit=1, in_hex=True)) else meant
 
 
-def _meant_bound(now: Moment, typed: str) -> str:
+def _resolve_bound(now: StateView, typed: str) -> str:
     """Return the binary key that is shown like this text, if the state has it and not the text. Both are in hex."""
 
     def has(key: str) -> bool:
-        return next(rows(now, key, limit=1, in_hex=True)).get("key") == key
+        return next(scan_rows(now, key, limit=1, in_hex=True)).get("key") == key
 
-    meant = key_meant(bytes.fromhex(typed)).hex()
+    meant = parse_displayed_key(bytes.fromhex(typed)).hex()
     return meant if meant != typed and has(meant) and not has(typed) else typed
 
 
-def _unreadable(txn: Skipping) -> Row:
+def _unreadable_records_row(txn: DamageSkippingTxn) -> Row:
     return {"unreadable": [str(error) for error in txn.skipped]} if txn.skipped else {}
 
 
-def _stream(
-    now: Moment, shard: int, record: ShardRecord, start: bytes, stop: bytes | None
+def _scan_shard(
+    now: StateView, shard: int, record: ShardRecord, start: bytes, stop: bytes | None
 ) -> Iterator[tuple[bytes, int, versioned.StoredRow]]:
     scope = scope_of(shard, record)
     if stop is not None and stop <= start:
@@ -406,17 +413,17 @@ def _stream(
             yield key, shard, row
 
 
-def held(now: Moment, shard: int | None = None) -> Iterator[tuple[int, ShardRecord]]:
+def held_shards(now: StateView, shard: int | None = None) -> Iterator[tuple[int, ShardRecord]]:
     """Yield the shards that have rows and sessions here, in order; with `shard` at most this one.
 
-    Raises `NotThere` if the cluster has no such shard.
+    Raises `NothingToRead` if the cluster has no such shard.
     """
     if not now.shards_known:
         return
     try:
         checked = None if shard is None else now.machine.checked_shard(now.txn, shard)
     except CodecError as error:
-        raise NotThere(str(error)) from error
+        raise NothingToRead(str(error)) from error
     for number in range(now.machine.shard_count(now.txn)) if checked is None else [checked]:
         record = now.machine.record(now.txn, number)
         if record.state in HELD:
@@ -427,13 +434,13 @@ def _shard_row(shard: int, record: ShardRecord) -> Row:
     return {"shard": shard, "state": record.state.name.lower(), "num": record.num, "gid": record.gid}
 
 
-def _value_row(now: Moment, row: versioned.StoredRow, in_hex: bool) -> Row:
+def _value_row(now: StateView, row: versioned.StoredRow, in_hex: bool) -> Row:
     version, data, expires_ms = row
     data = without_verifiers(data) if now.is_controller else data
-    value: Any = data.hex() if in_hex else shown(data, len(data))
+    value: Any = data.hex() if in_hex else format_bytes(data, len(data))
     if now.is_controller and not in_hex:
         with suppress(CodecError):
-            value = plain(loads_stored(data))  # a record of the configuration
+            value = to_json_value(loads_stored(data))  # a record of the configuration
     expiry = {"expires_ms": expires_ms} if expires_ms else {}
     return {"version": version, "bytes": len(data), "value": value, **expiry}
 
@@ -444,14 +451,14 @@ def _value_row(now: Moment, row: versioned.StoredRow, in_hex: bool) -> Row:
 def sessions(directory: Path, shard: int | None, client: str, limit: int, **options: Any) -> Iterator[Row]:
     """Yield the heading; for each shard its counters and then its clients' sessions, at most `limit` in all.
 
-    Last comes {shown, more}, and `unreadable` as in `rows`. `client` chooses the clients whose number begins with these hex
-    digits. `options` are those of `moment`.
+    Last comes {shown, more}, and `unreadable` as in `scan_rows`. `client` chooses the clients whose number begins with
+    these hex digits. `options` are those of `open_state_view`.
     """
     first, last = (bytes.fromhex(client.ljust(CLIENT_DIGITS, digit)) for digit in "0f")
-    with open_state(directory) as peer, moment(peer, **options) as now:
+    with open_state(directory) as peer, open_state_view(peer, **options) as now:
         yield now.heading() | peer.warning()
-        count, more, txn = 0, False, Skipping(now.txn)
-        for number, record in held(now, shard):
+        count, more, txn = 0, False, DamageSkippingTxn(now.txn)
+        for number, record in held_shards(now, shard):
             scope = scope_of(number, record)
             found = counters(now.txn, scope)
             yield {
@@ -469,11 +476,11 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
                     break
                 count += 1
                 yield {"shard": number, "client": key[len(scope) :].hex(), **_session_row(key, payload)}
-        yield {"shown": count, "more": more, **_unreadable(txn)}
+        yield {"shown": count, "more": more, **_unreadable_records_row(txn)}
 
 
 def _session_row(key: bytes, payload: bytes) -> Row:
-    found = _session(key, payload)
+    found = _decode_session(key, payload)
     return {
         "last_tick": found.last_tick,
         "acked_below": found.acked_below,
@@ -490,20 +497,20 @@ def reply_row(body: bytes | int, fields: int = 1) -> Row:
     if isinstance(body, int):
         return {"code": "OK", "fields": [f"{body} bytes" if body else "no longer kept"], "tick": None}
     try:
-        reply = decode_reply(worded(body), fields)
+        reply = decode_reply(encoded_with_reason_text(body), fields)
     except CodecError as error:
         return {"code": "undecodable", "fields": [str(error)], "tick": None}
-    return {"code": reply.code.name, "fields": plain(list(reply.fields)), "tick": reply.tick}
+    return {"code": reply.code.name, "fields": to_json_value(list(reply.fields)), "tick": reply.tick}
 
 
 def session_of(txn: ReadTxn, scope: bytes, client: int) -> Session | None:
     """Return the session of a client, None if it has none. Raises `CorruptRecord`."""
     key = scope + u64(client)
     payload = txn.get(SESSIONS, key)
-    return None if payload is None else _session(key, payload)
+    return None if payload is None else _decode_session(key, payload)
 
 
-def _session(key: bytes, payload: bytes) -> Session:
+def _decode_session(key: bytes, payload: bytes) -> Session:
     try:
         return decode_session(payload)
     except BadSession as error:

@@ -11,7 +11,7 @@ from shardkv.peer.tokens import FILE, checked_grants
 from shardkv.raftlog import authors
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.net.access import token_id
-from shardkv.tools.inspect.text.fixed_phrases import OPERATOR, token_words
+from shardkv.tools.inspect.text.fixed_phrases import OPERATOR, format_token_author
 
 _WORDS = {
     None: "unknown",
@@ -37,8 +37,8 @@ def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] 
         changed_ns = (directory / FILE).stat().st_mtime_ns
     except OSError:
         changed_ns = 0
-    name = _names(directory / FILE, changed_ns).get(token) or (earlier or {}).get(token.hex())
-    return token_words(token.hex(), name)
+    name = _load_token_names(directory / FILE, changed_ns).get(token) or (earlier or {}).get(token.hex())
+    return format_token_author(token.hex(), name)
 
 
 def without_verifiers(value: bytes) -> bytes:
@@ -56,7 +56,7 @@ def without_verifiers(value: bytes) -> bytes:
 
 
 @lru_cache(maxsize=64)
-def _names(file: Path, changed_ns: int) -> dict[bytes, str]:
+def _load_token_names(file: Path, changed_ns: int) -> dict[bytes, str]:
     with suppress(OSError, CodecError):
         return {token_id(grant.verifier): grant.name for grant in checked_grants(loads_stored(file.read_bytes()))}
     return {}

@@ -1,4 +1,4 @@
-"""The window of a peer: the part of its history in which the state before and after each entry can be computed.
+"""A peer's undo window: the part of its history in which the state before and after each entry can be computed.
 
 It ends with the log. It reaches back from the stored state as far as the pieces in past/ do (`shardkv.peer.past_format`),
 or to the very beginning while the log has its first entry. Pieces are read only as far back as needed, and the `kinds`
@@ -11,7 +11,7 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from shardkv.peer.past_format import FOLDER, Checkpoint, Kind, Piece, checkpoint, corrupt_files, pieces_before
+from shardkv.peer.past_format import FOLDER, Checkpoint, FlushRecord, Kind, checkpoint, corrupt_files, flushes_before
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_time
 from shardkv.raftlog.types import ZERO, Entry, LogId
@@ -19,37 +19,37 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.segments import DiskFiles
-from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer, View
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView
 from shardkv.tools.inspect.disk.shard_count import shard_count
-from shardkv.tools.inspect.disk.stored_state import OneView, Player, joins, need_shards
-from shardkv.tools.inspect.text.formatting import counted, position
+from shardkv.tools.inspect.disk.stored_state import Replayer, SingleTxnEngine, log_continues_state, require_shard_count
+from shardkv.tools.inspect.text.formatting import format_position, pluralize
 
 
 @contextmanager
-def open_window(peer: OpenPeer, shards: int | None = None, kinds: Iterable[Kind] = Kind) -> Iterator[Window]:
-    """Open the window of a peer at this moment. Raises as `OpenPeer.view`, and `NotThere` for a kvsrv."""
+def open_window(peer: OpenPeer, shards: int | None = None, kinds: Iterable[Kind] = Kind) -> Iterator[UndoWindow]:
+    """Open the window of a peer at this moment. Raises as `OpenPeer.view`, and `NothingToRead` for a kvsrv."""
     _ = peer.log
     shards = shard_count(peer, shards)
     with peer.view(shards) as view:
-        yield Window(peer, view, shards, kinds)
+        yield UndoWindow(peer, view, shards, kinds)
 
 
-def past_damage(directory: Path) -> str:
+def undo_log_damage(directory: Path) -> str:
     """Return what is wrong with a peer's past/, or "". It is no fault: past/ is never synced, so a power cut can cause it."""
     try:
         count = len(list(corrupt_files(DiskFiles(directory / FOLDER))))
     except OSError as error:
         return f"the recent past cannot be read: {error.strerror}"
-    return f"the recent past has {counted(count, 'corrupt file')}, so older history may be gone" if count else ""
+    return f"the recent past has {pluralize(count, 'corrupt file')}, so older history may be gone" if count else ""
 
 
-class Window:
+class UndoWindow:
     """A peer's window, usable while the `view` is open.
 
     Whether an entry after the stored state is committed is for the caller to check.
     """
 
-    def __init__(self, peer: OpenPeer, view: View, shards: int | None, kinds: Iterable[Kind] = Kind) -> None:
+    def __init__(self, peer: OpenPeer, view: PeerView, shards: int | None, kinds: Iterable[Kind] = Kind) -> None:
         assert view.log is not None
         self.view, self._peer, self._shards = view, peer, shards
         self._log: ReadTxn = view.log
@@ -57,23 +57,23 @@ class Window:
         self._stored = Checkpoint(read_applied(view.meta)[0], read_time(view.meta), b"")
         self.stored_index = self._stored.at.index
         self._base = read_base(view.log)[0]
-        self._pieces: list[Piece] = []  # the newest first
+        self._pieces: list[FlushRecord] = []  # the newest first
         self._older = self._read_pieces({*kinds})
 
-    def _read_pieces(self, kinds: Container[int]) -> Iterator[Piece]:
+    def _read_pieces(self, kinds: Container[int]) -> Iterator[FlushRecord]:
         with suppress(OSError, CorruptRecord):
             stored = checkpoint(self.view.state, self.view.machine.tables)
-            for piece in pieces_before(DiskFiles(self._peer.directory / FOLDER), stored):
-                yield self._put_away(piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds]))
+            for piece in flushes_before(DiskFiles(self._peer.directory / FOLDER), stored):
+                yield self._stash_piece(piece._replace(frames=[frame for frame in piece.frames if frame[0] in kinds]))
 
-    def _put_away(self, piece: Piece) -> Piece:
-        """Return the form in which a piece is kept until `_fetch` needs its frames. `SpillingWindow` overrides both."""
+    def _stash_piece(self, piece: FlushRecord) -> FlushRecord:
+        """Return the form in which a piece is kept until `_load_piece` needs its frames. `SpillingWindow` overrides both."""
         return piece
 
-    def _fetch(self, piece: Piece) -> Piece:
+    def _load_piece(self, piece: FlushRecord) -> FlushRecord:
         return piece
 
-    def _old_rows(self, pieces: list[Piece]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
+    def _old_rows(self, pieces: list[FlushRecord]) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
         """Yield the rows to restore in order to undo these pieces, with their tables."""
         # An overlay takes each key once much faster than again and again.
         oldest: dict[str, dict[bytes, bytes | None]] = {}
@@ -88,43 +88,43 @@ class Window:
     def limit_memory(self, state: WriteTxn) -> None:
         """Do nothing, unless a subclass spills to disk. Call it between entries with the view of a player."""
 
-    def _back_to(self, index: int) -> list[Piece]:
+    def _pieces_to_undo(self, index: int) -> list[FlushRecord]:
         """Return the pieces to undo for a state at or before this index, or else all that there are."""
-        while self._before(self._pieces).at.index > index and (piece := next(self._older, None)):
+        while self._checkpoint_before(self._pieces).at.index > index and (piece := next(self._older, None)):
             self._pieces.append(piece)
         return [piece for piece in self._pieces if piece.after.at.index > index]
 
-    def _before(self, pieces: list[Piece]) -> Checkpoint:
+    def _checkpoint_before(self, pieces: list[FlushRecord]) -> Checkpoint:
         return pieces[-1].before if pieces else self._stored
 
-    def start_for(self, index: int) -> LogId:
+    def checkpoint_for_index(self, index: int) -> LogId:
         """Return the last flushed state up to this index that can be restored, or else the earliest one."""
-        return self._before(self._back_to(index)).at
+        return self._checkpoint_before(self._pieces_to_undo(index)).at
 
-    def start_at(self, time_ms: int) -> Checkpoint:
+    def checkpoint_for_time(self, time_ms: int) -> Checkpoint:
         """Return the last flushed state up to this group time that can be restored, or else the earliest one."""
-        while not 0 < self._before(self._pieces).time_ms <= time_ms and (piece := next(self._older, None)):
+        while not 0 < self._checkpoint_before(self._pieces).time_ms <= time_ms and (piece := next(self._older, None)):
             self._pieces.append(piece)
-        return self._before([piece for piece in self._pieces if not 0 < piece.after.time_ms <= time_ms])
+        return self._checkpoint_before([piece for piece in self._pieces if not 0 < piece.after.time_ms <= time_ms])
 
     @property
     def first(self) -> LogId:
         """The position of the earliest state. `ZERO` if the whole history is there."""
-        return ZERO if self._base == ZERO else self.start_for(0)
+        return ZERO if self._base == ZERO else self.checkpoint_for_index(0)
 
     @property
     def time_ms(self) -> int:
         """The group's time in the earliest state, which is that of its last command. 0 if it has had none."""
-        return 0 if self._base == ZERO else self._before(self._back_to(0)).time_ms
+        return 0 if self._base == ZERO else self._checkpoint_before(self._pieces_to_undo(0)).time_ms
 
     def entries(self, first: int, last: int) -> Iterator[Entry]:
         """Yield the entries first..last, also compacted ones.
 
-        They end early if the log does. Raises `NotThere` if the first one is gone, and `StoreError` for damage.
+        They end early if the log does. Raises `NothingToRead` if the first one is gone, and `StoreError` for damage.
         """
         first, joined = max(first, 1), True
         with suppress(CorruptRecord):  # the stored state has the effect of that entry
-            joined = joins(self._log, self._stored.at)
+            joined = log_continues_state(self._log, self._stored.at)
         if first <= self._base.index:
             for entry in self.kept_entries(first, last):
                 first += 1
@@ -137,56 +137,60 @@ class Window:
     def kept_entries(self, first: int, last: int) -> Iterator[Entry]:
         """Yield the `entries` from past/ alone.
 
-        They end at the stored state. Once `start_for` has read that far back, this needs no open view.
+        They end at the stored state. Once `checkpoint_for_index` has read that far back, this needs no open view.
         """
-        if self.start_for(first - 1).index >= first:
-            raise self._outside(first)
-        for piece in reversed(self._back_to(first - 1)):
+        if self.checkpoint_for_index(first - 1).index >= first:
+            raise self._out_of_range_error(first)
+        for piece in reversed(self._pieces_to_undo(first - 1)):
             if piece.before.at.index < last:
-                with _decoding():
-                    yield from (entry for entry in self._fetch(piece).entries() if first <= entry.index <= last)
+                with _translate_decode_errors():
+                    yield from (entry for entry in self._load_piece(piece).entries() if first <= entry.index <= last)
 
     @contextmanager
-    def player_at(self, index: int) -> Iterator[Player]:
+    def replayer_at(self, index: int) -> Iterator[Replayer]:
         """Open a player with the state after this entry.
 
-        Raises `NotThere` outside the window, and `StoreError` for damage.
+        Raises `NothingToRead` outside the window, and `StoreError` for damage.
         """
-        kept = self.start_for(index).index <= index
+        kept = self.checkpoint_for_index(index).index <= index
         if not kept and self._base != ZERO:
-            raise self._outside(index)
-        with closing(self._undone(self._back_to(index)) if kept else self._empty()) as player:
+            raise self._out_of_range_error(index)
+        with closing(
+            self._replayer_after_undo(self._pieces_to_undo(index)) if kept else self._empty_replayer()
+        ) as player:
             entries = self.kept_entries if kept and index <= self.stored_index else self.entries
             for entry in entries(player.at.index + 1, index):
-                need_shards(self._peer, self._shards, entry)
-                player.play(entry)
+                require_shard_count(self._peer, self._shards, entry)
+                player.apply_entry(entry)
                 self.limit_memory(player.view)
             if player.at.index != index:
-                raise NotThere(f"index {index} is not in the log: it ends at {player.at.index}")
+                raise NothingToRead(f"index {index} is not in the log: it ends at {player.at.index}")
             yield player
 
-    def _empty(self) -> Player:
-        return Player(self.view.machine, self._overlay(MemoryEngine(MemoryDisk(self._tables))), ZERO, bounded=False)
+    def _empty_replayer(self) -> Replayer:
+        return Replayer(self.view.machine, self._overlay(MemoryEngine(MemoryDisk(self._tables))), ZERO, bounded=False)
 
-    def _undone(self, pieces: list[Piece]) -> Player:
-        machine, at = self.view.machine, self._before(pieces).at
-        state = self._overlay(OneView(self.view.state, self._tables))
-        with _decoding():
+    def _replayer_after_undo(self, pieces: list[FlushRecord]) -> Replayer:
+        machine, at = self.view.machine, self._checkpoint_before(pieces).at
+        state = self._overlay(SingleTxnEngine(self.view.state, self._tables))
+        with _translate_decode_errors():
             for table, rows in self._old_rows(pieces):
                 state.restore(table, rows)
                 self.limit_memory(state)
         applied, _, state_hash = read_applied(state)
         can_hash = state_hash and (self._shards is not None or not self._peer.stamp.gid)
         if pieces and (applied != at or (can_hash and state_hash != machine.state_hash(state))):
-            raise CorruptLog(f"{FOLDER}/ does not lead back to the state that was stored at {position(at)}")
-        return Player(machine, state, at, bounded=False)
+            raise CorruptLog(f"{FOLDER}/ does not lead back to the state that was stored at {format_position(at)}")
+        return Replayer(machine, state, at, bounded=False)
 
-    def _outside(self, index: int) -> NotThere:
-        return NotThere(f"index {index} cannot be reached: the earliest state that is kept is as of {self.first.index}")
+    def _out_of_range_error(self, index: int) -> NothingToRead:
+        return NothingToRead(
+            f"index {index} cannot be reached: the earliest state that is kept is as of {self.first.index}"
+        )
 
 
 @contextmanager
-def _decoding() -> Iterator[None]:
+def _translate_decode_errors() -> Iterator[None]:
     try:
         yield
     except CodecError as error:

@@ -4,7 +4,7 @@ Nothing found means: all pages and records of the files are intact. log/ and sta
 gaps, its terms never decrease, and its end is not lost. base <= applied <= last and commit <= last, with terms that
 fit. The stored hash is that of the stored state, and the counts of each shard are those of its rows and sessions.
 
-`verdict` then compares the peers, with the digests of their entries and the facts (`survey`) that come from here.
+`verdict` then compares the peers, with the digests of their entries and the facts (`read_facts`) that come from here.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Literal
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.shards import scope_of
-from shardkv.peer.past_format import FOLDER, Kind, checkpoint, pieces_before
+from shardkv.peer.past_format import FOLDER, Kind, checkpoint, flushes_before
 from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
 from shardkv.raftlog.sessions import counters, tally
 from shardkv.raftlog.storage import (
@@ -40,32 +40,32 @@ from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.entry_events import events_of
 from shardkv.tools.inspect.disk.peer_directory import (
     LogMissing,
-    NotThere,
+    NothingToRead,
     OpenPeer,
-    View,
+    PeerView,
     environments,
-    live_findings,
-    mismatch,
+    live_structure_findings,
     open_peer,
+    stamp_mismatch,
     structure_findings,
 )
-from shardkv.tools.inspect.disk.read_facts import Unapplied, facts, own_machine_facts
-from shardkv.tools.inspect.disk.readable_entries import digest, indexes
+from shardkv.tools.inspect.disk.read_facts import UnappliedEntries, custom_machine_facts, peer_facts
+from shardkv.tools.inspect.disk.readable_entries import digest, index_range
 from shardkv.tools.inspect.disk.stored_state import HELD
-from shardkv.tools.inspect.disk.undo_window import past_damage
+from shardkv.tools.inspect.disk.undo_window import undo_log_damage
 from shardkv.tools.inspect.messages.disk_facts import NO_STATE, Problem
-from shardkv.tools.inspect.messages.json_lines import Move, say
-from shardkv.tools.inspect.reader_failures import is_shortage
-from shardkv.tools.inspect.text.formatting import Row, position, shown
+from shardkv.tools.inspect.messages.json_lines import Move, write_object
+from shardkv.tools.inspect.reader_failures import is_resource_error
+from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
 from shardkv.wire.limits import MAX_KEY_BYTES
-from shardkv.wire.protocol import Revoke, prefixes
+from shardkv.wire.protocol import Revoke, encoded_prefixes
 
 DIGESTS_BYTES = 1 << 16
 """Digests are passed on in parts of this size."""
 TRIES = 3
 """How often a running peer is checked. Damage on its disk is there each time. What only looks wrong because the peer
 was writing is not."""
-(REVOKE,) = prefixes(lambda kind: kind.cls is Revoke)
+(REVOKE,) = encoded_prefixes(lambda kind: kind.cls is Revoke)
 
 
 @dataclass
@@ -119,7 +119,7 @@ class _Progress:
 def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
     """Yield the fields of `VerifyReport` for each directory, after any number of {done, total} and {first, digests}."""
     for directory in directories:
-        report = verify_peer(directory, say, compared=compared)
+        report = verify_peer(directory, write_object, compared=compared)
         yield {**vars(report), "digests": report.digests.hex()}
 
 
@@ -137,12 +137,12 @@ def verify_peer(
         if report.findings:
             return report
         for _ in range(TRIES):
-            report, running = _check(directory, tell, compared)
+            report, running = _verify_once(directory, tell, compared)
             if not report.findings or not running:
                 break
         return report
     except (StoreError, CodecError) as error:
-        opened = not (isinstance(error, NotThere | FormatMismatch) or is_shortage(error))
+        opened = not (isinstance(error, NothingToRead | FormatMismatch) or is_resource_error(error))
         return VerifyReport([str(error)], opened, log_missing=isinstance(error, LogMissing))
 
 
@@ -150,26 +150,26 @@ def _damage_of(database: str) -> Problem:
     return "state" if database == "state" else "log"
 
 
-def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -> tuple[VerifyReport, bool]:
+def _verify_once(directory: Path, tell: Callable[[Row], object], compared: Compared) -> tuple[VerifyReport, bool]:
     """Check a directory once. Return the report, and whether the peer runs."""
     report = VerifyReport()
     for name, path in environments(directory).items():
-        report.add(_damage_of(name), live_findings(path) if has_owner(path) else ())
+        report.add(_damage_of(name), live_structure_findings(path) if has_owner(path) else ())
     with open_peer(directory, mixed=True) as peer:
         stamp = peer.stamp
         report.owner = (stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation)
-        report.add("two-peers", filter(None, [mismatch(peer.stamps)]))
+        report.add("two-peers", filter(None, [stamp_mismatch(peer.stamps)]))
         progress = _Progress(peer, tell)
         for name in peer.engines:
             report.add(_damage_of(name), damaged_records(peer, progress.add, name))
         if not report.findings:
-            check = _check_own_machine if peer.has_own_machine else _check_contents
+            check = _check_custom_machine if peer.has_custom_machine else _check_contents
             try:
                 check(peer, report, progress, compared)
             except (CorruptRecord, CorruptLog, CodecError) as error:
                 report.findings.append(str(error))
         if report.facts is not None:
-            report.facts["past_damage"] = past_damage(directory)
+            report.facts["past_damage"] = undo_log_damage(directory)
         return report, peer.running
 
 
@@ -177,19 +177,19 @@ def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, c
     with peer.view() as view:
         unapplied = None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
         if not report.findings:
-            report.add("state", [*_hash(view), *_shards(view)])
+            report.add("state", [*_state_hash_problems(view), *_shard_problems(view)])
         if _wants_facts(report, compared):
-            report.facts = facts(peer, view, unapplied) | _past(peer.directory, view, report.revokes)
+            report.facts = peer_facts(peer, view, unapplied) | _undo_log_facts(peer.directory, view, report.revokes)
 
 
-def _check_own_machine(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
+def _check_custom_machine(peer: OpenPeer, report: VerifyReport, progress: _Progress, compared: Compared) -> None:
     """Check the log, and that it continues the state. What the state should hold, only the user's code knows."""
     with ExitStack() as stack:
-        log, meta = peer.pair(stack)
+        log, meta = peer.begin_reads(stack)
         assert log is not None, "a state with slots has a log"
         unapplied = _check_log(log, meta, report, progress, compared)
         if _wants_facts(report, compared):
-            report.facts = own_machine_facts(peer, log, meta, unapplied)
+            report.facts = custom_machine_facts(peer, log, meta, unapplied)
 
 
 def _wants_facts(report: VerifyReport, compared: Compared) -> bool:
@@ -224,16 +224,16 @@ def damaged_records(
     for kind, engine in peer.engines.items():
         for table in engine.tables if only in ("", kind) else ():
             for key, error, record in engine.damaged(table, told):
-                yield f"{record_name(kind, table, key)}: {error}; {_what_it_was(kind, table, record)}"
+                yield f"{record_name(kind, table, key)}: {error}; {_describe_damaged_record(kind, table, record)}"
 
 
 def record_name(kind: str, table: str, key: bytes) -> str:
     """Name a record for people."""
-    number = int.from_bytes(key, "big") if table in ("entries", "journal") else shown(key, MAX_KEY_BYTES)
+    number = int.from_bytes(key, "big") if table in ("entries", "journal") else format_bytes(key, MAX_KEY_BYTES)
     return f"{kind}/{table}, record {number}"
 
 
-def _what_it_was(kind: str, table: str, record: bytes) -> str:
+def _describe_damaged_record(kind: str, table: str, record: bytes) -> str:
     payload = record[OVERHEAD_BYTES:]
     text = f"it was {_CONTENTS.get(table.partition('@')[0], f'a record of {kind}/{table}')}, {len(payload)} bytes"
     if table != "entries":
@@ -242,7 +242,7 @@ def _what_it_was(kind: str, table: str, record: bytes) -> str:
         entry = unpack_entry(loads_stored(payload))
     except CodecError:
         return f"{text}, which cannot be decoded"
-    return f"{text}: what is left reads as {position(entry.id)}, {entry.kind.name.lower()}"
+    return f"{text}: what is left reads as {format_position(entry.id)}, {entry.kind.name.lower()}"
 
 
 # --- the log, and the log against the state --------------------------------------------------------------------------
@@ -250,7 +250,7 @@ def _what_it_was(kind: str, table: str, record: bytes) -> str:
 
 def _check_log(
     log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: Compared
-) -> Unapplied | None:
+) -> UnappliedEntries | None:
     """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not read."""
     read_boot(log)  # raises if the record is damaged
     _check_journal(log, report)
@@ -259,13 +259,15 @@ def _check_log(
     # An intent names a snapshot whose installation has begun. If the state is already the snapshot's, the log is still the
     # old one, so they cannot be compared.
     if intent is not None and intent[0] == applied:
-        report.add("crash", [f"a snapshot at {position(applied)} is not installed completely: the next start does it"])
+        report.add(
+            "crash", [f"a snapshot at {format_position(applied)} is not installed completely: the next start does it"]
+        )
         return None
     hard = read_hard(log)
     base, _ = read_base(log)
     report.first = base.index + 1
     digests = bytearray()
-    unapplied = Unapplied()
+    unapplied = UnappliedEntries()
     last = base
     # What the log has at the applied index, and at the end that the hard state remembers.
     # A compacted end is no fault. A state from before the base is one, so the base does not stand in for that.
@@ -276,7 +278,9 @@ def _check_log(
     for entry in read_entries(log):
         term, index = at = entry.id
         if index != last.index + 1 or term < last.term:
-            report.findings.append(f"log/entries, record {index} ({position(at)}) follows {position(last)}")
+            report.findings.append(
+                f"log/entries, record {index} ({format_position(at)}) follows {format_position(last)}"
+            )
             break
         last = at
         if not index % PROGRESS_RECORDS:
@@ -292,13 +296,13 @@ def _check_log(
                 report.first, digests = None, bytearray()
         # The facts need the memberships and moves that the stored state does not have yet.
         if index > applied.index:
-            unapplied.see(entry)
+            unapplied.add_entry(entry)
         # A revoke takes a shard even from a group that serves it, so writes may be lost. Searching the bytes first saves
         # decoding most entries.
-        if REVOKE in entry.data and _revokes(entry):
+        if REVOKE in entry.data and _revokes_a_shard(entry):
             report.revokes = True
     else:  # after a break, `last` is not the end of the log
-        for kind, text in _positions(base, applied, at_applied, last, at_end, hard):
+        for kind, text in _position_problems(base, applied, at_applied, last, at_end, hard):
             report.add(kind, [text])
     report.digests = bytes(digests)
     return unapplied
@@ -316,35 +320,35 @@ def _check_journal(log: ReadTxn, report: VerifyReport) -> None:
             )
 
 
-def _revokes(entry: Entry) -> bool:
+def _revokes_a_shard(entry: Entry) -> bool:
     return any(isinstance(one, Move) and one.step == "revoke" for one in events_of(entry))
 
 
-def _past(directory: Path, view: View, revokes: bool) -> Row:
+def _undo_log_facts(directory: Path, view: PeerView, revokes: bool) -> Row:
     """Return `kept`, the range of compacted entries that are still on disk, and `revokes`, now also for the recent past.
 
-    Damage ends the search, and `past_damage` reports it.
+    Damage ends the search, and `undo_log_damage` reports it.
     """
     # A kvsrv has neither a log nor a recent past.
     if view.log is None:
         return {}
     base = read_base(view.log)[0].index
-    low, high = indexes(view.log)
+    low, high = index_range(view.log)
     # `high` is 0 for an empty log. Any other may keep entries below its base.
     first = low if high else base + 1
     reaches_restore = False
     with suppress(OSError, StoreError, CodecError):
-        for piece in pieces_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
+        for piece in flushes_before(DiskFiles(directory / FOLDER), checkpoint(view.state, view.machine.tables)):
             first = min(first, piece.before.at.index + 1)
             reaches_restore = piece.before.at == RESTORED_AT
             frames = (payload for kind, payload in piece.frames if kind == Kind.ENTRIES)
             # A piece is decoded only if it has the bytes of a revoke, which may also be part of a value.
             if not revokes and any(REVOKE in payload for payload in frames):
-                revokes = any(REVOKE in entry.data and _revokes(entry) for entry in piece.entries())
+                revokes = any(REVOKE in entry.data and _revokes_a_shard(entry) for entry in piece.entries())
     return {"kept": (first, base), "revokes": revokes, "past_reaches_restore": reaches_restore}
 
 
-def _positions(
+def _position_problems(
     base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, at_end: LogId | None, hard: HardState
 ) -> Iterator[tuple[Problem, str]]:
     """Yield the contradictions between the log, the hard state and the state.
@@ -356,18 +360,19 @@ def _positions(
         lost = hard.log_end.index - last.index
         yield (
             "log",
-            f"the log ends at {position(last)}, it had reached {position(hard.log_end)}: {lost} entries are lost",
+            f"the log ends at {format_position(last)}, it had reached {format_position(hard.log_end)}: "
+            f"{lost} entries are lost",
         )
     elif at_end not in (hard.log_end, base):  # the base stands in for an end that is compacted
-        yield "log", f"the log had reached {position(hard.log_end)}, now it has {position(at_end)} there"
-    yield from _state_against_log(base, applied, at_applied, last, has_its_end=at_end is not None)
+        yield "log", f"the log had reached {format_position(hard.log_end)}, now it has {format_position(at_end)} there"
+    yield from _state_log_mismatch(base, applied, at_applied, last, has_its_end=at_end is not None)
     if hard.commit > last.index:
-        yield "log", f"commit {hard.commit} is after the last entry {position(last)}"
+        yield "log", f"commit {hard.commit} is after the last entry {format_position(last)}"
     if hard.term < last.term:
-        yield "log", f"the term {hard.term} is lower than that of the last entry {position(last)}"
+        yield "log", f"the term {hard.term} is lower than that of the last entry {format_position(last)}"
 
 
-def _state_against_log(
+def _state_log_mismatch(
     base: LogId, applied: LogId, at_applied: LogId | None, last: LogId, *, has_its_end: bool
 ) -> Iterator[tuple[Problem, str]]:
     """Yield a problem if the log does not continue the state."""
@@ -377,14 +382,14 @@ def _state_against_log(
         # needs no help, which is what the kind "crash" means.
         yield "crash", NO_STATE
     elif applied.index < base.index:
-        text = f"applied {position(applied)} is before the log's base {position(base)}"
+        text = f"applied {format_position(applied)} is before the log's base {format_position(base)}"
         yield "old-state", f"state/ is older than log/: {text}"
     elif at_applied != applied:
         if at_applied is None:
-            text = f"applied {position(applied)} is after the last entry {position(last)}"
+            text = f"applied {format_position(applied)} is after the last entry {format_position(last)}"
             is_old_copy = has_its_end  # a log that ends where its own hard state says has lost nothing to damage
         else:
-            text = f"applied is {position(applied)}, but the log has {position(at_applied)} there"
+            text = f"applied is {format_position(applied)}, but the log has {format_position(at_applied)} there"
             is_old_copy = at_applied.term < applied.term  # a later leader has overwritten that entry
         yield ("old-log", f"log/ is older than state/: {text}") if is_old_copy else ("log", text)
 
@@ -392,7 +397,7 @@ def _state_against_log(
 # --- the state -------------------------------------------------------------------------------------------------------
 
 
-def _hash(view: View) -> Iterator[str]:
+def _state_hash_problems(view: PeerView) -> Iterator[str]:
     if view.log is None:
         return
     applied, membership, stored = read_applied(view.meta)
@@ -402,10 +407,10 @@ def _hash(view: View) -> Iterator[str]:
         return  # the group has never had a shard: the hash covers only their number, which the state does not say
     found = view.machine.state_hash(view.state)
     if found != stored:
-        yield f"the state at {position(applied)} has the hash {found.hex()}, the stored hash is {stored.hex()}"
+        yield f"the state at {format_position(applied)} has the hash {found.hex()}, the stored hash is {stored.hex()}"
 
 
-def _shards(view: View) -> Iterator[str]:
+def _shard_problems(view: PeerView) -> Iterator[str]:
     """Check each shard's rows and sessions against the counts, sizes and hashes in its records."""
     for shard in range(view.machine.shard_count(view.state)):
         record = view.machine.record(view.state, shard)

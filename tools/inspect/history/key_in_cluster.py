@@ -1,4 +1,4 @@
-"""The history of a key in a peer or in a whole cluster, put together from the answers of `history.history`.
+"""The history of a key in a peer or in a whole cluster, put together from the answers of `key_operations.history`.
 
 In a cluster, all peers are asked of each group that has had the key's shard: one may have entries that the others have
 compacted, or never got. Entries that several have are replayed only once, unless a log is damaged or forked.
@@ -16,19 +16,19 @@ from operator import attrgetter, itemgetter
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE
-from shardkv.tools.inspect.checks.doubts import DisksAtHand, Doubt, doubts_of_peer
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
-from shardkv.tools.inspect.cluster.peer_traces import one_cluster
+from shardkv.tools.inspect.cluster.peer_traces import check_same_cluster
 from shardkv.tools.inspect.cluster.reader_client import Unreadable
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand
-from shardkv.tools.inspect.history.key_on_peer import KeyHistory, Question, peer_history
-from shardkv.tools.inspect.history.recent_writes import runs_of_peers
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
+from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery, peer_history
+from shardkv.tools.inspect.history.recent_writes import write_runs_on_disks
 from shardkv.tools.inspect.history.write_runs import RunList, may_belong_to_a_load
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
-from shardkv.tools.inspect.messages.progress import Progress, part_of, unwatched
-from shardkv.tools.inspect.text.formatting import Row, key_meant
+from shardkv.tools.inspect.messages.progress import Progress, no_progress, sub_progress
+from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
 _PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""
@@ -38,26 +38,26 @@ _NO_OUTCOME, _FROM_SESSION, _REPLAYED = range(3)
 """How well the outcome of an operation is known."""
 
 
-def key_history(path: Path, question: Question, progress: Progress = unwatched) -> KeyHistory:
+def key_history(path: Path, question: KeyQuery, progress: Progress = no_progress) -> KeyHistory:
     """Read a key's history from the directory of a cluster or a peer, or from an address. Raises `Failure`.
 
     If there is nothing on the key, but on a binary one that is shown like it, return that one's history. If there are
     both, a limit says so.
     """
-    scope = scope_of([path])
-    disks = DisksAtHand(scope) if scope.folders else None
+    scope = discover_peers([path])
+    disks = AvailableDisks(scope) if scope.folders else None
 
-    def answer(asked: Question) -> KeyHistory:
+    def answer(asked: KeyQuery) -> KeyHistory:
         if disks:
-            return _of_cluster(path, disks, asked, progress)
-        peer = AtHand(scope.places[0])
+            return _cluster_history(path, disks, asked, progress)
+        peer = PeerWithSiblings(scope.places[0])
         history = peer_history(peer, asked, progress=progress)
         _add_doubts(history, doubts_of_peer(peer))
         return history
 
     found = answer(question)
-    if not question.in_hex and key_meant(question.key) != question.key:
-        other = answer(replace(question, key=key_meant(question.key)))
+    if not question.in_hex and parse_displayed_key(question.key) != question.key:
+        other = answer(replace(question, key=parse_displayed_key(question.key)))
         if _has_the_key(other) and not _has_the_key(found):
             return other
         if _has_the_key(other):
@@ -69,7 +69,7 @@ def _has_the_key(found: KeyHistory) -> bool:
     return found.present["found"] or any(row["command"] in _ON_KEYS for row in found.operations)
 
 
-def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
+def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
     """Yield the operations on the key, and the steps that hand its shard over since the key may have existed."""
     begun = False
     for row in operations:
@@ -84,11 +84,11 @@ def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
 # --- a cluster -------------------------------------------------------------------------------------------------------
 
 
-def _of_cluster(path: Path, disks: DisksAtHand, question: Question, progress: Progress) -> KeyHistory:
+def _cluster_history(path: Path, disks: AvailableDisks, question: KeyQuery, progress: Progress) -> KeyHistory:
     """Ask each group for the key, join the answers, and add what the controllers and the list of writes say."""
     if question.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", UNREACHABLE)
-    one_cluster(list(disks.heads.values()), UNREACHABLE)
+    check_same_cluster(list(disks.heads.values()), UNREACHABLE)
     # Group 0, the controllers, is asked only if no shard group is at hand.
     shard_gids = [gid for gid in disks.gids if gid]
     histories = [disks.group(gid) for gid in shard_gids or disks.gids]
@@ -96,34 +96,36 @@ def _of_cluster(path: Path, disks: DisksAtHand, question: Question, progress: Pr
     groups: dict[int, KeyHistory] = {}
     settled_forks = set()
     for number, history in enumerate(histories):
-        of_group = part_of(progress, number, 2 * len(histories))  # the second half is for the runs
-        if answers := _answers(history, disks, question, errors, of_group):
-            group = groups[history.gid] = _joined(history, disks.heads, answers)
+        of_group = sub_progress(progress, number, 2 * len(histories))  # the second half is for the runs
+        if answers := _query_replicas(history, disks, question, errors, of_group):
+            group = groups[history.gid] = _merge_replicas(history, disks.heads, answers)
             if len(answers) > 1 and history.all_agree:
                 disks.agreeing.add(history.gid)
-            if group.operations and _has_read_all_sides(history, answers):
+            if group.operations and _has_read_all_fork_sides(history, answers):
                 settled_forks.add(history.gid)
     if not groups:
         raise [*disks.errors.values(), *errors, Unreadable(path, "it has no directory of a peer", UNREACHABLE)][0]
 
     holders = {gid: group for gid, group in groups.items() if _has_had_the_shard(group)}
     # If no group at hand has had the shard, any answer will do to say so.
-    gid, owner = max((holders or groups).items(), key=lambda item: _claim(item[1]))
-    answer = _across_groups(owner, list(holders.values()), errors)
-    shard, end = owner.head["shard"], _latest(owner)
+    gid, owner = max((holders or groups).items(), key=lambda item: _ownership_rank(item[1]))
+    answer = _merge_groups(owner, list(holders.values()), errors)
+    shard, end = owner.head["shard"], _latest_key_state(owner)
     if shard_gids:
-        doubts = disks.of_shard(shard, gid if end["state"] == "serving" else None, end["gid"])
+        doubts = disks.shard_doubts(shard, gid if end["state"] == "serving" else None, end["gid"])
     else:  # the key is a record of the controllers, which is in no shard
-        doubts = [*disks.unread(), *disks.of_group(0)]
+        doubts = [*disks.unread(), *disks.group_doubts(0)]
     _add_doubts(answer, (doubt for doubt in doubts if doubt.kind != "fork" or doubt.gid not in settled_forks))
     if not shard_gids:
         return answer
-    answer.limits += _name_recoveries(disks.configurations, answer.operations, shard)
+    answer.limits += _annotate_recoveries(disks.configurations, answer.operations, shard)
 
     # Listing the runs takes another replay, so it is done only if a mass write may have touched the key.
     # Damage may hide a batch.
     if errors or disks.errors or answer.damaged or _may_be_in_a_mass_write(answer.operations, histories):
-        answer.writes = runs_of_peers(disks, question.shards, key=question.key, progress=part_of(progress, 1, 2))
+        answer.writes = write_runs_on_disks(
+            disks, question.shards, key=question.key, progress=sub_progress(progress, 1, 2)
+        )
         # The list calls such a group incomplete anyway. Its other limits must stay, because they qualify "complete".
         named = {doubt.text for doubt in doubts if doubt.kind in ("fork", "old")}.intersection(answer.limits)
         answer.writes.limits = [limit for limit in answer.writes.limits if limit not in named]
@@ -138,8 +140,8 @@ def _add_doubts(answer: KeyHistory, doubts: Iterable[Doubt]) -> None:
         answer.damaged |= doubt.is_damage
 
 
-def _has_read_all_sides(history: GroupHistory, answers: Mapping[Path, KeyHistory]) -> bool:
-    """Return whether each peer was replayed from before a fork on. Then `_joined` knows if it concerns the key."""
+def _has_read_all_fork_sides(history: GroupHistory, answers: Mapping[Path, KeyHistory]) -> bool:
+    """Return whether each peer was replayed from before a fork on. Then `_merge_replicas` knows if it concerns the key."""
     if len(answers) < len(history.places) or not history.conflicts:
         return False
     # Only an equal entry before the first difference shows that the fork did not begin among compacted ones.
@@ -149,17 +151,17 @@ def _has_read_all_sides(history: GroupHistory, answers: Mapping[Path, KeyHistory
 
 def _has_had_the_shard(answer: KeyHistory) -> bool:
     # "absent" means that the shard was never here: one that has left is "deleted". The log may be ahead of that state.
-    return bool(answer.operations) or _latest(answer)["state"] != "absent"
+    return bool(answer.operations) or _latest_key_state(answer)["state"] != "absent"
 
 
-def _across_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequence[Unreadable]) -> KeyHistory:
+def _merge_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequence[Unreadable]) -> KeyHistory:
     """Join the histories of the groups that have had the shard. The key's present state is that of `owner`."""
     all_limits = [error.message for error in errors]
     for group in holders:
         all_limits += group.limits
-    placed = merge(*map(_in_order, holders), key=itemgetter(0))
-    operations = list(_expiring_once(row for _, row in placed))
-    _place_live_copies(operations)
+    placed = merge(*map(_with_sort_keys, holders), key=itemgetter(0))
+    operations = list(_drop_repeated_expiries(row for _, row in placed))
+    _reorder_live_copies(operations)
     # A peer that is only out of reach may be intact. Any other error is damage.
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(group.damaged for group in holders)
     borrowed = any(group.is_borrowed for group in holders)
@@ -180,7 +182,7 @@ def _is_delete_or_batch(operation: Row) -> bool:
     return len(steps) > 1 or "delete" in (operation["command"], *steps)
 
 
-def _place_live_copies(operations: list[Row]) -> None:
+def _reorder_live_copies(operations: list[Row]) -> None:
     """Move each live copy before the writes with a later time. Such a copy runs while the old group still writes."""
     copies = [(position, row) for position, row in enumerate(operations) if row["command"] == "livechunk"]
     for position, copy in copies:
@@ -199,7 +201,7 @@ def _version_after(operation: Row) -> int | None:
     return (operation["outcome"] or {}).get("version_after")
 
 
-def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
+def _drop_repeated_expiries(operations: Iterable[Row]) -> Iterator[Row]:
     """Drop repeated expiries. An expired key may still be copied with its shard, and the next group finds it expired too."""
     expired = False
     for row in operations:
@@ -207,26 +209,26 @@ def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
             yield row
         if "num" not in row:  # no step of a move
             # A key can expire again only after a new write, or if its first expiry was not committed.
-            may_have_written = _certainty(row) < _REPLAYED or bool(row["outcome"]["version_after"])
+            may_have_written = _certainty_rank(row) < _REPLAYED or bool(row["outcome"]["version_after"])
             expired = row["committed"] if row["command"] == "expire" else expired and not may_have_written
 
 
-def _latest(found: KeyHistory) -> Row:
+def _latest_key_state(found: KeyHistory) -> Row:
     # `present` is the key in the stored state. `now` adds the committed entries after it, if they can be replayed.
     return found.now or found.present
 
 
-def _claim(found: KeyHistory) -> tuple[bool, int, bool]:
+def _ownership_rank(found: KeyHistory) -> tuple[bool, int, bool]:
     """Rank a group, highest the key's last known owner. A copy that is still arriving does not count."""
-    state, num = _latest(found)["state"], _latest(found)["num"]
+    state, num = _latest_key_state(found)["state"], _latest_key_state(found)["num"]
     # During a move, the frozen source and the serving target have the same number.
     return state in ("serving", "frozen"), num, state == "serving"
 
 
-def _answers(
+def _query_replicas(
     history: GroupHistory,
-    disks: DisksAtHand,
-    question: Question,
+    disks: AvailableDisks,
+    question: KeyQuery,
     errors: list[Unreadable],
     progress: Progress,
 ) -> dict[Path, KeyHistory]:
@@ -236,22 +238,26 @@ def _answers(
     # so it waits until there is an answer to borrow from.
     for label, place in history.places.items():
         name = label if label != place.name else ""  # only copies with one name need a label
-        twin = _twin(history, place, disks.heads[place], answers) if answers and history.all_agree else None
+        twin = (
+            _best_reusable_answer(history, place, disks.heads[place], answers)
+            if answers and history.all_agree
+            else None
+        )
         try:
             # Only the first replay reports progress: the others mostly borrow from it.
-            answer = peer_history(disks.peer(place), question, name, twin, unwatched if answers else progress)
+            answer = peer_history(disks.peer(place), question, name, twin, no_progress if answers else progress)
         except Unreadable as error:
             errors.append(error)
             continue
         answers[place] = answer
         # The first answer is that of the most up-to-date log. But after a rollback, only another may have had the shard.
         never_had_it = len(answers) == 1 and not _has_had_the_shard(answer)
-        if never_had_it and not disks.may_have_had(history.gid, answer.head["shard"]):
+        if never_had_it and not disks.may_have_had_shard(history.gid, answer.head["shard"]):
             break
     return answers
 
 
-def _twin(
+def _best_reusable_answer(
     history: GroupHistory, place: Path, head: PeerSummary, answers: Mapping[Path, KeyHistory]
 ) -> KeyHistory | None:
     """Return the answer that saves the peer at `place` the most work, among those whose logs continue its own."""
@@ -269,7 +275,7 @@ def _twin(
     return min(twins, key=attrgetter("replays_from"), default=None)
 
 
-def _joined(
+def _merge_replicas(
     history: GroupHistory, heads: Mapping[Path, PeerSummary], by_place: Mapping[Path, KeyHistory]
 ) -> KeyHistory:
     """Return what the peers of a group know together."""
@@ -277,8 +283,8 @@ def _joined(
     # A current peer has all that was stored when the command began, and all that another one has compacted since. Running
     # peers go on, so by what is stored now, the last one read would be the only current one.
     stored = max(max(heads[place].applied.index, answer.head["first"] - 1) for place, answer in by_place.items())
-    operations = history.join((row for answer in answers for row in answer.operations), _identity, _certainty)
-    limits = _limits_of_group(answers, stored)
+    operations = history.join((row for answer in answers for row in answer.operations), _operation_id, _certainty_rank)
+    limits = _group_caveats(answers, stored)
     # A fork after the key's last operation puts none of the listed ones in doubt.
     disputes = [
         f"{one} and {other} have committed different things at index {index}: see `shardkv inspect DIR`"
@@ -292,7 +298,7 @@ def _joined(
     return KeyHistory(best.head, operations, best.present, best.now, limits + disputes, damaged, is_borrowed=borrowed)
 
 
-def _limits_of_group(answers: Sequence[KeyHistory], stored: int) -> list[str]:
+def _group_caveats(answers: Sequence[KeyHistory], stored: int) -> list[str]:
     """Return the peers' limits that matter for their group. A peer is current if its log reaches the index `stored`."""
     current = [answer for answer in answers if answer.head["last"] >= stored]
     one_lacks_nothing = any(not answer.limits for answer in current)
@@ -313,7 +319,7 @@ def _limits_of_group(answers: Sequence[KeyHistory], stored: int) -> list[str]:
     return limits
 
 
-def _identity(row: Row) -> tuple[int, ...]:
+def _operation_id(row: Row) -> tuple[int, ...]:
     """Return the key that identifies and orders an operation in `GroupHistory.join`.
 
     An expiry shares its number with the operation that has found it, and comes first, except at an install.
@@ -324,22 +330,22 @@ def _identity(row: Row) -> tuple[int, ...]:
     return row["index"], row["term"], row["operation"], row["time_ms"], within, 0
 
 
-def _certainty(row: Row) -> int:
+def _certainty_rank(row: Row) -> int:
     if row["outcome"] is None:
         return _NO_OUTCOME
     return _FROM_SESSION if row["outcome"]["told_by"] == "session" else _REPLAYED
 
 
-def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
+def _with_sort_keys(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
     """Yield a group's operations, each with its place among those of all groups: (change, phase, time)."""
     # Only the steps of moves have a number. What precedes the first one was done before its change.
-    num = next((row["num"] - 1 for row in group.operations if "num" in row), _latest(group)["num"])
+    num = next((row["num"] - 1 for row in group.operations if "num" in row), _latest_key_state(group)["num"])
     for row in group.operations:
         num = max(num, row.get("num", 0))  # a late step of an old change keeps its place in the log
         yield (num, _PHASES.get(row["command"], len(_PHASES)), row["time_ms"]), row
 
 
-def _name_recoveries(known: Sequence[Configuration], operations: Sequence[Row], shard: int) -> Iterator[str]:
+def _annotate_recoveries(known: Sequence[Configuration], operations: Sequence[Row], shard: int) -> Iterator[str]:
     """Say at its install that the shard came with a recovery. Yields a limit for each: it may have undone what is shown."""
     for before, config in pairwise(known):
         if config.repair == "recovery" and before.shards[shard] != config.shards[shard]:

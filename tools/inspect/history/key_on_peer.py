@@ -1,20 +1,20 @@
-"""Ask one peer for the history of a key. `judge.key_history` combines the answers of a cluster."""
+"""Ask one peer for the history of a key. `key_in_cluster` combines the answers of a cluster."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shardkv.tools.inspect.cluster.reader_client import ask, is_address, maybe
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand
+from shardkv.tools.inspect.cluster.reader_client import ask, ask_or_empty, is_address
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.history.write_runs import RunList
-from shardkv.tools.inspect.messages.progress import Progress, unwatched, without_reports
-from shardkv.tools.inspect.text.fixed_phrases import token_words
-from shardkv.tools.inspect.text.formatting import Row, key_meant
+from shardkv.tools.inspect.messages.progress import Progress, consume_progress, no_progress
+from shardkv.tools.inspect.text.fixed_phrases import format_token_author
+from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
 
 @dataclass(frozen=True)
-class Question:
+class KeyQuery:
     """The key, and the options of `inspect history`."""
 
     key: bytes
@@ -50,31 +50,35 @@ class KeyHistory:
 
 
 def peer_history(
-    peer: AtHand, question: Question, label: str = "", twin: KeyHistory | None = None, progress: Progress = unwatched
+    peer: PeerWithSiblings,
+    question: KeyQuery,
+    label: str = "",
+    twin: KeyHistory | None = None,
+    progress: Progress = no_progress,
 ) -> KeyHistory:
     """Ask a peer. `label` takes the place of its name, if that does not tell it from a copy.
 
     `twin` is the answer of a replica whose log continues this peer's. What that one has replayed is not replayed again.
     """
-    options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.options(question.shards)}
+    options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.query_options(question.shards)}
     export = None if question.export is None else str(question.export)
     # A running peer before 0.10.0 refuses these options.
     newer = {} if is_address(peer.place) else {"known_from": twin and twin.replays_from, "progress": True}
-    head, *rows, end = without_reports(ask("history", peer.place, export=export, **options, **newer), progress)
+    head, *rows, end = consume_progress(ask("history", peer.place, export=export, **options, **newer), progress)
     head["peer"] = label or head["peer"]
     _complete_operations(rows, peer, head["peer"])
 
     # Without `in_hex`, `get` may take a text such as "0xff" for the binary key that is shown so. The history is of the
     # literal key. The option is sent only where it matters, because a running peer may be too old to know it.
-    if not question.in_hex and key_meant(question.key) != question.key:
+    if not question.in_hex and parse_displayed_key(question.key) != question.key:
         options["exact"] = True
-    options |= peer.options(question.shards, through_log=True)
+    options |= peer.query_options(question.shards, through_log=True)
     now = None
     # `stopped_at` is the index from which the replay was left to the twin, or None. `get` would replay that again.
     # But if the twin could not compute `now`, this peer tries.
     twin_knows_now = twin and twin.now and end["stopped_at"]
     if not twin_knows_now:
-        now = maybe("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits
+        now = ask_or_empty("get", peer.place, through_log=True, **options) or None  # why it fails is among the limits
 
     # The stored commit index lags. The peers beside it may prove more, even beyond the entries in this answer.
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
@@ -83,21 +87,21 @@ def peer_history(
     # An older peer does not tell this either. Then no replica relies on its replay.
     history.replays_from = end.get("replays_from", head["last"] + 1)
     if twin and end["stopped_at"]:
-        _borrow(history, twin, end["stopped_at"])
+        _complete_from_replica(history, twin, end["stopped_at"])
     return history
 
 
-def _complete_operations(operations: list[Row], peer: AtHand, name: str) -> None:
+def _complete_operations(operations: list[Row], peer: PeerWithSiblings, name: str) -> None:
     """Add the peer's name, and what only the peers beside it know: later commits, and the names of tokens."""
     for row in operations:
-        fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
+        fate = "yes" if row["committed"] else peer.commit_status(row["term"], row["index"])
         row |= {"peer": name, "committed": fate == "yes", "fate": fate}
         # The peer shows only the id of a token that is not in its own list, such as a revoked one.
-        if (token := row.get("token")) and row["by"] == token_words(token) and token in peer.token_names:
-            row["by"] = token_words(token, peer.token_names[token])
+        if (token := row.get("token")) and row["by"] == format_token_author(token) and token in peer.token_names:
+            row["by"] = format_token_author(token, peer.token_names[token])
 
 
-def _borrow(history: KeyHistory, twin: KeyHistory, stopped_at: int) -> None:
+def _complete_from_replica(history: KeyHistory, twin: KeyHistory, stopped_at: int) -> None:
     """Complete a history whose replay has stopped at an index with what its twin has from there on."""
     head = history.head
     history.operations += [row for row in twin.operations if stopped_at <= row["index"] <= head["last"]]

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Generic, TypeVar
 
 from shardkv.tools.inspect.history.write_rate import WriteRate
-from shardkv.tools.inspect.text.formatting import Row, key_meant
+from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
 TOP = 10
 """The length of each list but that of the kinds."""
@@ -24,7 +24,7 @@ Name = TypeVar("Name", str, bytes)
 
 
 @dataclass(slots=True)
-class _Sum:
+class _NameTotals:
     """What was counted for a name. Before that, it may have had a weight of up to `forgotten`."""
 
     forgotten: int
@@ -40,8 +40,8 @@ class Tally(Generic[Name]):
     """
 
     def __init__(self, weight: str) -> None:
-        self._weight: Callable[[_Sum], int] = attrgetter(weight)
-        self._sums: dict[Name, _Sum] = {}
+        self._weight: Callable[[_NameTotals], int] = attrgetter(weight)
+        self._sums: dict[Name, _NameTotals] = {}
         self.error = 0
 
     def add(self, name: Name, size: int) -> None:
@@ -49,13 +49,13 @@ class Tally(Generic[Name]):
         found = self._sums.get(name)
         if found is None:
             if len(self._sums) >= NAMES_MAX:
-                self._forget()
-            found = self._sums[name] = _Sum(self.error)
+                self._evict_lightest()
+            found = self._sums[name] = _NameTotals(self.error)
         found.operations += 1
         found.bytes += size
 
-    def _forget(self) -> None:
-        def at_most(found: _Sum) -> int:
+    def _evict_lightest(self) -> None:
+        def at_most(found: _NameTotals) -> int:
             return self._weight(found) + found.forgotten
 
         self.error = sorted(map(at_most, self._sums.values()))[len(self._sums) // 2]
@@ -104,7 +104,7 @@ class LogStats:
 
     def _prefix_of(self, key: bytes) -> bytes:
         # A binary prefix may have been given as it is shown.
-        prefix = self._prefix if key.startswith(self._prefix) else key_meant(self._prefix)
+        prefix = self._prefix if key.startswith(self._prefix) else parse_displayed_key(self._prefix)
         segment = _SEGMENT.match(key, len(prefix))
         return key[: segment.end() if segment else len(prefix)]
 

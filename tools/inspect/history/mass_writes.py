@@ -1,4 +1,4 @@
-"""Mass deletes and loads: the runs (see `ask.runs`) that consist of batches, or of many single deletes."""
+"""Mass deletes and loads: the runs (see `write_runs`) that consist of batches, or of many single deletes."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, WriteRun, list_runs
-from shardkv.tools.inspect.messages.time_query import KeyRange, iso
-from shardkv.tools.inspect.text.formatting import named
+from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
+from shardkv.tools.inspect.text.formatting import format_numbered
 
 SINGLE_DELETES = 100
 """So many are a mass delete even without a batch."""
@@ -36,25 +36,25 @@ class MassWrite:
     @property
     def before(self) -> str:
         """The last time before it, for --at."""
-        return iso(self.first_ms - 1)
+        return format_iso_time(self.first_ms - 1)
 
     @property
     def text(self) -> str:
         """Its description for the user."""
         doubt = "" if self.whole else " (it may have begun earlier: not all entries before it are at hand)"
         return (
-            f"a mass {self.kind} of {self.keys:,} keys in {named('group', self.groups)} by client {self.client}, "
-            f"from {iso(self.first_ms)} to {iso(self.last_ms)}{doubt}"
+            f"a mass {self.kind} of {self.keys:,} keys in {format_numbered('group', self.groups)} by client {self.client}, "
+            f"from {format_iso_time(self.first_ms)} to {format_iso_time(self.last_ms)}{doubt}"
         )
 
 
-def _is_mass(run: WriteRun) -> bool:
+def _is_mass_write(run: WriteRun) -> bool:
     return bool(run.client) and run.kind in ("delete", "load") and run.named >= (2 if run.is_batch else SINGLE_DELETES)
 
 
 def mass_runs_of_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
     """Return the mass writes that destroyed a value of the key that was asked about, or else those that created it."""
-    own = [run for run in runs if run.to_key and _is_mass(run)]
+    own = [run for run in runs if run.to_key and _is_mass_write(run)]
     return [run for run in own if "destroyed" in run.to_key] or own
 
 
@@ -66,5 +66,5 @@ def mass_writes_at(groups: Groups, shards: int, at_ms: int, keys: KeyRange) -> l
 
     if not any(map(is_under_way, list_runs(groups, shards, around=(at_ms - PAUSE_MS, at_ms + PAUSE_MS)).runs)):
         return []  # the usual case, for which the whole past need not be replayed
-    runs = (run for run in list_runs(groups, shards).runs if is_under_way(run) and _is_mass(run))
+    runs = (run for run in list_runs(groups, shards).runs if is_under_way(run) and _is_mass_write(run))
     return [MassWrite.of(run) for run in runs if (both := keys.within(run.prefix)).has(both.start)]

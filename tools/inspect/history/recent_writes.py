@@ -12,28 +12,28 @@ from os.path import commonprefix, lexists
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE, fail
-from shardkv.tools.inspect.checks.doubts import DisksAtHand, Doubt, doubts_of_peer
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.cluster.peer_traces import one_cluster
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.peer_traces import check_same_cluster
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address
 from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, RunList, Watcher, WriteRun, list_runs
+from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, RunList, WriteObserver, WriteRun, list_runs
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.progress import Progress, unwatched
-from shardkv.tools.inspect.text.formatting import has_no_log
+from shardkv.tools.inspect.messages.progress import Progress, no_progress
+from shardkv.tools.inspect.text.formatting import no_log_message
 
 SHOWN = 2
 """Beside its mass writes, a key's history shows this many of its latest runs, of their nearest neighbours, and of their
 largest neighbours."""
 
 
-def write_list(
+def list_recent_writes(
     path: Path,
     prefix: bytes,
     shards: int | None,
-    progress: Progress = unwatched,
-    watcher: Watcher | None = None,
-    disks: DisksAtHand | None = None,
+    progress: Progress = no_progress,
+    watcher: WriteObserver | None = None,
+    disks: AvailableDisks | None = None,
 ) -> RunList:
     """Return the recent runs of writes to keys that begin with `prefix`, and what is missing.
 
@@ -41,20 +41,20 @@ def write_list(
     shards, or None to find it on the disk. `disks` are those of `path`, if the caller has them. Raises `Failure` if no
     group that stores keys can be read there.
     """
-    disks = disks or DisksAtHand(scope_of([path]))
+    disks = disks or AvailableDisks(discover_peers([path]))
     heads, errors = disks.heads, list(disks.errors.values())
-    one_cluster(list(heads.values()), UNREACHABLE)
+    check_same_cluster(list(heads.values()), UNREACHABLE)
     # Group 0 is the controllers, or the kvsrv that stands in for them.
     if not any(head.gid for head in heads.values()):
         for place, head in heads.items():
             if head.store == "kvsrv":  # or a folder of `shardkv.open`
-                fail(has_no_log(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
+                fail(no_log_message(str(place), bytes.fromhex(head.cluster)), UNREACHABLE)
         if errors and not lexists(path) and not is_address(path):  # it may be a key, given without a directory
             fail(f"{errors[0].message}: the first argument is a directory, such as shardkv-data", errors[0].exit_code)
         # A peer that could not be read may be of a shard group, so its error comes first.
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
 
-    listing = runs_of_peers(disks, shards, prefix=prefix, progress=progress, watcher=watcher)
+    listing = write_runs_on_disks(disks, shards, prefix=prefix, progress=progress, watcher=watcher)
     # `aside` are old disks, and `beside` are folders with more peers inside the cluster's directory.
     listing.limits += [f"what {other} has: it was not read" for other in (*disks.scope.aside, *disks.scope.beside)]
     # A group has None if there is no time after which all its writes are known.
@@ -65,14 +65,14 @@ def write_list(
     return listing
 
 
-def runs_of_peers(
-    disks: DisksAtHand,
+def write_runs_on_disks(
+    disks: AvailableDisks,
     shards: int | None,
     *,
     prefix: bytes = b"",
     key: bytes | None = None,
-    progress: Progress = unwatched,
-    watcher: Watcher | None = None,
+    progress: Progress = no_progress,
+    watcher: WriteObserver | None = None,
 ) -> RunList:
     """Return the recent runs of writes on the disks of one cluster. The other arguments are those of `list_runs`."""
     groups = shard_groups(disks)
@@ -85,22 +85,22 @@ def runs_of_peers(
         progress=progress,
         watcher=watcher,
     )
-    doubts = disks.of_writes()
+    doubts = disks.write_doubts()
     if not disks.scope.folders:
         doubts += doubts_of_peer(disks.peer(disks.scope.places[0]))
     for doubt in doubts:
-        _weaken(listing, doubt, disks.configurations)
+        _mark_incomplete(listing, doubt, disks.configurations)
     return listing
 
 
-def shard_groups(disks: DisksAtHand) -> Groups:
+def shard_groups(disks: AvailableDisks) -> Groups:
     """Return the history of each shard group at hand, and None for the other owners in the last configuration."""
     owners = disks.configurations[-1].shards if disks.configurations else ()
     # As an owner, 0 means that no group has the shard. As a peer's group, it is the controllers.
     return {gid: disks.group(gid) if gid in disks.gids else None for gid in (*owners, *disks.gids) if gid}
 
 
-def _weaken(listing: RunList, doubt: Doubt, known: Sequence[Configuration]) -> None:
+def _mark_incomplete(listing: RunList, doubt: Doubt, known: Sequence[Configuration]) -> None:
     """Add a doubt to the limits, and withdraw the claims of completeness that it refutes."""
     if doubt.text not in listing.limits:
         listing.limits.append(doubt.text)
@@ -120,7 +120,7 @@ def _weaken(listing: RunList, doubt: Doubt, known: Sequence[Configuration]) -> N
         run.whole &= unknown_until_ms <= run.first_ms - PAUSE_MS
 
 
-def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
+def write_runs_to_show(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
     """Choose which runs to show in the history of `key`, for which they must have been listed.
 
     The choice is among the runs that wrote the key, and their neighbours. A neighbour has overwritten or removed
@@ -135,7 +135,7 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
     own = {*mass_runs_of_key(wrote), *latest}
     # Neighbours are sought around the runs that destroyed a value, or else around any of its own, or else the key.
     suspects = [run for run in own if "destroyed" in run.to_key] or own
-    ranges = {key_range(run.prefix) for run in suspects} or {key_range(key)}
+    ranges = {trim_to_separator(run.prefix) for run in suspects} or {trim_to_separator(key)}
     clients = {run.client for run in suspects}
 
     def is_neighbour(run: WriteRun) -> bool:
@@ -154,7 +154,7 @@ def runs_around(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], i
     return [run for run in runs if run in chosen], len(own) + len(others) - len(chosen), prefix
 
 
-def key_range(prefix: bytes) -> bytes:
+def trim_to_separator(prefix: bytes) -> bytes:
     """Cut a key prefix back to its last separator, which is any ASCII character but a letter or a digit.
 
     So two parts of one interrupted bulk command, with the prefixes `user/0` and `user/1`, have one range: `user/`.

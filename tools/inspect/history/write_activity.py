@@ -12,7 +12,7 @@ from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 TICK_MS = 100
 
 
-class Bulk(NamedTuple):
+class BulkRequests(NamedTuple):
     """A client's requests of the `kind` "delete" or "load" in one tick. Its `token` and the keys' bounds are in hex."""
 
     kind: str
@@ -23,36 +23,36 @@ class Bulk(NamedTuple):
     highest: str
 
 
-class Tick(NamedTuple):
+class TimeBucket(NamedTuple):
     """How many keys the requests named in the `TICK_MS` from `time_ms` on. `last` is the index of their last entry."""
 
     time_ms: int
     last: int
     written: int
     deleted: int
-    bulk: Sequence[Bulk] = ()
+    bulk: Sequence[BulkRequests] = ()
 
 
 @dataclass
-class Activity:
+class WriteActivity:
     """The ticks with requests, by group. `compacted` are the groups whose first entries are gone, and `limits` say what
     else was not counted."""
 
-    ticks: dict[int, list[Tick]] = field(default_factory=dict)
+    ticks: dict[int, list[TimeBucket]] = field(default_factory=dict)
     compacted: set[int] = field(default_factory=set)
     limits: list[str] = field(default_factory=list)
 
 
-def activity_of(groups: Mapping[int, GroupHistory]) -> Activity:
+def read_activity(groups: Mapping[int, GroupHistory]) -> WriteActivity:
     """Count the requests in groups whose traces were read. Each index counts once."""
-    found = Activity()
+    found = WriteActivity()
     for gid, group in groups.items():
         if gid and group.shapes:
             _read_group(group, found)
     return found
 
 
-def _read_group(group: GroupHistory, found: Activity) -> None:
+def _read_group(group: GroupHistory, found: WriteActivity) -> None:
     ticks = found.ticks[group.gid] = []
     newest = max(shape.last for shape in group.shapes.values())
     traces = (group.traces[name] for name in group.shapes)
@@ -60,12 +60,12 @@ def _read_group(group: GroupHistory, found: Activity) -> None:
     for trace in sorted(traces, key=lambda one: (bool(one.gaps), one.first, -one.head.last.index)):
         shape = group.shapes[trace.name]
         # The uncommitted end of an older log may have been overruled.
-        last = newest.index if shape.last == newest else group.commitment().through(shape)
+        last = newest.index if shape.last == newest else group.commitment().committed_through(shape)
         if last <= done:
             continue
         try:
             rows = ask("activity", trace.place, first=done + 1, last=last, tick_ms=TICK_MS)
-            ticks += [Tick(**row)._replace(bulk=[Bulk(*one) for one in row["bulk"]]) for row in rows]
+            ticks += [TimeBucket(**row)._replace(bulk=[BulkRequests(*one) for one in row["bulk"]]) for row in rows]
         except Unreadable as error:
             problem = error.message
             continue

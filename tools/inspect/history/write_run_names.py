@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from shardkv.shell import command
 from shardkv.tools.inspect.history.write_runs import WriteRun
-from shardkv.tools.inspect.text.formatting import is_text, key_meant
+from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
 UNDO_FILE = "undo.jsonl"
 
@@ -51,7 +51,7 @@ class RunName(NamedTuple):
 
 def key_argument(key: bytes) -> tuple[str, bool]:
     """Return a key or a prefix as an argument of a command, and whether the command needs --hex for it."""
-    return (key.decode(), False) if is_text(key) and key_meant(key) == key else (key.hex(), True)
+    return (key.decode(), False) if is_text(key) and parse_displayed_key(key) == key else (key.hex(), True)
 
 
 def undo_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:

@@ -21,8 +21,8 @@ from typing import IO, Any, NamedTuple, Protocol
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
-from shardkv.tools.inspect.cluster.reading_order import Holdings, reading_order
-from shardkv.tools.inspect.messages.progress import Progress, part_of, unwatched, without_reports
+from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
+from shardkv.tools.inspect.messages.progress import Progress, consume_progress, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row
 
 PAUSE_MS = 10_000
@@ -36,7 +36,7 @@ Groups = Mapping[int, GroupHistory | None]
 """The shard groups by their number. None stands for a group of which no peer is at hand."""
 
 
-class Write(NamedTuple):
+class LoggedWrite(NamedTuple):
     """An operation in the log of group `gid` that has created, overwritten or removed keys.
 
     `lowest` and `highest` bound those keys, in hex. `named` also counts the keys that it has left unchanged. `by` names
@@ -44,7 +44,7 @@ class Write(NamedTuple):
 
     `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is no write, but marks the
     beginning of a term. `to_key` is what it did to the key that was asked about: "created", "destroyed" (overwritten or
-    removed) or "" (nothing). Only a `Watcher` gets `changes`, which `read.write_counts.write_counts` describes.
+    removed) or "" (nothing). Only a `WriteObserver` gets `changes`, which `write_counts.write_counts` describes.
     """
 
     time_ms: int
@@ -65,7 +65,7 @@ class Write(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class WriteRun:
-    """A run, with the totals and ranges of its `Write`s. A key counts each time that it is written.
+    """A run, with the totals and ranges of its `LoggedWrite`s. A key counts each time that it is written.
 
     `whole`: the history of all groups is known far enough back to show that the run did not begin earlier.
     """
@@ -86,7 +86,7 @@ class WriteRun:
     to_key: set[str] = field(default_factory=set)
     whole: bool = False
 
-    def add(self, write: Write) -> None:
+    def add(self, write: LoggedWrite) -> None:
         """Add a write to the totals and ranges."""
         self.first_ms, self.last_ms = min(self.first_ms, write.time_ms), max(self.last_ms, write.time_ms)
         self.lowest, self.highest = min(self.lowest, write.lowest), max(self.highest, write.highest)
@@ -128,15 +128,15 @@ class RunList:
     damaged: bool = False
 
 
-class Watcher(Protocol):
+class WriteObserver(Protocol):
     """A caller of `list_runs` that needs each write with its keys, and the values that some `clients` have replaced."""
 
     clients: list[int]
 
-    def group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+    def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
         """Learn that no write of a group is missing between this time and its last entry that could be read."""
 
-    def written(self, run: WriteRun, write: Write) -> None:
+    def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
         """Learn of a write. The writes come in no useful order, and the run may still grow."""
 
 
@@ -148,8 +148,8 @@ def list_runs(
     key: bytes | None = None,
     names: Mapping[str, str] | None = None,
     around: tuple[int, int] | None = None,
-    progress: Progress = unwatched,
-    watcher: Watcher | None = None,
+    progress: Progress = no_progress,
+    watcher: WriteObserver | None = None,
 ) -> RunList:
     """Read the recent writes of `groups` to keys that begin with `prefix`, and return them as runs.
 
@@ -166,16 +166,17 @@ def list_runs(
         # Each group has one file for its batches, and one for its single writes.
         files = {gid: [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in range(2)] for gid in groups}
         for number, (gid, group) in enumerate(sorted(groups.items())):
-            of_group = part_of(progress, number, len(groups))
+            of_group = sub_progress(progress, number, len(groups))
             listing.complete_after[gid] = None
             if group and group.shapes:
                 after_ms = _read_group(group, options, files[gid], listing, of_group)
                 if watcher:
-                    watcher.group_read(group, after_ms)
-        batches = merge(*(_writes(file, gid) for gid, (file, _) in files.items()))
-        singles = merge(*(_writes(file, gid) for gid, (_, file) in files.items()))
-        runs = _grouped(batches, watcher)  # first, because a single put may belong to a load that begins after it
-        runs += _grouped(_outside_of_loads(singles, runs, watcher), watcher)
+                    watcher.on_group_read(group, after_ms)
+        batches = merge(*(_read_spooled_writes(file, gid) for gid, (file, _) in files.items()))
+        singles = merge(*(_read_spooled_writes(file, gid) for gid, (_, file) in files.items()))
+        # First, because a single put may belong to a load that begins after it.
+        runs = _group_into_runs(batches, watcher)
+        runs += _group_into_runs(_absorb_puts_into_loads(singles, runs, watcher), watcher)
     listing.runs = sorted(runs, key=attrgetter("first_ms", "last_ms"))
     for run in runs:
         # Only a whole pause before it, in every group, shows that a run did not begin earlier.
@@ -190,7 +191,7 @@ def _read_group(
     """Spool the recent writes of a group into `files`, and return the time after which they have no gap, or None.
 
     That time goes into `listing.complete_after` only if they were read to their end.
-    `options` are arguments for `read.write_counts.write_counts`. What cannot be read is noted in `listing`. The peer
+    `options` are arguments for `write_counts.write_counts`. What cannot be read is noted in `listing`. The peer
     that reaches back furthest is read first, and the others add only later entries, so each entry counts once.
     """
     newest = max(group.shapes.values(), key=attrgetter("last"))
@@ -199,18 +200,18 @@ def _read_group(
     done_offsets = [0] * len(files)
     complete_after = None if newest.last.index else 0  # empty logs lack nothing
     # A quick look saves the time to ask each peer how far back it reaches.
-    for place, last in _sources(group, whole_past=not options["around"]):
+    for place, last in _peers_to_read(group, whole_past=not options["around"]):
         if last <= done:  # earlier peers had all of its entries
             continue
         reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option
         answer = ask("write_counts", place, after=done, last=last, **options, **reporting)
         try:
-            for number, page in enumerate(without_reports(answer, progress)):
+            for number, page in enumerate(consume_progress(answer, progress)):
                 # If an earlier peer has failed in the middle of its answer, this one now sends those rows again.
                 if number == 0:
-                    _truncate(files, done_offsets)
+                    _truncate_spools(files, done_offsets)
                 if "rows" in page:
-                    _spool(page["rows"], files)
+                    _spool_writes(page["rows"], files)
                     continue
                 # The last page has the range that was counted. The writes are complete only since the latest gap.
                 follows_a_gap = page["start"] > done
@@ -231,25 +232,25 @@ def _read_group(
     return complete_after
 
 
-def _spool(rows: Sequence[Sequence[object]], files: Sequence[IO[str]]) -> None:
-    """Append the batches among these rows of `Write` to the first file, and the other writes to the second."""
+def _spool_writes(rows: Sequence[Sequence[object]], files: Sequence[IO[str]]) -> None:
+    """Append the batches among these rows of `LoggedWrite` to the first file, and the other writes to the second."""
     for file, is_batch in zip(files, (True, False), strict=True):
         file.write(json.dumps([row for row in rows if row[2] is is_batch]) + "\n")
 
 
-def _truncate(files: Sequence[IO[str]], offsets: Sequence[int]) -> None:
+def _truncate_spools(files: Sequence[IO[str]], offsets: Sequence[int]) -> None:
     for file, offset in zip(files, offsets, strict=True):
         file.seek(offset)
         file.truncate()
 
 
-def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[Path, int]]:
+def _peers_to_read(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[Path, int]]:
     """Yield the peers in the order in which to read them, each with the last index that counts in its log."""
     shapes = group.shapes
-    held = {name: Holdings(shape.last.index, shape.last.term) for name, shape in shapes.items()}
+    held = {name: ReplicaCoverage(shape.last.index, shape.last.term) for name, shape in shapes.items()}
     # How far back a peer reaches only decides the order, so a single one is not asked.
     for name, shape in shapes.items() if whole_past and len(shapes) > 1 else ():
-        kept = group.pasts[name]
+        kept = group.retained_ranges[name]
         # A peer that has compacted everything, and has no recent past, answers with the empty range 1..0.
         first = kept["first"] if kept.get("last") else shape.first.index + 1
         held[name] = held[name]._replace(first=first)
@@ -257,7 +258,7 @@ def _sources(group: GroupHistory, *, whole_past: bool = True) -> Iterator[tuple[
         shape = shapes[name]
         is_newest = all(other.last <= shape.last for other in shapes.values())
         # The uncommitted end of an older log may have been overruled.
-        yield group.places[name], shape.last.index if is_newest else group.commitment().through(shape)
+        yield group.places[name], shape.last.index if is_newest else group.commitment().committed_through(shape)
 
 
 def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[int, int]]) -> bool:
@@ -269,28 +270,30 @@ def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[in
         return False
     periods = {(client, time_ms // PAUSE_MS + offset) for client, time_ms in puts for offset in (-1, 0, 1)}
     times = [time_ms for _, time_ms in puts]
-    batches = (batch for group in groups for batch in _batches(group, min(times) - PAUSE_MS, max(times) + PAUSE_MS))
+    batches = (
+        batch for group in groups for batch in _read_batches(group, min(times) - PAUSE_MS, max(times) + PAUSE_MS)
+    )
     try:
         return any((batch["client"], batch["time_ms"] // PAUSE_MS) in periods for batch in batches)
     except Unreadable:
         return True
 
 
-def _batches(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator[Row]:
+def _read_batches(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator[Row]:
     done = 0
-    for place, last in _sources(group):
+    for place, last in _peers_to_read(group):
         if last > done:
             yield from ask("batches", place, after=done, since_ms=since_ms, until_ms=until_ms)
             done = last
 
 
-def _writes(file: IO[str], gid: int) -> Iterator[Write]:
+def _read_spooled_writes(file: IO[str], gid: int) -> Iterator[LoggedWrite]:
     file.seek(0)
-    at = Write._fields.index("gid")
-    return (Write._make((*row[:at], gid, row[at:])) for line in file for row in json.loads(line))
+    at = LoggedWrite._fields.index("gid")
+    return (LoggedWrite._make((*row[:at], gid, row[at:])) for line in file for row in json.loads(line))
 
 
-def _grouped(writes: Iterable[Write], watcher: Watcher | None) -> list[WriteRun]:
+def _group_into_runs(writes: Iterable[LoggedWrite], watcher: WriteObserver | None) -> list[WriteRun]:
     """Group writes, which come in the order of their times, into runs."""
     runs: list[WriteRun] = []
     latest: dict[tuple[object, ...], WriteRun] = {}
@@ -310,11 +313,13 @@ def _grouped(writes: Iterable[Write], watcher: Watcher | None) -> list[WriteRun]
             latest[series] = run
         run.add(one)
         if watcher:
-            watcher.written(run, one)
+            watcher.on_write(run, one)
     return runs
 
 
-def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun], watcher: Watcher | None) -> Iterator[Write]:
+def _absorb_puts_into_loads(
+    singles: Iterable[LoggedWrite], runs: Iterable[WriteRun], watcher: WriteObserver | None
+) -> Iterator[LoggedWrite]:
     """Add each single put within `BESIDE_MS` of a load of its client to that load, and yield all other writes."""
     loads: dict[tuple[int, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
@@ -325,6 +330,6 @@ def _outside_of_loads(singles: Iterable[Write], runs: Iterable[WriteRun], watche
         if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
             spans[at - 1][2].add(one)
             if watcher:
-                watcher.written(spans[at - 1][2], one)
+                watcher.on_write(spans[at - 1][2], one)
         else:
             yield one

@@ -1,4 +1,4 @@
-"""Collect the incidents that a verdict's own reading shows. `mass_incidents` adds those that need the entries."""
+"""Collect the incidents that a verdict's own reading shows. `unusual_writes` adds those that need the entries."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from math import inf
 
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.journal_lines import Cause
-from shardkv.tools.inspect.checks.findings import Finding, Kind, listed
-from shardkv.tools.inspect.checks.incident import Incident, ranked
-from shardkv.tools.inspect.checks.member_check import Members
-from shardkv.tools.inspect.checks.replica_group import Group
-from shardkv.tools.inspect.checks.shard_check import InForce
-from shardkv.tools.inspect.incidents.correlated_stops import ended_together, shutdowns
-from shardkv.tools.inspect.incidents.journal_index import Journals, known_ms, subject
-from shardkv.tools.inspect.incidents.outages import outages
-from shardkv.tools.inspect.text.formatting import counted, span
+from shardkv.tools.inspect.checks.findings import Finding, Kind, join_words
+from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
+from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.checks.shard_check import CommittedConfig
+from shardkv.tools.inspect.incidents.correlated_stops import cluster_shutdowns, correlated_crashes
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, time_or_none
+from shardkv.tools.inspect.incidents.outages import find_outages
+from shardkv.tools.inspect.text.formatting import format_duration, pluralize
 
 _FAULTS: dict[Kind, str] = {
     "damaged": "The disk of {} is damaged",
@@ -28,36 +28,40 @@ _FAULTS: dict[Kind, str] = {
 }
 
 
-def incidents(members: Members, known: InForce | None, findings: Sequence[Finding]) -> tuple[Incident, ...]:
+def collect_incidents(
+    members: ClassifiedDisks, known: CommittedConfig | None, findings: Sequence[Finding]
+) -> tuple[Incident, ...]:
     """Return the incidents in the journals and among the findings, the worst first."""
-    groups = [_journals(group, members) for group in members.groups.values()]
-    found = [_fault(finding, members) for finding in findings if finding.severity == "fault"]
-    found += _not_served(findings)
+    groups = [_group_journals(group, members) for group in members.groups.values()]
+    found = [_fault_incident(finding, members) for finding in findings if finding.severity == "fault"]
+    found += _unserved_shard_incidents(findings)
     # A group that has left may be stopped for good.
     needed = [group for group in groups if not group.gid or known is None or group.gid in known.stage.groups]
     runs = [run for group in needed for run in group.runs]
     end_ms, is_up = max((run.last_ms for run in runs), default=0), any(run.is_running for run in runs)
-    stops = shutdowns(needed)
+    stops = cluster_shutdowns(needed)
     for group in groups:
         if group.voters:
-            found += outages(group, stops, end_ms if group in needed else 0, is_up and group in needed)
-            found += _without_space(group)
-            found += _lost_contact(group, findings)
-    found += ended_together(groups, {name for one in findings if one.kind == "died" for name in one.suspects})
-    return ranked(found)
+            found += find_outages(group, stops, end_ms if group in needed else 0, is_up and group in needed)
+            found += _disk_full_incidents(group)
+            found += _isolated_leader_incidents(group, findings)
+    found += correlated_crashes(groups, {name for one in findings if one.kind == "died" for name in one.suspects})
+    return rank_incidents(found)
 
 
-def _journals(group: Group, members: Members) -> Journals:
+def _group_journals(group: ReplicaGroup, members: ClassifiedDisks) -> GroupJournals:
     # The other old disks may be of another history, whose terms mean something else.
     old = [one.disk for one in members.old if one.why in ("replaced", "removed")]
-    return Journals(group, Group(group.gid, [disk for disk in old if disk.owner and disk.owner.gid == group.gid]).logs)
+    return GroupJournals(
+        group, ReplicaGroup(group.gid, [disk for disk in old if disk.owner and disk.owner.gid == group.gid]).logs
+    )
 
 
-def _sentence(text: str) -> str:
+def _as_sentence(text: str) -> str:
     return f"{text[:1].upper()}{text[1:]}"
 
 
-def _fault(finding: Finding, members: Members) -> Incident:
+def _fault_incident(finding: Finding, members: ClassifiedDisks) -> Incident:
     name = finding.place.rpartition("/")[2]
     gids = {
         gid for gid, group in members.groups.items() if group.place == name or {*group.labels} & {*finding.suspects}
@@ -76,21 +80,21 @@ def _fault(finding: Finding, members: Members) -> Incident:
     )
 
 
-def _not_served(findings: Sequence[Finding]) -> Iterator[Incident]:
+def _unserved_shard_incidents(findings: Sequence[Finding]) -> Iterator[Incident]:
     changes = [finding for finding in findings if finding.kind == "unfinished-change"]
     for finding in findings:
         if finding.kind == "not-served":
             yield Incident(
                 "not-served",
-                _sentence(finding.text),
-                " ".join(f"{_sentence(change.text)}." for change in changes),
+                _as_sentence(finding.text),
+                " ".join(f"{_as_sentence(change.text)}." for change in changes),
                 ongoing=True,
                 evidence=tuple(text for one in (finding, *changes) for text in one.evidence),
                 advice=" ".join(one.advice for one in (finding, *changes) if one.advice),
             )
 
 
-def _without_space(group: Journals) -> Iterator[Incident]:
+def _disk_full_incidents(group: GroupJournals) -> Iterator[Incident]:
     """Yield the times in which too many voters were short of disk space for the group to accept a put."""
     changes: list[tuple[float, bool, str]] = []
     for run in group.runs:
@@ -101,7 +105,7 @@ def _without_space(group: Journals) -> Iterator[Incident]:
             changes.append((inf if run.restart_ms == inf else run.last_ms + 1, False, run.log.label))
     latest = {name: is_short for time_ms, is_short, name in sorted(changes) if time_ms < inf}
     still = sorted(name for name, is_short in latest.items() if is_short)
-    advice = f"Make room. Still short of space: {listed(still)}." if still else ""
+    advice = f"Make room. Still short of space: {join_words(still)}." if still else ""
     short: set[str] = set()
     since_ms = None
     for time_ms, is_short, name in sorted(changes):
@@ -110,16 +114,16 @@ def _without_space(group: Journals) -> Iterator[Incident]:
         if len(short) >= group.blocking:
             since_ms = since_ms or int(time_ms)
         elif since_ms:
-            until_ms = known_ms(time_ms)
-            lasted = f" for {span(until_ms - since_ms)}" if until_ms else ""
-            title = f"{subject(group.gid)} had no disk space for puts{lasted}"
-            text = f"{listed(names)} ran short of space. A group then refuses puts, but still accepts deletes."
+            until_ms = time_or_none(time_ms)
+            lasted = f" for {format_duration(until_ms - since_ms)}" if until_ms else ""
+            title = f"{group_title(group.gid)} had no disk space for puts{lasted}"
+            text = f"{join_words(names)} ran short of space. A group then refuses puts, but still accepts deletes."
             times = since_ms, until_ms, since_ms, until_ms
             yield Incident("no-space", title, text, (group.gid,), names, *times, until_ms is None, advice=advice)
             since_ms = None
 
 
-def _lost_contact(group: Journals, findings: Sequence[Finding]) -> Iterator[Incident]:
+def _isolated_leader_incidents(group: GroupJournals, findings: Sequence[Finding]) -> Iterator[Incident]:
     """Yield the leaders that were deposed after a timeout, and still have entries that will be dropped."""
     doomed = {finding.place for finding in findings if finding.kind == "uncommitted"}
     for log in (log for log in group.voters if str(log.disk.place) in doomed):
@@ -127,7 +131,7 @@ def _lost_contact(group: Journals, findings: Sequence[Finding]) -> Iterator[Inci
         later = (term for number, term in sorted(group.terms.items()) if number > last.term and term.lines)
         new, old = next(later, None), group.terms[last.term]
         if old.leader == log.shape.peer and new and new.leader is not None and Cause.TIMEOUT in new.causes.values():
-            entries = counted(last.index - group.group.commitment.through(log.shape), "entry", "entries")
+            entries = pluralize(last.index - group.group.commitment.committed_through(log.shape), "entry", "entries")
             successor, elected_ms = peer_name(group.gid, new.leader), new.lines[0].time_ms
             yield Incident(
                 "lost-contact",
@@ -137,7 +141,7 @@ def _lost_contact(group: Journals, findings: Sequence[Finding]) -> Iterator[Inci
                 (log.label,),
                 min(log.facts.last_ms or elected_ms, elected_ms),
                 elected_ms,
-                known_ms(old.heartbeat_ms),
+                time_or_none(old.heartbeat_ms),
                 evidence=(f"{successor} heard no heartbeat for an election timeout",),
                 cause="it was cut off or paused, or its machine went down",
                 advice="Nothing: no client was told that these entries succeeded, and the peer drops them when it is back.",

@@ -8,9 +8,9 @@ from math import inf
 from typing import NamedTuple, TypeVar
 
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.incidents.journal_index import Journals, PeerRun, known_ms, subject
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, PeerRun, group_title, time_or_none
 from shardkv.tools.inspect.incidents.outages import LONG_MS
-from shardkv.tools.inspect.text.formatting import span
+from shardkv.tools.inspect.text.formatting import format_duration
 from shardkv.tools.inspect.timeline.crash_times import DETECTION_MS
 
 IN_TURN_MS = 10_000
@@ -21,7 +21,7 @@ TOGETHER_MS = 1000
 T = TypeVar("T")
 
 
-def chains(items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> list[list[T]]:
+def split_at_pauses(items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> list[list[T]]:
     """Sort items by time, and split them at each pause that is longer than `pause_ms`."""
     found: list[list[T]] = []
     for item in sorted(items, key=time_of):
@@ -31,7 +31,7 @@ def chains(items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> 
     return found
 
 
-def _latest_runs(group: Journals) -> Callable[[float], list[PeerRun]]:
+def _latest_run_finder(group: GroupJournals) -> Callable[[float], list[PeerRun]]:
     """Return a function that finds each disk's latest run at a time."""
     disks = [[run for run in group.runs if run.log is log] for log in group.logs]
 
@@ -42,10 +42,10 @@ def _latest_runs(group: Journals) -> Callable[[float], list[PeerRun]]:
     return at
 
 
-def shutdowns(groups: Sequence[Journals]) -> list[tuple[float, float]]:
+def cluster_shutdowns(groups: Sequence[GroupJournals]) -> list[tuple[float, float]]:
     """Return when each orderly stop of all `groups` began, and when they had had the time to elect leaders again."""
     found = set()
-    finders = [_latest_runs(group) for group in groups]
+    finders = [_latest_run_finder(group) for group in groups]
     for stop_ms in {run.lines[-1].time_ms for group in groups for run in group.runs if run.has_stopped}:
         latest = [runs for at in finders if (runs := at(stop_ms))]
         if any(run.is_running or run.lines[-1].time_ms > stop_ms for runs in latest for run in runs):
@@ -53,8 +53,8 @@ def shutdowns(groups: Sequence[Journals]) -> list[tuple[float, float]]:
         # An idle peer that was killed later has no later line either, so most groups must show a stop.
         stopped = [[run for run in runs if run.has_stopped] for runs in latest]
         if 2 * sum(map(bool, stopped)) > len(stopped):
-            stops = chains((run.lines[-1].time_ms for runs in stopped for run in runs), float, IN_TURN_MS)
-            starts = chains((run.restart_ms for runs in stopped for run in runs), float, IN_TURN_MS)
+            stops = split_at_pauses((run.lines[-1].time_ms for runs in stopped for run in runs), float, IN_TURN_MS)
+            starts = split_at_pauses((run.restart_ms for runs in stopped for run in runs), float, IN_TURN_MS)
             found.add((float(stops[-1][0]), starts[0][-1] + DETECTION_MS))
     return sorted(found)
 
@@ -67,47 +67,49 @@ class _Crash(NamedTuple):
     restart_ms: float
 
 
-def _crash(group: Journals, run: PeerRun) -> _Crash:
-    return _Crash(group.gid, run.log.label, group.alive_ms(run), group.missed_ms(run), run.restart_ms)
+def _crash_of_run(group: GroupJournals, run: PeerRun) -> _Crash:
+    return _Crash(group.gid, run.log.label, group.alive_ms(run), group.first_unreachable_ms(run), run.restart_ms)
 
 
-def ended_together(groups: Sequence[Journals], explained: Collection[str]) -> Iterator[Incident]:
+def correlated_crashes(groups: Sequence[GroupJournals], explained: Collection[str]) -> Iterator[Incident]:
     """Yield the crashes that may have one cause. The peers in `explained` have said why their last run ended."""
     members = {label for group in groups for label in group.group.labels}
-    crashes = {_crash(group, run) for group in groups for run in group.runs if run.has_crashed}
+    crashes = {_crash_of_run(group, run) for group in groups for run in group.runs if run.has_crashed}
     final = [one for one in crashes if one.restart_ms == inf and one.name in members and one.name not in explained]
     last_ms = max((one.alive_ms for one in final), default=0)
     joint: list[list[_Crash]] = []
-    blackouts = (some for group in groups for some in _blackouts(group))
-    for chain in chains(blackouts, _ended_by, IN_TURN_MS):
+    blackouts = (some for group in groups for some in _whole_group_crashes(group))
+    for chain in split_at_pauses(blackouts, _first_restart_ms, IN_TURN_MS):
         whole = [one for some in chain for one in some]
-        joint += [whole] if _overlap(whole) else chain
-    yield from (_only_peer(one) for one, *others in joint if not others and one.restart_ms - one.alive_ms >= LONG_MS)
+        joint += [whole] if _crashes_overlap(whole) else chain
+    yield from (
+        _single_peer_incident(one) for one, *others in joint if not others and one.restart_ms - one.alive_ms >= LONG_MS
+    )
     joint.append([one for one in final if one.missed_ms >= last_ms - TOGETHER_MS])
     joint = [some for some in joint if len(some) > 1]
     # Within one group, crashes that the others have seen are an outage, or were survived.
     missed = (one for one in crashes.difference(*joint) if one.missed_ms < inf)
-    for some in chains(missed, lambda one: one.missed_ms, TOGETHER_MS):
-        if len({one.gid for one in some}) > 1 and _overlap(some):
+    for some in split_at_pauses(missed, lambda one: one.missed_ms, TOGETHER_MS):
+        if len({one.gid for one in some}) > 1 and _crashes_overlap(some):
             joint.append(some)
-    yield from (_incident(some, members) for some in joint)
+    yield from (_crash_incident(some, members) for some in joint)
 
 
-def _ended_by(crashes: Iterable[_Crash]) -> float:
+def _first_restart_ms(crashes: Iterable[_Crash]) -> float:
     return min(one.restart_ms for one in crashes)
 
 
-def _overlap(crashes: Sequence[_Crash]) -> bool:
-    return max(one.alive_ms for one in crashes) <= _ended_by(crashes)
+def _crashes_overlap(crashes: Sequence[_Crash]) -> bool:
+    return max(one.alive_ms for one in crashes) <= _first_restart_ms(crashes)
 
 
-def _blackouts(group: Journals) -> Iterator[list[_Crash]]:
+def _whole_group_crashes(group: GroupJournals) -> Iterator[list[_Crash]]:
     """Yield the crashes before each restart that may have found no other peer of the group running."""
-    latest_at = _latest_runs(group)
+    latest_at = _latest_run_finder(group)
     for start_ms in sorted({run.restart_ms for run in group.runs if run.has_crashed} - {inf}):
         runs = latest_at(start_ms - 1)
         if not any(run.is_running or group.alive_ms(run) >= start_ms for run in runs):
-            crashes = [_crash(group, run) for run in runs if run.has_crashed and run.restart_ms < inf]
+            crashes = [_crash_of_run(group, run) for run in runs if run.has_crashed and run.restart_ms < inf]
             last_ms = max((one.alive_ms for one in crashes), default=0)
             # Idle followers that were killed in turn leave the same journals, but do not come back together.
             crashes = [
@@ -119,11 +121,11 @@ def _blackouts(group: Journals) -> Iterator[list[_Crash]]:
                 yield crashes
 
 
-def _only_peer(crash: _Crash) -> Incident:
+def _single_peer_incident(crash: _Crash) -> Incident:
     """Report the crash of a group of one, which is an outage without a witness."""
     return Incident(
         "outage",
-        f"{subject(crash.gid)} had no running peer for up to {span(int(crash.restart_ms) - crash.alive_ms)}",
+        f"{group_title(crash.gid)} had no running peer for up to {format_duration(int(crash.restart_ms) - crash.alive_ms)}",
         f"Its only peer, {crash.name}, crashed or got killed.",
         (crash.gid,),
         (crash.name,),
@@ -133,13 +135,13 @@ def _only_peer(crash: _Crash) -> Incident:
     )
 
 
-def _incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
+def _crash_incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
     names = sorted({one.name for one in crashes})
-    alive_ms, restart_ms = max(one.alive_ms for one in crashes), known_ms(_ended_by(crashes))
-    missed_ms = known_ms(max(one.missed_ms for one in crashes))
+    alive_ms, restart_ms = max(one.alive_ms for one in crashes), time_or_none(_first_restart_ms(crashes))
+    missed_ms = time_or_none(max(one.missed_ms for one in crashes))
     doubt = "A crash writes nothing, so they may have ended at different times. The time holds for the last one."
     if restart_ms:
-        text = f"The first one was back after at most {span(restart_ms - alive_ms)}."
+        text = f"The first one was back after at most {format_duration(restart_ms - alive_ms)}."
     else:
         text = "None has been started since."
         doubt += " Copies of running peers look the same."
@@ -150,7 +152,7 @@ def _incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
         tuple(sorted({one.gid for one in crashes})),
         tuple(names),
         earliest_ms=alive_ms,
-        latest_ms=known_ms(max(one.restart_ms for one in crashes)),
+        latest_ms=time_or_none(max(one.restart_ms for one in crashes)),
         ongoing=restart_ms is None,
         doubt=doubt,
         evidence=("their journals record no stop",),

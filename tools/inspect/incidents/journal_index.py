@@ -9,9 +9,9 @@ from math import inf
 from typing import NamedTuple
 
 from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE, Cause
-from shardkv.tools.inspect.checks.replica_group import Group, Log
-from shardkv.tools.inspect.messages.disk_facts import Line
-from shardkv.tools.inspect.timeline.event_reasons import numbers_in
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.messages.disk_facts import JournalLine
+from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
 
 _HEARTBEAT, _ANSWER = (form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_ANSWER))
 _CAUSES = frozenset(cause.value for cause in Cause)
@@ -20,8 +20,8 @@ _CAUSES = frozenset(cause.value for cause in Cause)
 class PeerRun(NamedTuple):
     """A peer from one start on. `restart_ms` is the next start on its disk, or infinite."""
 
-    log: Log
-    lines: Sequence[Line]
+    log: PeerLog
+    lines: Sequence[JournalLine]
     restart_ms: float
 
     @property
@@ -46,13 +46,13 @@ class PeerRun(NamedTuple):
 
 
 @dataclass
-class Term:
+class TermRecord:
     """What the journals say of one term. Times are in ms."""
 
     leader: int | None = None
     run: PeerRun | None = None
     """The run of its leader, if a journal has the election."""
-    lines: list[Line] = field(default_factory=list)
+    lines: list[JournalLine] = field(default_factory=list)
     """The lines of that run, from the election up to the one that ends the leadership."""
     followed: dict[int, int] = field(default_factory=dict)
     """When each peer first followed its leader."""
@@ -66,30 +66,30 @@ class Term:
     """The last heartbeat that each follower answered before it became unreachable."""
 
 
-class Journals:
+class GroupJournals:
     """The journals of a group's members, and of its `old` disks: those that were replaced or removed."""
 
-    def __init__(self, group: Group, old: Iterable[Log] = ()) -> None:
+    def __init__(self, group: ReplicaGroup, old: Iterable[PeerLog] = ()) -> None:
         self.group, self.gid = group, group.gid
         self.logs = [log for log in (*group.logs, *old) if log.facts.journal]
         self.voters = [log for log in group.logs if log.facts.journal and log.shape.peer in group.voters]
-        self.blocking = group.spare + 1
+        self.blocking = group.fault_tolerance + 1
         """Without so many voters, the group has no majority."""
-        self.runs = [run for log in self.logs for run in _runs(log)]
+        self.runs = [run for log in self.logs for run in _peer_runs(log)]
         self.in_term_order = {
             log.label: [line for line in log.facts.journal if line.term and not line.name.startswith(_HEARTBEAT)]
             for log in self.logs
         }
         """Each journal without a new disk's lines of term 0, and without last heartbeats, which may be of an older term."""
-        self.terms: dict[int, Term] = defaultdict(Term)
+        self.terms: dict[int, TermRecord] = defaultdict(TermRecord)
         self.unreachable: dict[int | None, list[int]] = defaultdict(list)
         """When each peer could not be dialled."""
         for run in self.runs:
-            self._index(run)
+            self._index_run(run)
 
-    def _index(self, run: PeerRun) -> None:
+    def _index_run(self, run: PeerRun) -> None:
         me = run.log.shape.peer
-        led: Term | None = None
+        led: TermRecord | None = None
         for line in run.lines:
             time_ms, _, name, number, peer = line
             term = self.terms[number]
@@ -111,12 +111,12 @@ class Journals:
                 term.causes[me] = name
             elif name == UNREACHABLE:
                 self.unreachable[peer].append(time_ms)
-            elif name.startswith(_HEARTBEAT) and (numbers := numbers_in(name, LAST_HEARTBEAT)):
+            elif name.startswith(_HEARTBEAT) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
                 term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
-            elif name.startswith(_ANSWER) and (numbers := numbers_in(name, LAST_ANSWER)):
+            elif name.startswith(_ANSWER) and (numbers := parse_line_numbers(name, LAST_ANSWER)):
                 term.answers[peer] = numbers[1]
 
-    def reaching_back(self, logs: Iterable[Log], term: int) -> list[Log]:
+    def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:
         """Return the logs whose journals begin in this term, or earlier."""
         return [log for log in logs if (lines := self.in_term_order[log.label]) and lines[0].term <= term]
 
@@ -126,13 +126,13 @@ class Journals:
         seen_ms = term.heartbeat_ms if term.run is run else term.answers.get(run.log.shape.peer, 0)
         return max(run.last_ms, seen_ms if seen_ms < run.restart_ms else 0)
 
-    def missed_ms(self, run: PeerRun) -> float:
+    def first_unreachable_ms(self, run: PeerRun) -> float:
         """Return when another peer first failed to dial a run that has ended, or infinity."""
         alive_ms = self.alive_ms(run)
         return min((ms for ms in self.unreachable[run.log.shape.peer] if alive_ms <= ms < run.restart_ms), default=inf)
 
 
-def _runs(log: Log) -> Iterator[PeerRun]:
+def _peer_runs(log: PeerLog) -> Iterator[PeerRun]:
     journal, first = log.facts.journal, 0
     for at, line in enumerate(journal):
         if at and line.name == "start":
@@ -141,11 +141,11 @@ def _runs(log: Log) -> Iterator[PeerRun]:
     yield PeerRun(log, journal[first:], inf)
 
 
-def known_ms(time_ms: float) -> int | None:
+def time_or_none(time_ms: float) -> int | None:
     """Return a time, or None in place of 0 or infinity."""
     return int(time_ms) if 0 < time_ms < inf else None
 
 
-def subject(gid: int) -> str:
+def group_title(gid: int) -> str:
     """Name a group at the beginning of a sentence."""
     return f"Group {gid}" if gid else "The controllers"

@@ -18,13 +18,13 @@ from typing import NamedTuple
 
 from shardkv.places import peer_name
 from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED, Cause
-from shardkv.tools.inspect.checks.findings import listed
+from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.checks.replica_group import Log
-from shardkv.tools.inspect.incidents.journal_index import Journals, Term, known_ms, subject
-from shardkv.tools.inspect.text.formatting import clock, span
+from shardkv.tools.inspect.checks.replica_group import PeerLog
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, group_title, time_or_none
+from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.crash_times import DETECTION_MS
-from shardkv.tools.inspect.timeline.event_reasons import numbers_in
+from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
 
 LONG_MS = 2000
 """A shorter gap is an ordinary election."""
@@ -33,7 +33,7 @@ FIRST_COMMIT_MS = 500
 _START = "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down."
 
 
-class _Onset(NamedTuple):
+class _OutageStart(NamedTuple):
     """A time from which a leader committed nothing, and how that is known."""
 
     time_ms: float
@@ -41,17 +41,19 @@ class _Onset(NamedTuple):
     doubt: str = ""
 
 
-class _Gap(NamedTuple):
+class _CommitGap(NamedTuple):
     """A time without commits. The times are as in `Incident`, and `end` says what ended it."""
 
-    onset: _Onset
+    onset: _OutageStart
     until_ms: float
     earliest_ms: float
     latest_ms: float
     end: str = ""
 
 
-def outages(group: Journals, shutdowns: Sequence[tuple[float, float]], end_ms: int, is_due: bool) -> Iterator[Incident]:
+def find_outages(
+    group: GroupJournals, shutdowns: Sequence[tuple[float, float]], end_ms: int, is_due: bool
+) -> Iterator[Incident]:
     """Yield the long outages outside of the cluster's `shutdowns`.
 
     `end_ms` is the last time at which the group was needed, and `is_due` means that it should be running now.
@@ -59,19 +61,19 @@ def outages(group: Journals, shutdowns: Sequence[tuple[float, float]], end_ms: i
     down = [log.label for log in group.voters if not log.facts.running]
     if len(down) < group.blocking:  # it may have elected a leader while the other groups were being read
         end_ms = min(end_ms, max(run.last_ms for run in group.runs))
-    for gap in _gaps(group, end_ms):
+    for gap in _commit_gaps(group, end_ms):
         if not gap.end and is_due and len(down) >= group.blocking:
-            yield _present_outage(group, gap, down)
+            yield _ongoing_outage_incident(group, gap, down)
             continue
         since_ms = gap.onset.time_ms
         for stop_ms, start_ms in (*shutdowns, (inf, inf)):
             until_ms = min(stop_ms, gap.until_ms)
             if until_ms - since_ms >= LONG_MS:
-                yield _outage(group, gap, int(since_ms), int(until_ms))
+                yield _outage_incident(group, gap, int(since_ms), int(until_ms))
             since_ms = max(since_ms, start_ms)
 
 
-def _gaps(group: Journals, end_ms: int) -> Iterator[_Gap]:
+def _commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[_CommitGap]:
     # Term 1 has only the entry with which each log is created.
     with_entries = {end.term for log in group.logs for end in log.shape.ends if end.term > 1}
     led = sorted(with_entries | {number for number, term in group.terms.items() if term.leader is not None})
@@ -79,27 +81,29 @@ def _gaps(group: Journals, end_ms: int) -> Iterator[_Gap]:
     for number, following in pairwise([*led, 0]):
         term = group.terms[number]
         served_ms = max(served_ms, _served_until(group, number))
-        if not _is_next(group, number, following):
+        if not _are_adjacent_terms(group, number, following):
             continue
-        until_ms, latest_ms, end = _election(group, following) if following else (end_ms, inf, "")
-        onset = min(_resignation(term, number), _desertion(group, number, trusts_crashes=False))
+        until_ms, latest_ms, end = _first_commit_bounds(group, following) if following else (end_ms, inf, "")
+        onset = min(_leader_step_down(term, number), _last_follower_loss(group, number, trusts_crashes=False))
         for paused_ms, resumed_ms in _pauses(term):
-            pause = _Onset(paused_ms, f"its leader was paused from {clock(paused_ms)} to {clock(resumed_ms)}")
+            pause = _OutageStart(
+                paused_ms, f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}"
+            )
             if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_MS:
                 onset = min(onset, pause)
             else:
-                yield _Gap(
+                yield _CommitGap(
                     pause, resumed_ms, paused_ms - DETECTION_MS, resumed_ms + DETECTION_MS, "that leader went on"
                 )
-        likely = _desertion(group, number, trusts_crashes=True)
+        likely = _last_follower_loss(group, number, trusts_crashes=True)
         # A proof is worth more than a slightly earlier beginning.
         is_proved = until_ms - onset.time_ms >= max(LONG_MS, (until_ms - likely.time_ms) / 2)
         onset = onset if is_proved else min(onset, likely)
         first_ms = min(log.facts.journal[0].time_ms for log in group.logs)
-        yield _Gap(onset, until_ms, min(max(served_ms, first_ms), onset.time_ms), latest_ms, end)
+        yield _CommitGap(onset, until_ms, min(max(served_ms, first_ms), onset.time_ms), latest_ms, end)
 
 
-def _is_next(group: Journals, number: int, following: int) -> bool:
+def _are_adjacent_terms(group: GroupJournals, number: int, following: int) -> bool:
     """Tell whether no leader can have committed unseen between two terms. 0 stands for the end of the journals."""
     if following == number + 1 or any(
         log.shape.first.term <= number < following <= log.shape.last.term for log in group.logs
@@ -107,10 +111,10 @@ def _is_next(group: Journals, number: int, following: int) -> bool:
         return True
     # A majority would have followed it, and a follower saves that line with the leader's first entry.
     logs = [log for log in group.logs if log.shape.term >= following] if following else group.voters
-    return len({log.shape.peer for log in group.reaching_back(logs, number)}) >= group.blocking
+    return len({log.shape.peer for log in group.logs_covering_term(logs, number)}) >= group.blocking
 
 
-def _election(group: Journals, number: int) -> tuple[float, float, str]:
+def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, float, str]:
     """Return the earliest and the latest time of a term's first commit, and the election in words."""
     term = group.terms[number]
     followed = sorted(term.followed.values())
@@ -124,17 +128,17 @@ def _election(group: Journals, number: int) -> tuple[float, float, str]:
     majority = [elected_ms, *followed][: group.group.size // 2 + 1]
     has_majority = 2 * len(majority) > group.group.size
     who = "a peer" if term.leader is None else peer_name(group.gid, term.leader)
-    end = f"{who} was elected in term {number} at {clock(elected_ms)}"
+    end = f"{who} was elected in term {number} at {format_time(elected_ms)}"
     return min([elected_ms, *followed]), max(majority) + FIRST_COMMIT_MS if has_majority else inf, end
 
 
-def _pauses(term: Term) -> Iterator[tuple[int, int]]:
+def _pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
     for line in term.lines:
-        if line.name.startswith(PAUSED) and (numbers := numbers_in(line.name, PAUSED + "{}")):
+        if line.name.startswith(PAUSED) and (numbers := parse_line_numbers(line.name, PAUSED + "{}")):
             yield line.time_ms - numbers[0], line.time_ms
 
 
-def _served_until(group: Journals, number: int) -> float:
+def _served_until(group: GroupJournals, number: int) -> float:
     """Return a time before which the outage after this term cannot have begun."""
     term = group.terms[number]
     led_ms = term.lines[-1].time_ms if term.lines else 0
@@ -153,20 +157,22 @@ def _served_until(group: Journals, number: int) -> float:
     return max(served_ms, answers[needed - 1] if 0 < needed <= len(answers) else 0)
 
 
-def _resignation(term: Term, number: int) -> _Onset:
+def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
     """Find the end of a leadership in the leader's own journal."""
     if term.run is None:
-        return _Onset(inf)
+        return _OutageStart(inf)
     last, who = term.lines[-1], f"{term.run.log.label}, the leader of term {number},"
     if last.name == "stop":
-        return _Onset(last.time_ms, f"{who} was stopped at {clock(last.time_ms)}")
+        return _OutageStart(last.time_ms, f"{who} was stopped at {format_time(last.time_ms)}")
     if last.name == "follow" or last.term > number:
         why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD else ""
-        return _Onset(last.time_ms, f"{who} stepped down at {clock(last.time_ms)}{why}")
-    return _Onset(term.run.restart_ms, f"{who} crashed before its start at {clock(known_ms(term.run.restart_ms))}")
+        return _OutageStart(last.time_ms, f"{who} stepped down at {format_time(last.time_ms)}{why}")
+    return _OutageStart(
+        term.run.restart_ms, f"{who} crashed before its start at {format_time(time_or_none(term.run.restart_ms))}"
+    )
 
 
-def _desertion(group: Journals, number: int, *, trusts_crashes: bool) -> _Onset:
+def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bool) -> _OutageStart:
     """Find when the last follower has left a term's leader for good.
 
     With `trusts_crashes`, a peer that has crashed counts as gone once another one asks for votes in vain.
@@ -174,30 +180,32 @@ def _desertion(group: Journals, number: int, *, trusts_crashes: bool) -> _Onset:
     term = group.terms[number]
     followers = [
         log
-        for log in group.reaching_back(group.logs, number)
+        for log in group.logs_covering_term(group.logs, number)
         if log.shape.peer != term.leader and (log.shape.term >= number or log.label in group.group.labels)
     ]
     if group.group.size < 2 or len({log.shape.peer for log in followers}) < group.blocking:
-        return _Onset(inf)
-    absences = {log.label: _absence(group, log, number, trusts_crashes) for log in followers}
+        return _OutageStart(inf)
+    absences = {log.label: _follower_absence(group, log, number, trusts_crashes) for log in followers}
     left_ms = max(since_ms for since_ms, _ in absences.values())
     if not trusts_crashes:
         # A leader that went on for longer has had followers whose disks are not here.
         is_refuted = _served_until(group, number) > left_ms
-        return _Onset(inf if is_refuted else left_ms, f"no peer followed a leader from {clock(known_ms(left_ms))} on")
+        return _OutageStart(
+            inf if is_refuted else left_ms, f"no peer followed a leader from {format_time(time_or_none(left_ms))} on"
+        )
     asked_ms, witness = min((asked_ms, name) for name, (_, asked_ms) in absences.items())
     # A leader whose journal has the end of its leadership has not crashed before that.
     if term.run and not (term.run.has_crashed and term.lines[-1] is term.run.lines[-1]):
-        return _Onset(inf)
+        return _OutageStart(inf)
     alive_ms = group.alive_ms(term.run) if term.run else term.heartbeat_ms
     if alive_ms > asked_ms + DETECTION_MS and left_ms > asked_ms:  # the others went on without that witness
-        return _Onset(inf)
-    evidence = f"{witness} asked for votes in vain from {clock(known_ms(asked_ms))} on"
+        return _OutageStart(inf)
+    evidence = f"{witness} asked for votes in vain from {format_time(time_or_none(asked_ms))} on"
     doubt = f"The peers that crashed may have run for longer, idle and cut off from {witness}."
-    return _Onset(max(left_ms, asked_ms, alive_ms), evidence, doubt)
+    return _OutageStart(max(left_ms, asked_ms, alive_ms), evidence, doubt)
 
 
-def _absence(group: Journals, log: Log, number: int, trusts_crashes: bool) -> tuple[float, float]:
+def _follower_absence(group: GroupJournals, log: PeerLog, number: int, trusts_crashes: bool) -> tuple[float, float]:
     """Return since when a peer has not followed the leader of a term, and since when it has asked for votes."""
     journal = group.in_term_order[log.label]
     after = bisect_right(journal, number, key=attrgetter("term"))
@@ -226,33 +234,36 @@ def _absence(group: Journals, log: Log, number: int, trusts_crashes: bool) -> tu
 # --- in words ---------------------------------------------------------------------------------------------------------
 
 
-def _effect(gid: int) -> str:
+def _describe_impact(gid: int) -> str:
     return "could take no write" if gid else "could change no configuration"
 
 
-def _outage(group: Journals, gap: _Gap, since_ms: int, until_ms: int) -> Incident:
+def _outage_incident(group: GroupJournals, gap: _CommitGap, since_ms: int, until_ms: int) -> Incident:
     ended = [run for run in group.runs if not run.is_running and since_ms < run.restart_ms]
     # A disk that was replaced long before has no part in it.
     ended = [run for run in ended if run.log.label in group.group.labels or run.last_ms >= gap.earliest_ms]
     stopped = {run.log.label for run in ended if run.has_stopped and run.last_ms < until_ms}
     crashed = {
-        run.log.label for run in ended if run.has_crashed and min(run.restart_ms, group.missed_ms(run)) <= until_ms
+        run.log.label
+        for run in ended
+        if run.has_crashed and min(run.restart_ms, group.first_unreachable_ms(run)) <= until_ms
     }
     fates = ((crashed, "crashed or got killed"), (stopped - crashed, "got stopped"))
-    causes = [f"{listed(sorted(names))} {fate}." for names, fate in fates if names]
+    causes = [f"{join_words(sorted(names))} {fate}." for names, fate in fates if names]
     end = "the whole cluster was stopped" if until_ms < gap.until_ms else gap.end
     open_end = ", until the cluster was stopped" if until_ms < gap.until_ms else " or more" * (not gap.end)
     probably = " probably" if gap.onset.doubt else ""
     return Incident(
         "outage",
-        f"{subject(group.gid)}{probably} {_effect(group.gid)} for {span(until_ms - since_ms)}{open_end}",
+        f"{group_title(group.gid)}{probably} {_describe_impact(group.gid)} for "
+        f"{format_duration(until_ms - since_ms)}{open_end}",
         " ".join([*causes, "No leader had a majority."]),
         (group.gid,),
         tuple(sorted(crashed | stopped)),
         since_ms,
         until_ms,
-        known_ms(gap.earliest_ms),
-        known_ms(gap.latest_ms),
+        time_or_none(gap.earliest_ms),
+        time_or_none(gap.latest_ms),
         ongoing=not gap.end,
         advice="It is over. The peers' logs may say why they failed." if gap.end else _START,
         doubt=gap.onset.doubt,
@@ -261,15 +272,15 @@ def _outage(group: Journals, gap: _Gap, since_ms: int, until_ms: int) -> Inciden
     )
 
 
-def _present_outage(group: Journals, gap: _Gap, down: Sequence[str]) -> Incident:
+def _ongoing_outage_incident(group: GroupJournals, gap: _CommitGap, down: Sequence[str]) -> Incident:
     return Incident(
         "outage",
-        f"{subject(group.gid)} {'has' if group.gid else 'have'} no majority now",
-        f"Not running: {listed(down)}.",
+        f"{group_title(group.gid)} {'has' if group.gid else 'have'} no majority now",
+        f"Not running: {join_words(down)}.",
         (group.gid,),
         tuple(down),
-        since_ms=None if gap.onset.doubt else known_ms(gap.onset.time_ms),
-        earliest_ms=known_ms(gap.earliest_ms),
+        since_ms=None if gap.onset.doubt else time_or_none(gap.onset.time_ms),
+        earliest_ms=time_or_none(gap.earliest_ms),
         ongoing=True,
         advice=_START,
     )

@@ -17,13 +17,20 @@ from statistics import median
 from shardkv.shell import command
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
-from shardkv.tools.inspect.cluster.peer_cache import Peers
-from shardkv.tools.inspect.history.recent_writes import key_range
-from shardkv.tools.inspect.history.write_activity import TICK_MS, Activity, Bulk
+from shardkv.tools.inspect.cluster.peer_cache import PeerCache
+from shardkv.tools.inspect.history.recent_writes import trim_to_separator
+from shardkv.tools.inspect.history.write_activity import TICK_MS, BulkRequests, WriteActivity
 from shardkv.tools.inspect.history.write_run_names import undo_command
-from shardkv.tools.inspect.history.write_runs import BESIDE_MS, LOAD_PAUSE_MS, PAUSE_MS, Write, WriteRun, list_runs
-from shardkv.tools.inspect.incidents.correlated_stops import chains
-from shardkv.tools.inspect.text.formatting import counted, named, quoted, span
+from shardkv.tools.inspect.history.write_runs import (
+    BESIDE_MS,
+    LOAD_PAUSE_MS,
+    PAUSE_MS,
+    LoggedWrite,
+    WriteRun,
+    list_runs,
+)
+from shardkv.tools.inspect.incidents.correlated_stops import split_at_pauses
+from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, pluralize, quote_bytes
 
 KEYS_MIN = 100
 """Fewer destroyed values are no incident."""
@@ -42,7 +49,7 @@ REPLAYS_MAX = 4
 class _Burst:
     """Requests of one kind and client, each with the time of its tick, and what the replay has shown of them."""
 
-    def __init__(self, requests: Sequence[tuple[int, Bulk]], whole: _Burst | None = None) -> None:
+    def __init__(self, requests: Sequence[tuple[int, BulkRequests]], whole: _Burst | None = None) -> None:
         self.requests = requests
         self.whole = whole
         """The burst in which this is a spike."""
@@ -50,7 +57,7 @@ class _Burst:
         self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TICK_MS - 1
         self.keys = sum(one.keys for _, one in requests)
         bounds = [bytes.fromhex(key) for _, one in requests for key in (one.lowest, one.highest)]
-        self.range = key_range(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are no paths
+        self.range = trim_to_separator(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are no paths
         self.run: WriteRun | None = None
         self.first_keys: Counter[str] = Counter()
         self.created: Counter[int] = Counter()
@@ -68,7 +75,7 @@ class _Burst:
         high = (request for request in self.requests if seconds[request[0] // 1000] > 2 * usual)
         return [
             _Burst(some, self)
-            for some in chains(high, itemgetter(0), 1000)
+            for some in split_at_pauses(high, itemgetter(0), 1000)
             if max(seconds[time_ms // 1000] for time_ms, _ in some) >= SPIKE * usual
         ]
 
@@ -84,7 +91,7 @@ class _Burst:
         # Deletes cannot go on for ever unless keys are created too, which the replay will show.
         return is_paced or is_slow or (self.kind == "load" and whole_ms is not None and lasted_ms > 0.75 * whole_ms)
 
-    def see(self, run: WriteRun, write: Write) -> None:
+    def count_write(self, run: WriteRun, write: LoggedWrite) -> None:
         """Count a replayed write, if it is a part of this burst or creates keys beside it."""
         # A batch of one key is sent as a single put, which the counts of requests do not tell from other puts.
         margin_ms = BESIDE_MS if write.kind != run.kind else 0
@@ -99,11 +106,11 @@ class _Burst:
         elif write.created and write.lowest.startswith(self.range.hex()):
             self.created[write.time_ms] += write.created
 
-    def accident(self) -> WriteRun | None:
+    def destructive_run(self) -> WriteRun | None:
         """Return its writes, unless they destroyed little, served a queue, or wrote the same keys again and again."""
         if (run := self.run) is None or run.destroyed < KEYS_MIN:
             return None
-        if self.whole and self.whole.accident():  # which includes this spike
+        if self.whole and self.whole.destructive_run():  # which includes this spike
             return None
         created = sum(count for time_ms, count in self.created.items() if run.first_ms < time_ms < run.last_ms)
         is_queue = self.kind == "delete" and 2 * created >= run.removed
@@ -111,8 +118,8 @@ class _Burst:
         return None if is_queue or is_refresh else run
 
 
-def _suspects(activity: Activity) -> list[_Burst]:
-    series: dict[tuple[str, int], list[tuple[int, Bulk]]] = defaultdict(list)
+def _suspect_bursts(activity: WriteActivity) -> list[_Burst]:
+    series: dict[tuple[str, int], list[tuple[int, BulkRequests]]] = defaultdict(list)
     times = [tick.time_ms for ticks in activity.ticks.values() for tick in ticks]
     for ticks in activity.ticks.values():
         for tick in ticks:
@@ -122,13 +129,15 @@ def _suspects(activity: Activity) -> list[_Burst]:
     whole_ms = max(times) - min(times) if times and not activity.compacted else None
     bursts: list[_Burst] = []
     for (kind, _), requests in series.items():
-        for burst in map(_Burst, chains(requests, itemgetter(0), LOAD_PAUSE_MS if kind == "load" else PAUSE_MS)):
+        for burst in map(
+            _Burst, split_at_pauses(requests, itemgetter(0), LOAD_PAUSE_MS if kind == "load" else PAUSE_MS)
+        ):
             bursts += burst.spikes() + ([] if burst.is_steady(whole_ms) else [burst])
     # Up to half of a small load may be single puts.
     return [one for one in bursts if one.keys >= KEYS_MIN // (2 if one.kind == "load" else 1)]
 
 
-def _is_habit(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
+def _is_routine(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
     """Tell whether about as much was destroyed several times: in the same keys, or by this client under one prefix."""
 
     def first_like_it(belongs: Callable[[_Burst, WriteRun], bool]) -> list[WriteRun]:
@@ -145,8 +154,8 @@ def _is_habit(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]
     return len(repeats) == HABIT and max(its.lowest for its in repeats) <= min(its.highest for its in repeats)
 
 
-class _Watcher:
-    """A `runs.Watcher` that shows each write to the suspects of its second."""
+class _BurstObserver:
+    """A `write_runs.WriteObserver` that shows each write to the suspects of its second."""
 
     def __init__(self, suspects: Sequence[_Burst]) -> None:
         self.clients: list[int] = []
@@ -155,55 +164,57 @@ class _Watcher:
             for second in range((one.first_ms - BESIDE_MS) // 1000, (one.last_ms + BESIDE_MS) // 1000 + 1):
                 self._suspects[second].append(one)
 
-    def group_read(self, group: GroupHistory, after_ms: int | None) -> None:
-        """Ignore it: `Activity` has told what is compacted."""
+    def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+        """Ignore it: `WriteActivity` has told what is compacted."""
 
-    def written(self, run: WriteRun, write: Write) -> None:
+    def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
         """Pass a write on."""
         for suspect in self._suspects.get(write.time_ms // 1000, ()):
-            suspect.see(run, write)
+            suspect.count_write(run, write)
 
 
-def mass_incidents(
-    peers: Peers, groups: Mapping[int, GroupHistory], activity: Activity, directory: Path
+def mass_write_incidents(
+    peers: PeerCache, groups: Mapping[int, GroupHistory], activity: WriteActivity, directory: Path
 ) -> tuple[list[Incident], list[str]]:
     """Return the incidents, and what the search may have missed. `directory` is the cluster's, for the undo command."""
-    if not (suspects := _suspects(activity)):
+    if not (suspects := _suspect_bursts(activity)):
         return [], []
     limits: list[str] = []
-    for some in _shared_replays(suspects):
+    for some in _batch_bursts_for_replay(suspects):
         around = some[0].first_ms - BESIDE_MS, max(one.last_ms for one in some) + BESIDE_MS
         written = {gid: groups[gid] for gid, ticks in activity.ticks.items() if ticks}
         limits += list_runs(
-            written, peers.shards, names=peers.token_names, around=around, watcher=_Watcher(some)
+            written, peers.shards, names=peers.token_names, around=around, watcher=_BurstObserver(some)
         ).limits
     known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
     limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(limits)]
-    accidents = {suspect: run for suspect in suspects if (run := suspect.accident())}
+    accidents = {suspect: run for suspect in suspects if (run := suspect.destructive_run())}
     found = [
-        _incident(run, directory, known_ms) for one, run in accidents.items() if not _is_habit(one, run, accidents)
+        _make_incident(run, directory, known_ms)
+        for one, run in accidents.items()
+        if not _is_routine(one, run, accidents)
     ]
     if usual := len(accidents) - len(found):
         history = command("shardkv inspect history", directory)
-        limits.append(f"taken for usual work: {counted(usual, 'repeated mass write')}, which `{history}` lists")
+        limits.append(f"taken for usual work: {pluralize(usual, 'repeated mass write')}, which `{history}` lists")
     return found, limits
 
 
-def _shared_replays(suspects: Sequence[_Burst]) -> Iterator[list[_Burst]]:
+def _batch_bursts_for_replay(suspects: Sequence[_Burst]) -> Iterator[list[_Burst]]:
     pauses = sorted((b - a for a, b in pairwise(sorted(one.first_ms for one in suspects))), reverse=True)
-    yield from chains(suspects, lambda one: one.first_ms, max([PAUSE_MS, *pauses[REPLAYS_MAX - 1 :]]))
+    yield from split_at_pauses(suspects, lambda one: one.first_ms, max([PAUSE_MS, *pauses[REPLAYS_MAX - 1 :]]))
 
 
-def _incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
-    prefix = key_range(run.prefix)
-    where = f"all under {quoted(prefix)}" if prefix else f"in {named('group', run.groups)}"
+def _make_incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
+    prefix = trim_to_separator(run.prefix)
+    where = f"all under {quote_bytes(prefix)}" if prefix else f"in {format_numbered('group', run.groups)}"
     author = f"By {run.by}" if run.by else f"By client {run.client:016x}"
     is_whole = known_ms <= run.first_ms - PAUSE_MS
-    lowest, highest = (quoted(bytes.fromhex(key)) for key in (run.lowest, run.highest))
+    lowest, highest = (quote_bytes(bytes.fromhex(key)) for key in (run.lowest, run.highest))
     return Incident(
         "mass-delete" if run.kind == "delete" else "mass-overwrite",
         f"One client {'deleted' if run.kind == 'delete' else 'overwrote'} {run.destroyed:,} keys",
-        f"{author}, {where}, within {span(max(run.last_ms - run.first_ms, 1))}.",
+        f"{author}, {where}, within {format_duration(max(run.last_ms - run.first_ms, 1))}.",
         tuple(sorted(run.groups)),
         since_ms=run.first_ms,
         until_ms=run.last_ms,

@@ -1,4 +1,4 @@
-"""The answers of `read.writes` for several disks, in a temporary SQLite database.
+"""The answers of `queries.shard_history` for several disks, in a temporary SQLite database.
 
 They have all keys and values of each disk, so they do not fit in memory. The file is in TMPDIR or /var/tmp. It has no name,
 so it is gone when the process ends.
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, NamedTuple
 
-from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 
 LAST = 1 << 62
@@ -33,7 +33,7 @@ CREATE INDEX by_pile ON piles (pile, key);
 _POINT = "SELECT step, idx, changes, hash, removed FROM points"
 
 
-class Point(NamedTuple):
+class ShardCheckpoint(NamedTuple):
     """A state of a shard, after so many steps of its stretch, at the log's index `at`. The rest is from `ShardRecord`."""
 
     step: int
@@ -43,7 +43,7 @@ class Point(NamedTuple):
     removed: int
 
 
-class Cell(NamedTuple):
+class KeyState(NamedTuple):
     """A key since a step. At step 0 it is not known who wrote it, and when. `value` is None if it is missing."""
 
     step: int = 0
@@ -53,20 +53,20 @@ class Cell(NamedTuple):
     author: str | None = None
     value: bytes | None = None
 
-    def same(self, other: Cell) -> bool:
+    def same(self, other: KeyState) -> bool:
         """Return whether both are one state of the key. A backup moves times of expiry, so they are not compared."""
         return self.value == other.value and (self.value is None or self.version == other.version)
 
 
-class Hint(NamedTuple):
-    """An operation that may have written a key. See `read.writes._hints`."""
+class PossibleWrite(NamedTuple):
+    """An operation that may have written a key. See `shard_history._possible_writes`."""
 
     time_ms: int
     author: str
     crc: int | None
 
 
-class End(NamedTuple):
+class SegmentEnd(NamedTuple):
     """The end of a stretch.
 
     `how` is "held" (it ends with the log), "gap", "deleted" or "revoked". The rest is from the shard's last record.
@@ -82,8 +82,8 @@ class End(NamedTuple):
 
 
 @dataclass(eq=False)
-class Stretch:
-    """A time in which a group held a shard, and each of its states is known (see `read.writes`).
+class HistorySegment:
+    """A time in which a group held a shard, and each of its states is known (see `queries.shard_history`).
 
     It has `steps` steps, of which the first `committed` are committed; -1 if not even its beginning is. `log` is the
     number of its disk. The entries after the index `hinted`, up to its beginning, have left hints.
@@ -92,22 +92,22 @@ class Stretch:
     number: int
     log: int
     hinted: int
-    disk: Disk
+    disk: InspectedDisk
     gid: int
     shard: int
     installed: bool
     steps: int = 0
     committed: int = -1
-    end: End = field(default_factory=End)
+    end: SegmentEnd = field(default_factory=SegmentEnd)
 
 
-class Unreplayed(NamedTuple):
+class UnreplayedWrites(NamedTuple):
     """Writes to a shard in the entries first..last, from whose time no state of the shard is left.
 
     The log then deletes the shard under the change `num`.
     """
 
-    disk: Disk
+    disk: InspectedDisk
     gid: int
     shard: int
     num: int
@@ -116,15 +116,15 @@ class Unreplayed(NamedTuple):
     last: int
 
 
-class _BlindWrites:
+class _UnreplayedTracker:
     """The writes that no stretch has followed. `spans` has their first and last entry for each shard."""
 
     def __init__(self) -> None:
         self.spans: dict[int, tuple[int, int]] = {}
         self._ended: dict[tuple[int, int], tuple[int, int]] = {}  # a change tries to delete before it revokes
 
-    def see(self, row: Row) -> Iterator[tuple[int, int, bool, int, int]]:
-        """Take an entry with hints. Yields the last fields of an `Unreplayed` for each span that it ends."""
+    def add_entry(self, row: Row) -> Iterator[tuple[int, int, bool, int, int]]:
+        """Take an entry with hints. Yields the last fields of an `UnreplayedWrites` for each span that it ends."""
         for shard in {hint[0] for hint in row["hints"] if hint[1] is not None}:
             self.spans[shard] = self.spans.get(shard, (row["index"],))[0], row["index"]
         for shard, num, revoked in row["left"]:
@@ -133,52 +133,54 @@ class _BlindWrites:
                 yield shard, num, revoked, *span
 
 
-class Ledger:
+class SegmentDatabase:
     """The stretches of all disks. Its methods raise `sqlite3.OperationalError` if the temporary file has no room."""
 
     def __init__(self) -> None:
-        self.stretches: list[Stretch] = []
-        self.unreplayed: list[Unreplayed] = []
+        self.stretches: list[HistorySegment] = []
+        self.unreplayed: list[UnreplayedWrites] = []
         self._numbers = count()
         self._db = sqlite3.connect("", check_same_thread=False)
         weakref.finalize(self, self._db.close)
         self._db.executescript(_TABLES)
 
-    def add(self, disk: Disk, gid: int, committed: int, answer: Iterable[Row]) -> list[str]:
+    def add(self, disk: InspectedDisk, gid: int, committed: int, answer: Iterable[Row]) -> list[str]:
         """Keep a disk's answer. Its log is committed up to this index. Returns the damage that it names. If the answer
         raises, nothing of it is used: half a stretch would look like keys that were deleted."""
         log = next(self._numbers)
-        added: list[Stretch] = []
-        last: dict[int, Stretch] = {}
+        added: list[HistorySegment] = []
+        last: dict[int, HistorySegment] = {}
         blind = range(0)  # the last entries in a row with hints
         damage: list[str] = []
-        written = _BlindWrites()
+        written = _UnreplayedTracker()
         for row in answer:
             if "begin" in row:
                 at = row["begin"][0]
                 hinted = blind.start - 1 if at in blind else at
-                added.append(Stretch(next(self._numbers), log, hinted, disk, gid, row["shard"], row["installed"]))
+                added.append(
+                    HistorySegment(next(self._numbers), log, hinted, disk, gid, row["shard"], row["installed"])
+                )
                 last[row["shard"]] = added[-1]
                 written.spans.pop(row["shard"], None)
             if "shard" in row:
-                self._keep(last[row["shard"]], row, committed)
+                self._store_row(last[row["shard"]], row, committed)
             elif "index" in row:
                 disk.digests.add(row["index"], row["digest"])
                 if "hints" in row:
-                    self._keep_hints(log, row)
+                    self._store_possible_writes(log, row)
                     blind = range(blind.start if row["index"] == blind.stop else row["index"], row["index"] + 1)
-                    self.unreplayed += (Unreplayed(disk, gid, *span) for span in written.see(row))
+                    self.unreplayed += (UnreplayedWrites(disk, gid, *span) for span in written.add_entry(row))
             else:
                 damage = row["damage"]
         self.stretches += added
         return damage
 
-    def _keep_hints(self, log: int, row: Row) -> None:
+    def _store_possible_writes(self, log: int, row: Row) -> None:
         """Store the hints of an entry. Of the repeats of an operation, only the first one counts."""
         hints = ((log, row["index"], row["time_ms"], shard, _bytes(key), *rest) for shard, key, *rest in row["hints"])
         self._db.executemany("INSERT OR IGNORE INTO hints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", hints)
 
-    def _keep(self, stretch: Stretch, row: Row, committed: int) -> None:
+    def _store_row(self, stretch: HistorySegment, row: Row, committed: int) -> None:
         stretch.steps += "point" in row
         if point := row.get("begin") or row.get("point"):
             self._db.execute("INSERT INTO points VALUES (?, ?, ?, ?, ?, ?)", (stretch.number, stretch.steps, *point))
@@ -193,51 +195,57 @@ class Ledger:
             spared = ((stretch.number, bytes.fromhex(key), stretch.steps) for key in row["spared"])
             self._db.executemany("INSERT OR IGNORE INTO spared VALUES (?, ?, ?)", spared)
         if "end" in row:
-            stretch.end = End(*row["end"])
+            stretch.end = SegmentEnd(*row["end"])
 
     # --- logs --------------------------------------------------------------------------------------------------------
 
-    def _hinted(self, what: str, stretch: Stretch, where: str, *values: Any) -> list[Any]:
+    def _query_possible_writes(self, what: str, stretch: HistorySegment, where: str, *values: Any) -> list[Any]:
         query = f"SELECT {what} FROM hints WHERE log = ? AND shard = ? AND idx > ? AND idx <= ? AND {where}"
-        bounds = stretch.log, stretch.shard, stretch.hinted, self.point(stretch, 0).at
+        bounds = stretch.log, stretch.shard, stretch.hinted, self.checkpoint(stretch, 0).at
         return self._db.execute(query, (*bounds, *values)).fetchall()
 
-    def served_from(self, stretch: Stretch, num: int) -> int | None:
+    def served_from(self, stretch: HistorySegment, num: int) -> int | None:
         """Return the index before a stretch's beginning at which its group began to serve the shard under this change."""
-        found: int | None = self._hinted("min(idx)", stretch, "key IS NULL AND num = ?", num)[0][0]
+        found: int | None = self._query_possible_writes("min(idx)", stretch, "key IS NULL AND num = ?", num)[0][0]
         return found
 
-    def hints(self, stretch: Stretch, key: bytes, after: int) -> list[Hint]:
+    def possible_writes(self, stretch: HistorySegment, key: bytes, after: int) -> list[PossibleWrite]:
         """Return a key's last two hints between an index and the stretch's beginning, the last one first."""
-        found = self._hinted(
+        found = self._query_possible_writes(
             "time_ms, author, crc", stretch, "key = ? AND idx > ? ORDER BY rowid DESC LIMIT 2", key, after
         )
-        return [Hint(*hint) for hint in found]
+        return [PossibleWrite(*hint) for hint in found]
 
     # --- points ------------------------------------------------------------------------------------------------------
 
-    def _last(self, stretch: Stretch, where: str, *values: Any) -> Point | None:
+    def _last_checkpoint(self, stretch: HistorySegment, where: str, *values: Any) -> ShardCheckpoint | None:
         query = f"{_POINT} WHERE stretch = ? AND {where} ORDER BY step DESC LIMIT 1"
         found = self._db.execute(query, (stretch.number, *values)).fetchone()
-        return None if found is None else Point(*found)
+        return None if found is None else ShardCheckpoint(*found)
 
-    def point(self, stretch: Stretch, step: int) -> Point:
+    def checkpoint(self, stretch: HistorySegment, step: int) -> ShardCheckpoint:
         """Return the point after this step."""
-        found = self._last(stretch, "step <= ?", step)
+        found = self._last_checkpoint(stretch, "step <= ?", step)
         assert found is not None, "each stretch has step 0"
         return found
 
-    def last_until(self, stretch: Stretch, *, index: int = LAST, changes: int = LAST) -> Point | None:
+    def last_checkpoint_until(
+        self, stretch: HistorySegment, *, index: int = LAST, changes: int = LAST
+    ) -> ShardCheckpoint | None:
         """Return the last point that is not beyond this index and this count of changes."""
-        return self._last(stretch, "idx <= ? AND changes <= ?", index, changes)
+        return self._last_checkpoint(stretch, "idx <= ? AND changes <= ?", index, changes)
 
-    def last_with(self, stretch: Stretch, digest: str, least: int, most: int) -> Point | None:
+    def last_checkpoint_with_hash(
+        self, stretch: HistorySegment, digest: str, least: int, most: int
+    ) -> ShardCheckpoint | None:
         """Return the last point with this hash, and a count of changes in this range."""
         query = f"{_POINT} INDEXED BY by_hash WHERE hash = ? AND stretch = ? AND changes BETWEEN ? AND ?"
         found = self._db.execute(f"{query} ORDER BY step DESC LIMIT 1", (digest, stretch.number, least, most))
-        return next((Point(*point) for point in found), None)
+        return next((ShardCheckpoint(*point) for point in found), None)
 
-    def last_shared(self, stretch: Stretch, other: Stretch, until: int) -> tuple[int, int] | None:
+    def last_shared_checkpoint(
+        self, stretch: HistorySegment, other: HistorySegment, until: int
+    ) -> tuple[int, int] | None:
         """Find the last point of `stretch` that `other` reaches by step `until`. Return its step in each of them."""
         found: tuple[int, int] | None = self._db.execute(
             "SELECT a.step, b.step FROM points a CROSS JOIN points b INDEXED BY by_hash "
@@ -249,30 +257,30 @@ class Ledger:
 
     # --- keys --------------------------------------------------------------------------------------------------------
 
-    def cell(self, stretch: Stretch, key: bytes, step: int) -> Cell:
+    def key_state(self, stretch: HistorySegment, key: bytes, step: int) -> KeyState:
         """Return a key's state after a step. One that has expired keeps its last value here."""
         found = self._db.execute(
             "SELECT step, version, expires_ms, time_ms, author, value FROM cells "
             "WHERE stretch = ? AND key = ? AND step <= ? ORDER BY step DESC LIMIT 1",
             (stretch.number, key, step),
         ).fetchone()
-        return Cell() if found is None else Cell(*found)
+        return KeyState() if found is None else KeyState(*found)
 
-    def has_had(self, stretch: Stretch, key: bytes, cell: Cell, until: int) -> bool:
+    def has_had(self, stretch: HistorySegment, key: bytes, cell: KeyState, until: int) -> bool:
         """Return whether the key had this value and version at some step up to `until`."""
         query = "SELECT 1 FROM cells WHERE stretch = ? AND key = ? AND step <= ? AND version = ? AND value = ?"
         return self._db.execute(query, (stretch.number, key, until, cell.version, cell.value)).fetchone() is not None
 
-    def was_spared(self, stretch: Stretch, key: bytes, first: int, last: int) -> bool:
+    def had_noop_delete(self, stretch: HistorySegment, key: bytes, first: int, last: int) -> bool:
         """Return whether a delete of the key had no effect, right after one of these steps."""
         query = "SELECT 1 FROM spared WHERE stretch = ? AND key = ? AND step BETWEEN ? AND ?"
         return self._db.execute(query, (stretch.number, key, first, last)).fetchone() is not None
 
-    def written(self, stretch: Stretch) -> Iterator[tuple[int, bytes]]:
+    def writes_in(self, stretch: HistorySegment) -> Iterator[tuple[int, bytes]]:
         """Yield each write as (step, key), in order."""
         return self._db.execute("SELECT step, key FROM cells WHERE stretch = ? ORDER BY step", (stretch.number,))
 
-    def keys(self, *parts: tuple[Stretch, int, int]) -> Iterator[bytes]:
+    def keys(self, *parts: tuple[HistorySegment, int, int]) -> Iterator[bytes]:
         """Yield each key once that is written in these (stretch, first step, last step). Step 0 writes all that it has."""
         query = " UNION ".join(
             ["SELECT DISTINCT key FROM cells WHERE stretch = ? AND step BETWEEN ? AND ?"] * len(parts)
@@ -282,12 +290,12 @@ class Ledger:
 
     # --- results -----------------------------------------------------------------------------------------------------
 
-    def put(self, pile: str, key: bytes, stretch: Stretch, since: str) -> None:
+    def add_result(self, pile: str, key: bytes, stretch: HistorySegment, since: str) -> None:
         """Add a key of a stretch to the list of results named `pile`. `since` is a `lineage.Since`, or `UNSURE`."""
         self._db.execute("INSERT INTO piles VALUES (?, ?, ?, ?)", (pile, key, stretch.number, since))
 
-    def pile(self, pile: str) -> Iterator[tuple[bytes, Stretch, str]]:
-        """Yield what was `put` on a pile, in order of the keys."""
+    def results(self, pile: str) -> Iterator[tuple[bytes, HistorySegment, str]]:
+        """Yield what `add_result` has put on a pile, in order of the keys."""
         by_number = {stretch.number: stretch for stretch in self.stretches}
         found = self._db.execute("SELECT key, stretch, since FROM piles WHERE pile = ? ORDER BY key", (pile,))
         return ((key, by_number[number], since) for key, number, since in found)

@@ -1,4 +1,4 @@
-"""The answers of `read.outline`, as values."""
+"""The answers of `queries.move_summary`, as values."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
-from shardkv.tools.inspect.messages.disk_facts import Disk
-from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.messages.json_lines import from_json
 
 
 class MoveStep(NamedTuple):
@@ -18,7 +18,7 @@ class MoveStep(NamedTuple):
     num: int
 
 
-class Copy(NamedTuple):
+class ShardAtLogEnd(NamedTuple):
     """The record of a shard at the end of a log."""
 
     shard: int
@@ -30,7 +30,7 @@ class Copy(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Outline:
+class DiskOutline:
     """The summary of a disk that has the entries `first` to `last`, and the states from `replays_from` on.
 
     `first_command` is the index of its first command, and `time_ms` the time of its last; both are 0 if it has none.
@@ -44,10 +44,10 @@ class Outline:
     time_ms: int
     has_exports: bool
     steps: tuple[MoveStep, ...]
-    copies: tuple[Copy, ...]
+    copies: tuple[ShardAtLogEnd, ...]
 
 
-def outline_of(disk: Disk, shards: int | None) -> Outline | None:
+def read_outline(disk: InspectedDisk, shards: int | None) -> DiskOutline | None:
     """Read a disk's outline, and add to its digests. Return None if any part of the disk cannot be read."""
     try:
         (found,) = ask("outline", disk.place, shards=shards)
@@ -55,4 +55,4 @@ def outline_of(disk: Disk, shards: int | None) -> Outline | None:
         return None
     disk.digests.add(found["first"], found["digests"])
     disk.digests.read_later = True
-    return typed(Outline, found)
+    return from_json(DiskOutline, found)

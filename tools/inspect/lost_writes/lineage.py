@@ -21,8 +21,15 @@ from itertools import groupby
 from typing import Literal, NamedTuple
 from zlib import crc32
 
-from shardkv.tools.inspect.lost_writes.database import LAST, Cell, Hint, Ledger, Point, Stretch
-from shardkv.wire.shard_copy import continues, first_count
+from shardkv.tools.inspect.lost_writes.database import (
+    LAST,
+    HistorySegment,
+    KeyState,
+    PossibleWrite,
+    SegmentDatabase,
+    ShardCheckpoint,
+)
+from shardkv.wire.shard_copy import first_count, is_continuous
 
 Since = Literal["yes", "no", "unknown"]
 UNSURE = "unsure"
@@ -32,7 +39,7 @@ Place = tuple[int, int]
 """On a line: the number of a part, and a step of that part."""
 
 
-class Origin(NamedTuple):
+class RecoverySource(NamedTuple):
     """What the controllers say of the recovery `num` of a shard: its copy had the log of the lost group up to `last`, or was
     a backup that began at `backup_ms`. `at_hand`: that very log is among the disks."""
 
@@ -42,33 +49,33 @@ class Origin(NamedTuple):
     at_hand: bool = False
 
 
-class Line:
+class Mainline:
     """The history that leads to the end of `owner`. `parts` are stretches, oldest first, each with its last step on it."""
 
-    def __init__(self, ledger: Ledger, owner: Stretch, others: Sequence[Stretch]) -> None:
+    def __init__(self, ledger: SegmentDatabase, owner: HistorySegment, others: Sequence[HistorySegment]) -> None:
         self.ledger, self.owner = ledger, owner
         self.parts = [(owner, owner.steps)]
-        self.first = ledger.point(owner, 0)
-        while (earlier := self._earlier(others)) is not None:
+        self.first = ledger.checkpoint(owner, 0)
+        while (earlier := self._find_predecessor(others)) is not None:
             self.parts.insert(0, earlier)
-            self.first = ledger.point(earlier[0], 0)
+            self.first = ledger.checkpoint(earlier[0], 0)
 
-    def _earlier(self, others: Sequence[Stretch]) -> tuple[Stretch, int] | None:
+    def _find_predecessor(self, others: Sequence[HistorySegment]) -> tuple[HistorySegment, int] | None:
         """Find a stretch that leads to the first point, and the step at which it gets there."""
         first, ledger = self.first, self.ledger
         used = {part for part, _ in self.parts}
         unused = [stretch for stretch in others if stretch not in used]
         # The one that reaches back furthest is tried first.
-        for stretch in sorted(unused, key=lambda stretch: ledger.point(stretch, 0).changes):
-            point = ledger.last_with(stretch, first.hash, first.changes, first.changes)
+        for stretch in sorted(unused, key=lambda stretch: ledger.checkpoint(stretch, 0).changes):
+            point = ledger.last_checkpoint_with_hash(stretch, first.hash, first.changes, first.changes)
             if point and point.step:  # one that only begins there leads no further back
                 return stretch, point.step
-        if not self.begins_with_a_jump:
+        if not self.begins_at_recovery:
             return None
         # Across a jump of the count, only the hash tells.
         matches = []
         for stretch in unused:
-            if point := ledger.last_with(stretch, first.hash, 0, first.changes - 1):
+            if point := ledger.last_checkpoint_with_hash(stretch, first.hash, 0, first.changes - 1):
                 matches.append((point, stretch))
         if not matches:
             return None
@@ -77,41 +84,45 @@ class Line:
         return stretch, latest.step
 
     @property
-    def begins_with_a_jump(self) -> bool:
+    def begins_at_recovery(self) -> bool:
         """Whether nothing was written between a recovery or a cancelled move and the first point."""
-        return self.is_jump(self.first.changes)
+        return self.is_recovery_count(self.first.changes)
 
-    def is_jump(self, count: int) -> bool:
+    def is_recovery_count(self, count: int) -> bool:
         """Return whether a recovery or a cancelled move has set this count."""
         # A shard from an old copy counts on from its floor, which may be any number. Other jumps go to a `first_count`.
         # 0 is no jump: every shard begins there, and it is also the floor of one that has none.
         floors = (stretch.end.floor for stretch, _ in self.parts)
-        return count > 0 and (count in floors or not continues(count - 1, count))
+        return count > 0 and (count in floors or not is_continuous(count - 1, count))
 
-    def meets(self, stretch: Stretch) -> tuple[int, Place] | None:
+    def merge_base(self, stretch: HistorySegment) -> tuple[int, Place] | None:
         """Return the last step of a stretch that is on the line, and its place there."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
-            if shared := (until, until) if part is stretch else self.ledger.last_shared(stretch, part, until):
+            if (
+                shared := (until, until)
+                if part is stretch
+                else self.ledger.last_shared_checkpoint(stretch, part, until)
+            ):
                 return shared[0], (number, shared[1])
         return None
 
-    def place_of(self, changes: int) -> Place:
+    def position_at_count(self, changes: int) -> Place:
         """Return the last place with at most this count of changes, or else the first one."""
         for number, (part, until) in reversed(list(enumerate(self.parts))):
-            if point := self.ledger.last_until(part, changes=changes):
+            if point := self.ledger.last_checkpoint_until(part, changes=changes):
                 return number, min(point.step, until)
         return 0, 0
 
-    def cell(self, key: bytes, place: Place) -> Cell:
+    def key_state(self, key: bytes, place: Place) -> KeyState:
         """Return a key's state at a place."""
-        return self.ledger.cell(self.parts[place[0]][0], key, place[1])
+        return self.ledger.key_state(self.parts[place[0]][0], key, place[1])
 
-    def now(self, key: bytes) -> Cell:
+    def current_state(self, key: bytes) -> KeyState:
         """Return a key's state as clients see it."""
-        found = self.ledger.cell(self.owner, key, max(self.owner.committed, 0))
-        return Cell() if found.value is None or has_expired(found, self.owner) else found
+        found = self.ledger.key_state(self.owner, key, max(self.owner.committed, 0))
+        return KeyState() if found.value is None or has_expired(found, self.owner) else found
 
-    def has_had(self, key: bytes, cell: Cell) -> bool:
+    def has_had(self, key: bytes, cell: KeyState) -> bool:
         """Return whether this state of a key is on the line."""
         return any(self.ledger.has_had(part, key, cell, until) for part, until in self.parts)
 
@@ -120,31 +131,31 @@ class Line:
         found: Since = "no"
         for number, (part, until) in list(enumerate(self.parts))[place[0] :]:
             after = place[1] if number == place[0] else 0
-            if self.ledger.cell(part, key, until).step > after:
-                if part is not self.owner or self.ledger.cell(part, key, part.committed).step > after:
+            if self.ledger.key_state(part, key, until).step > after:
+                if part is not self.owner or self.ledger.key_state(part, key, part.committed).step > after:
                     return "yes"
                 found = "unknown"
         return found
 
-    def spared_after(self, key: bytes, place: Place) -> bool:
+    def had_noop_delete_after(self, key: bytes, place: Place) -> bool:
         """Return whether a client has asked in vain to delete a key, at this place or later."""
         return any(
-            self.ledger.was_spared(part, key, place[1] if number == place[0] else 0, until)
+            self.ledger.had_noop_delete(part, key, place[1] if number == place[0] else 0, until)
             for number, (part, until) in list(enumerate(self.parts))[place[0] :]
         )
 
 
-def has_expired(cell: Cell, stretch: Stretch) -> bool:
+def has_expired(cell: KeyState, stretch: HistorySegment) -> bool:
     """Return whether a key's time was over at the end of its stretch."""
     return 0 < cell.expires_ms <= stretch.end.time_ms
 
 
-def has_jumped(before: int, after: int) -> bool:
+def has_recovery_between(before: int, after: int) -> bool:
     """Return whether a recovery or a cancelled move lies between two counts of a shard's changes."""
-    return before < after and not continues(before, after)
+    return before < after and not is_continuous(before, after)
 
 
-def _has_put(hints: Sequence[Hint], cell: Cell) -> bool:
+def _has_put(hints: Sequence[PossibleWrite], cell: KeyState) -> bool:
     """Return whether the last of these operations has certainly written this value."""
     return bool(hints) and cell.value is not None and hints[0].crc == crc32(cell.value)
 
@@ -157,23 +168,23 @@ class Branch:
     the index if it comes before the line's beginning. Both indexes are None if they are not known.
     """
 
-    def __init__(self, line: Line, stretch: Stretch, origin: Origin | None = None) -> None:
+    def __init__(self, line: Mainline, stretch: HistorySegment, origin: RecoverySource | None = None) -> None:
         self.line, self.stretch, self._origin = line, stretch, origin
         self._ledger = ledger = line.ledger
-        self.first, self.last = ledger.point(stretch, 0), ledger.point(stretch, max(stretch.committed, 0))
-        now = ledger.point(line.owner, LAST).changes
-        self.jumped = has_jumped(self.last.changes, now)
+        self.first, self.last = ledger.checkpoint(stretch, 0), ledger.checkpoint(stretch, max(stretch.committed, 0))
+        now = ledger.checkpoint(line.owner, LAST).changes
+        self.jumped = has_recovery_between(self.last.changes, now)
         self._after: int | None = None
         self._line_after: int | None = None
-        self._place = line.place_of(self.last.changes if self.jumped else self.first.changes)
-        self._at_parting = self.jumped and self._point.changes <= self.last.changes
+        self._place = line.position_at_count(self.last.changes if self.jumped else self.first.changes)
+        self._at_parting = self.jumped and self._checkpoint.changes <= self.last.changes
         self.cut = stretch.steps
-        met = line.meets(stretch)
+        met = line.merge_base(stretch)
         self._met = met is not None
         if met is not None:
             self.cut, self._place, self._at_parting = *met, True
-        elif not self._part_in_a_log():
-            self._part_by_counts()
+        elif not self._find_fork_by_logs():
+            self._find_fork_by_counts()
         if origin is not None and origin.last is not None and not (met and origin.at_hand):
             # Equal hashes prove no more than this: the copy may have had a key and its deletion.
             self._after = origin.last
@@ -181,19 +192,19 @@ class Branch:
         self.is_off = self.cut < stretch.committed
 
     @property
-    def _point(self) -> Point:
-        return self._ledger.point(self.line.parts[self._place[0]][0], self._place[1])
+    def _checkpoint(self) -> ShardCheckpoint:
+        return self._ledger.checkpoint(self.line.parts[self._place[0]][0], self._place[1])
 
     @property
-    def _jump(self) -> int:
+    def _ending_change(self) -> int:
         """The change that would have ended this stretch: its recovery, or the one that brought it, by being cancelled."""
         return self.stretch.end.brought_by if self._origin is None else self._origin.num
 
     def _step_at(self, index: int) -> int:
-        point = self._ledger.last_until(self.stretch, index=index)
+        point = self._ledger.last_checkpoint_until(self.stretch, index=index)
         return -1 if point is None else point.step
 
-    def _part_in_a_log(self) -> bool:
+    def _find_fork_by_logs(self) -> bool:
         """Find the parting by comparing logs, and return whether that worked.
 
         It needs a part of the line that is the same copy of the shard on another disk.
@@ -211,21 +222,21 @@ class Branch:
         self._after, self.cut = index, self._step_at(index)
         self._place, self._at_parting, self._line_after = (0, 0), False, index if parts[0][0] == 0 else None
         for number, part, until in parts:
-            if point := ledger.last_until(part, index=index):
+            if point := ledger.last_checkpoint_until(part, index=index):
                 self._place, self._at_parting = (number, min(point.step, until)), True
         return True
 
-    def _part_by_counts(self) -> None:
+    def _find_fork_by_counts(self) -> None:
         """Narrow the parting down by the counts of changes, if neither a shared point nor a log shows it."""
         stretch, first = self.stretch, self.line.first
         # The line is known from `first` on, and shares no point with this stretch. So any with a higher count is off it.
         if self.last.changes > first.changes:
-            point = self._ledger.last_until(stretch, changes=first.changes)
+            point = self._ledger.last_checkpoint_until(stretch, changes=first.changes)
             self.cut = -1 if point is None else point.step
         # If the move that brought this copy is cancelled, its source jumps to this count. A copy that has reached it
         # itself, as a recovered one has, was not left behind by that jump.
         count_if_cancelled = first_count(stretch.end.brought_by)
-        move_was_cancelled = self.last.changes < count_if_cancelled and continues(count_if_cancelled, first.changes)
+        move_was_cancelled = self.last.changes < count_if_cancelled and is_continuous(count_if_cancelled, first.changes)
         # The target may not have heard of the cancellation. Then only the line's count, which has jumped, shows it.
         if stretch.end.how == "revoked" or move_was_cancelled:
             # The line went on without this move, so all that was written here since the install is off it.
@@ -239,8 +250,10 @@ class Branch:
                 self.cut = -1
         if self.jumped:
             # On the line, the parting is the entry with which its group began to serve the shard after the jump.
-            self._line_after = self._ledger.served_from(self.line.parts[0][0], self._jump)
-            line_begins_at_our_jump = self.line.begins_with_a_jump and continues(first_count(self._jump), first.changes)
+            self._line_after = self._ledger.served_from(self.line.parts[0][0], self._ending_change)
+            line_begins_at_our_jump = self.line.begins_at_recovery and is_continuous(
+                first_count(self._ending_change), first.changes
+            )
             # A backup has no index in this log. But if the line begins with its very state, the keys show the step.
             may_be_from_backup = self._origin is not None and self._origin.last is None
             if line_begins_at_our_jump and may_be_from_backup:
@@ -254,7 +267,7 @@ class Branch:
         stretch, ledger, part = self.stretch, self._ledger, self.line.parts[0][0]
 
         def differs(key: bytes, step: int) -> bool:
-            ours, theirs = ledger.cell(stretch, key, step), ledger.cell(part, key, 0)
+            ours, theirs = ledger.key_state(stretch, key, step), ledger.key_state(part, key, 0)
             # A key that has expired may be missing from the backup without any write.
             if theirs.value is None:
                 return ours.value is not None and not has_expired(ours, stretch)
@@ -262,69 +275,71 @@ class Branch:
 
         # `apart` counts the keys that differ. Before step 0 the stretch has none, so all of the line's do.
         apart, found = sum(1 for _ in ledger.keys((part, 0, 0))), stretch.steps
-        for step, written in groupby(ledger.written(stretch), key=lambda one: one[0]):
+        for step, written in groupby(ledger.writes_in(stretch), key=lambda one: one[0]):
             apart += sum(differs(key, step) - differs(key, step - 1) for _, key in written)
             found = found if apart else step
         return found
 
     def precedes(self, other: Branch) -> bool:
         """Return whether the cluster had given this branch up when the other one began."""
-        return has_jumped(self.last.changes, other.first.changes)
+        return has_recovery_between(self.last.changes, other.first.changes)
 
     def lost_keys(self) -> Iterator[tuple[bytes, str]]:
         """Yield each key whose last committed state here is lost, with a `Since`, or may be, with `UNSURE`."""
         stretch, keys = self.stretch, self._ledger.keys
         if self._met or (self._after is not None and self.cut >= 0):
-            yield from ((key, self._since(key)) for key in keys((stretch, self.cut + 1, stretch.committed)))
+            yield from (
+                (key, self._written_since_fork(key)) for key in keys((stretch, self.cut + 1, stretch.committed))
+            )
             return
         ours = stretch, 0, stretch.committed
-        self.is_off = self.is_off or any(map(self._is_proved, keys(ours)))
+        self.is_off = self.is_off or any(map(self._is_lost_by_versions, keys(ours)))
         for key in keys(ours, *((part, 0, until) for part, until in self.line.parts)):
             if (lost := self._is_lost(key)) is not False:
-                yield key, self._since(key) if lost else UNSURE
+                yield key, self._written_since_fork(key) if lost else UNSURE
 
-    def cell(self, key: bytes) -> Cell:
+    def key_state(self, key: bytes) -> KeyState:
         """Return the last committed state of a key here."""
-        return self._ledger.cell(self.stretch, key, self.stretch.committed)
+        return self._ledger.key_state(self.stretch, key, self.stretch.committed)
 
-    def lost_cell(self, key: bytes) -> Cell:
+    def lost_key_state(self, key: bytes) -> KeyState:
         """Return the `cell` of a lost key, with its author and time also if only hints show them."""
-        cell = self.cell(key)
+        cell = self.key_state(key)
         # A replayed write has its author and time. A key of the stored state, at step 0, has neither.
         if cell.step:
             return cell
-        since_parting = self._hints(key)
-        hints = since_parting or self._ledger.hints(self.stretch, key, 0)
+        since_parting = self._possible_writes(key)
+        hints = since_parting or self._ledger.possible_writes(self.stretch, key, 0)
         # A hint may be a write that failed. It counts if it has this very value, or if no other can have written the key.
         is_known = _has_put(hints, cell) or (since_parting is not None and len(since_parting) == 1)
         return cell._replace(time_ms=hints[0].time_ms, author=hints[0].author) if is_known else cell
 
-    def _hints(self, key: bytes) -> list[Hint] | None:
+    def _possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
         """Return the operations here on a key between the parting and the beginning. None if not all entries are left."""
         if self._after is None or self._after < self.stretch.hinted:
             return None
-        return self._ledger.hints(self.stretch, key, self._after)
+        return self._ledger.possible_writes(self.stretch, key, self._after)
 
-    def _is_proved(self, key: bytes) -> bool:
+    def _is_lost_by_versions(self, key: bytes) -> bool:
         """Return whether the versions alone show that the line never had this state of a key."""
-        ours = self.cell(key)
+        ours = self.key_state(key)
         # A missing key has no version to compare, and an expired one is rightly gone.
         if ours.value is None or has_expired(ours, self.stretch) or self.line.has_had(key, ours):
             return False
         place = self._place if self._at_parting else (0, 0)
-        theirs = self.line.cell(key, place)
-        removed = self._point.removed if self._at_parting else self.line.first.removed
+        theirs = self.line.key_state(key, place)
+        removed = self._checkpoint.removed if self._at_parting else self.line.first.removed
         # Had the line overwritten or removed this state, it would have given out a greater number.
         return ours.version >= (removed if theirs.value is None else theirs.version)
 
     def _is_lost(self, key: bytes) -> bool | None:
         """Decide whether a key is lost, if the state at the parting is not known. None if nothing proves it either way."""
-        ours = self.cell(key)
-        theirs = self.line.cell(key, self._place)
-        hints = self._hints(key)
+        ours = self.key_state(key)
+        theirs = self.line.key_state(key, self._place)
+        hints = self._possible_writes(key)
         # Step 0 is no write: it is the state with which the stretch begins.
         written_off_the_line = ours.step > max(self.cut, 0)
-        if written_off_the_line or self._is_proved(key):
+        if written_off_the_line or self._is_lost_by_versions(key):
             return True
         # All entries from the parting to the stretch's beginning are left and none names the key, nor does a step write it.
         if hints == [] and not ours.step:
@@ -335,10 +350,12 @@ class Branch:
             # That takes a hint: if missing entries were enough, every unchanged key would be in doubt.
             both_may_have_written = hints and not self._is_untouched(key)
             # If the cluster lacks the key now, nothing is lost: both sides lack it, or it had this value and removed it.
-            return None if both_may_have_written and self.line.now(key).value is not None else False
+            return None if both_may_have_written and self.line.current_state(key).value is not None else False
         return self._is_difference_a_loss(key, ours, theirs, hints)
 
-    def _is_difference_a_loss(self, key: bytes, ours: Cell, theirs: Cell, hints: list[Hint] | None) -> bool | None:
+    def _is_difference_a_loss(
+        self, key: bytes, ours: KeyState, theirs: KeyState, hints: list[PossibleWrite] | None
+    ) -> bool | None:
         """Decide whether a key differs from the line because of a write here. None if nothing proves it either way."""
         line_left_it_alone = self._is_untouched(key)
         # A delete here would have removed the key's version at the parting. If that is unknown, it was at least 1.
@@ -361,34 +378,39 @@ class Branch:
             return True
         return None
 
-    def _since(self, key: bytes) -> Since:
+    def _written_since_fork(self, key: bytes) -> Since:
         """Decide whether the line has written a lost key since the parting."""
         after = self.line.written_after(key, self._place)
         if after != "no":
             return after
-        ours = self.lost_cell(key)
-        theirs = self.line.cell(key, self._place)
+        ours = self.lost_key_state(key)
+        theirs = self.line.key_state(key, self._place)
         if not self._is_untouched(key):
             # Between the parting and `_place`, only the version or a hint can prove a write.
             both_exist = theirs.value is not None and ours.value is not None
             # Our version is at least that at the parting, so another state with as high a version was written after it.
             # No stored version is 0: that test is defensive.
             theirs_is_newer = both_exist and theirs.version >= ours.version > 0 and not theirs.same(ours)
-            return "yes" if theirs_is_newer or _has_put(self._line_hints(key) or (), theirs) else "unknown"
-        # `spared_after` sees deletes in vain from `_place` on. Before it, a hint that left the key missing may be one.
-        if self.line.spared_after(key, self._place) or (theirs.value is None and self._line_hints(key)):
+            return (
+                "yes" if theirs_is_newer or _has_put(self._mainline_possible_writes(key) or (), theirs) else "unknown"
+            )
+        # `had_noop_delete_after` sees deletes in vain from `_place` on. Before it, a hint that left the key missing may
+        # be one.
+        if self.line.had_noop_delete_after(key, self._place) or (
+            theirs.value is None and self._mainline_possible_writes(key)
+        ):
             return "unknown"  # a delete may have found no key; without the loss, it would have removed it
         # `backup_ms` is 0 unless the shard was recovered from a backup, and a write in a snapshot has no time.
         if self._origin and ours.time_ms and ours.time_ms < self._origin.backup_ms:
             return "unknown"  # the backup may have had this write, and a later one that has undone it
         return "no"
 
-    def _line_hints(self, key: bytes) -> list[Hint] | None:
+    def _mainline_possible_writes(self, key: bytes) -> list[PossibleWrite] | None:
         """Return the line's operations on a key between the parting and its beginning. None if not all entries are left."""
         part = self.line.parts[0][0]
         if self._line_after is None or self._line_after < part.hinted:
             return None
-        return self._ledger.hints(part, key, self._line_after)
+        return self._ledger.possible_writes(part, key, self._line_after)
 
     def _is_untouched(self, key: bytes) -> bool:
         """Return whether the line has certainly not written a key between the parting and `_place`."""
@@ -401,20 +423,20 @@ class Branch:
             return False
 
         # What remains is the time between the parting and the line's first point, of which no state is left.
-        theirs = line.cell(key, (0, 0))
+        theirs = line.key_state(key, (0, 0))
         # `removed` is the number of the shard's last removal. At 0, a missing key cannot have been written and deleted.
         never_existed = theirs.value is None and first.removed == 0
-        if self._line_hints(key) == [] or never_existed:
+        if self._mainline_possible_writes(key) == [] or never_existed:
             return True
         # Only the jump right after this stretch counts: the key may have been written between two of them.
-        follows_our_jump = self.jumped and continues(first_count(self._jump), first.changes)
+        follows_our_jump = self.jumped and is_continuous(first_count(self._ending_change), first.changes)
         if theirs.value is None:
-            return follows_our_jump and line.is_jump(first.removed)  # nothing was removed since the jump
+            return follows_our_jump and line.is_recovery_count(first.removed)  # nothing was removed since the jump
         if self._after is not None and self.cut >= 0:
             # This stretch has the state at the parting. No version comes back, so an equal state was not written since.
-            at_parting = self._ledger.cell(self.stretch, key, self.cut)
+            at_parting = self._ledger.key_state(self.stretch, key, self.cut)
             return at_parting.same(theirs) and bool(at_parting.expires_ms) == bool(theirs.expires_ms)
         # A recovery (`_origin`) sets a floor above this stretch's count, and each write since has a version above that.
         # A cancelled move sets none.
         below_the_floor = self._origin is not None and self.jumped and theirs.version <= self.last.changes
-        return below_the_floor or (follows_our_jump and line.begins_with_a_jump)
+        return below_the_floor or (follows_our_jump and line.begins_at_recovery)

@@ -1,6 +1,6 @@
 """What outlines prove without a replay: that a disk holds only the past of its group, and that a shard has one history.
 
-A replay of every write on every disk takes minutes, and most shards have had no accident. `lost` replays only the others.
+A replay of every write on every disk takes minutes, and most shards have had no accident. `search` replays only the others.
 
 **The rule**: anything unusual makes a shard suspect. That costs only time, because the replay then decides.
 """
@@ -12,21 +12,21 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from shardkv.tools.inspect.lost_writes.disk_outline import Copy, MoveStep, Outline
-from shardkv.tools.inspect.lost_writes.lineage import has_jumped
-from shardkv.tools.inspect.messages.disk_facts import Line
+from shardkv.tools.inspect.lost_writes.disk_outline import DiskOutline, MoveStep, ShardAtLogEnd
+from shardkv.tools.inspect.lost_writes.lineage import has_recovery_between
+from shardkv.tools.inspect.messages.disk_facts import JournalLine
 
 
-class Outlined(NamedTuple):
+class OutlinedDisk(NamedTuple):
     """A disk of a group. `is_side`: it stands for the group. `is_past`: that disk's history includes all of this one's."""
 
     gid: int
-    outline: Outline
+    outline: DiskOutline
     is_side: bool
     is_past: bool
 
 
-def ran_through(journal: Sequence[Line], time_ms: int) -> bool:
+def was_running_at(journal: Sequence[JournalLine], time_ms: int) -> bool:
     """Return whether a journal shows its peer running from before this time until after it.
 
     A disk that was put back to an earlier copy has no such run. The caller must know that the disk has later entries,
@@ -37,15 +37,15 @@ def ran_through(journal: Sequence[Line], time_ms: int) -> bool:
     return bool(before) and (after[0].boot == before[-1].boot if after else before[-1].name != "stop")
 
 
-def shards_in(outline: Outline) -> set[int]:
+def shards_in(outline: DiskOutline) -> set[int]:
     """Return the shards that a disk has or has had."""
     return {copy.shard for copy in outline.copies}
 
 
-def suspect_shards(disks: Iterable[Outlined]) -> set[int]:
+def suspect_shards(disks: Iterable[OutlinedDisk]) -> set[int]:
     """Return the shards for which the outlines do not rule out a loss."""
     suspect: set[int] = set()
-    copies: defaultdict[int, list[tuple[Outlined, Copy]]] = defaultdict(list)
+    copies: defaultdict[int, list[tuple[OutlinedDisk, ShardAtLogEnd]]] = defaultdict(list)
     steps: defaultdict[int, set[tuple[int, MoveStep]]] = defaultdict(set)
     for disk in disks:
         if not disk.is_past or disk.outline.has_exports:
@@ -54,10 +54,10 @@ def suspect_shards(disks: Iterable[Outlined]) -> set[int]:
             copies[copy.shard].append((disk, copy))
         for step in disk.outline.steps:
             steps[step.shard].add((disk.gid, step))
-    return suspect | {shard for shard in copies if not _is_unbroken(copies[shard], steps[shard])}
+    return suspect | {shard for shard in copies if not _has_unbroken_ownership(copies[shard], steps[shard])}
 
 
-def _is_unbroken(copies: list[tuple[Outlined, Copy]], steps: set[tuple[int, MoveStep]]) -> bool:
+def _has_unbroken_ownership(copies: list[tuple[OutlinedDisk, ShardAtLogEnd]], steps: set[tuple[int, MoveStep]]) -> bool:
     """Return whether one group serves the shard, and each earlier holder has handed it on in a completed move."""
     # In any other state, the shard is still arriving or has left.
     whole_copies = [(disk, copy) for disk, copy in copies if copy.state in ("serving", "frozen")]
@@ -72,7 +72,7 @@ def _is_unbroken(copies: list[tuple[Outlined, Copy]], steps: set[tuple[int, Move
     if present.state != "serving" or is_outdated:
         return False
     # The count of changes jumps at a recovery or a cancelled move, either of which may have left writes behind.
-    if any(has_jumped(copy.changes, present.changes) for _, copy in whole_copies):
+    if any(has_recovery_between(copy.changes, present.changes) for _, copy in whole_copies):
         return False
     # The source freezes the shard and later deletes it, so either step shows that it has left.
     departures = {(gid, step.num) for gid, step in steps if step.kind in ("freeze", "delete")}

@@ -1,8 +1,8 @@
 """The lost writes: keys whose committed state some disk holds, and the cluster has lost. `shardkv inspect lost` prints them.
 
-`continuity` finds the shards that may have lost anything. For those,
-`read.writes` replays each disk, `ledger` keeps the answers, and `lineage` compares them shard by shard. This module decides
-which disks are the cluster, and puts the results together.
+`precheck` finds the shards that may have lost anything. For those,
+`queries.shard_history` replays each disk, `database` keeps the answers, and `lineage` compares them shard by shard.
+This module decides which disks are the cluster, and puts the results together.
 
 **The cluster's side** of a group is the least log that its members could elect. Raft says that this log has all that is
 committed, so a group without an accident has lost nothing, whatever its peers lag behind.
@@ -18,33 +18,41 @@ from functools import cached_property
 from itertools import groupby
 from pathlib import Path
 
-from shardkv.peer.cut_entries import cut_files, unused_text
+from shardkv.peer.cut_entries import cut_files, format_omitted_note
 from shardkv.places import peer_name
 from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.common.failure import UNREACHABLE, fail
-from shardkv.tools.common.recovery_text import may_have, source_of
-from shardkv.tools.inspect.checks.doubts import mismatches
-from shardkv.tools.inspect.checks.findings import listed
-from shardkv.tools.inspect.checks.member_check import sort_out
-from shardkv.tools.inspect.checks.replica_check import contradict
-from shardkv.tools.inspect.checks.replica_group import Group, Log
-from shardkv.tools.inspect.checks.shard_check import in_force
-from shardkv.tools.inspect.cluster.collect_facts import Progress, read_again, survey
-from shardkv.tools.inspect.cluster.discovery import Scope, scope_of
-from shardkv.tools.inspect.cluster.event_log import last_words
+from shardkv.tools.common.recovery_text import may_include_shard, source_of
+from shardkv.tools.inspect.checks.doubts import mismatch_doubts
+from shardkv.tools.inspect.checks.findings import join_words
+from shardkv.tools.inspect.checks.member_check import classify_disks
+from shardkv.tools.inspect.checks.replica_check import have_forked
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.checks.shard_check import committed_config
+from shardkv.tools.inspect.cluster.collect_facts import Progress, read_disk_facts, refresh_facts
+from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
+from shardkv.tools.inspect.cluster.event_log import read_event_log
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
-from shardkv.tools.inspect.cluster.sibling_peers import AtHand
-from shardkv.tools.inspect.lost_writes.database import LAST, Cell, Ledger, Stretch
-from shardkv.tools.inspect.lost_writes.disk_outline import Outline, outline_of
-from shardkv.tools.inspect.lost_writes.lineage import UNSURE, Branch, Line, Origin, Since, has_expired, has_jumped
-from shardkv.tools.inspect.lost_writes.precheck import Outlined, ran_through, shards_in, suspect_shards
-from shardkv.tools.inspect.messages.commit_proof import Commitment
-from shardkv.tools.inspect.messages.disk_facts import Disk
-from shardkv.tools.inspect.text.formatting import counted, named, quoted
-from shardkv.wire.shard_copy import continues, first_count
+from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
+from shardkv.tools.inspect.lost_writes.database import LAST, HistorySegment, KeyState, SegmentDatabase
+from shardkv.tools.inspect.lost_writes.disk_outline import DiskOutline, read_outline
+from shardkv.tools.inspect.lost_writes.lineage import (
+    UNSURE,
+    Branch,
+    Mainline,
+    RecoverySource,
+    Since,
+    has_expired,
+    has_recovery_between,
+)
+from shardkv.tools.inspect.lost_writes.precheck import OutlinedDisk, shards_in, suspect_shards, was_running_at
+from shardkv.tools.inspect.messages.commit_proof import CommitProof
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.text.formatting import format_numbered, pluralize, quote_bytes
+from shardkv.wire.shard_copy import first_count, is_continuous
 
 
 @dataclass(frozen=True)
@@ -93,24 +101,24 @@ def lost_writes(paths: Iterable[Path], progress: Progress = lambda done, total: 
     Raises `Failure` if nothing can be read, or without temporary space.
     """
     try:
-        return _Search(scope_of(paths)).run(progress)
+        return _LostWriteSearch(discover_peers(paths)).run(progress)
     except sqlite3.OperationalError as error:
         fail(f"the keys cannot be compared in a temporary file ({error}): set TMPDIR", UNREACHABLE)
 
 
-def _side_of(group: Group) -> tuple[Log | None, bool]:
+def _representative_log(group: ReplicaGroup) -> tuple[PeerLog | None, bool]:
     """Return the log that stands for a group, and whether enough voters are at hand to be sure of it."""
     # No disk names the voters if there is none, or only replacements that are still empty.
     if not group.voters:
         return None, False
     # `shards` is None without a state that the log continues. A peer `counts` unless it is recovering or forming, and a
     # learner has no vote either.
-    usable = [log for log in group.later if log.facts.shards is not None]
-    voters = [log for log in usable if log.shape.counts and not group.learns(log.shape.peer)]
+    usable = [log for log in group.reread_logs if log.facts.shards is not None]
+    voters = [log for log in usable if log.shape.counts and not group.is_non_voter(log.shape.peer)]
     majority = group.size // 2 + 1
 
-    def opponents(log: Log) -> int:
-        return sum(contradict(log, voter) for voter in voters)
+    def opponents(log: PeerLog) -> int:
+        return sum(have_forked(log, voter) for voter in voters)
 
     # After a fork, a log that a majority contradicts is not the cluster's. If no voter is left, all logs give a guess.
     not_outvoted = [log for log in voters if opponents(log) < majority]
@@ -121,14 +129,14 @@ def _side_of(group: Group) -> tuple[Log | None, bool]:
     return side, len(voters) - opponents(side) >= majority
 
 
-class _Search:
+class _LostWriteSearch:
     """One search for lost writes. Creating it surveys the disks and chooses the cluster's sides, and `run` compares."""
 
-    def __init__(self, scope: Scope) -> None:
-        self.ledger = Ledger()
+    def __init__(self, scope: InspectScope) -> None:
+        self.ledger = SegmentDatabase()
         self.limits: list[str] = []
-        self.words = {place: last_words(place) for place in scope.places}
-        disks = survey([*scope.places, *scope.aside])
+        self.words = {place: read_event_log(place) for place in scope.places}
+        disks = read_disk_facts([*scope.places, *scope.aside])
         # A disk has no owner if it cannot be read.
         if all(disk.owner is None for disk in disks):
             verdict = command("shardkv inspect verdict", scope.given[0])
@@ -138,32 +146,32 @@ class _Search:
         in_use = [
             disk for disk in disks if disk.place not in scope.aside and disk.place.suffix not in (REPLACED, REMOVED)
         ]
-        self.members = sort_out(self._at_home(in_use, scope), scope)
+        self.members = classify_disks(self._directories_in_use(in_use, scope), scope)
         if any(disk.facts and disk.facts.running for disk in in_use):
-            read_again(in_use)  # the cluster's side is chosen after all that counts as committed
+            refresh_facts(in_use)  # the cluster's side is chosen after all that counts as committed
 
-        known = in_force(self.members.groups.get(0))
+        known = committed_config(self.members.groups.get(0))
         self.stage = known and known.stage
         self.retired = self.stage.retired if self.stage else frozenset()
-        # `_choose_sides` says what is missing of retired groups.
+        # `_choose_representatives` says what is missing of retired groups.
         gone = (path for path in scope.lost if gid_in(path.name) not in self.retired)
         self.limits += [f"{path} is missing or empty" for path in gone]
 
         self.logs = {log.disk.place: log for log in self._logs(disks)}
-        self.sides: dict[int, Disk] = {}
+        self.sides: dict[int, InspectedDisk] = {}
         self.sure: set[int] = set()
         """The groups whose side a majority confirms."""
-        self._choose_sides()
-        for disk in filter(self._may_miss_cut, disks):
-            self.limits += map(unused_text, cut_files(disk.place))
+        self._choose_representatives()
+        for disk in filter(self._may_miss_cut_entries, disks):
+            self.limits += map(format_omitted_note, cut_files(disk.place))
 
-        self.outlines: dict[Path, Outline] = {}
+        self.outlines: dict[Path, DiskOutline] = {}
         self.past: set[Path] = set()
         """The disks whose history the side of their group continues."""
-        self.twins: dict[Path, list[Disk]] = {}
+        self.twins: dict[Path, list[InspectedDisk]] = {}
         """For a disk that is replayed, those that need not be."""
 
-    def _may_miss_cut(self, disk: Disk) -> bool:
+    def _may_miss_cut_entries(self, disk: InspectedDisk) -> bool:
         """Tell whether entries that a repair has cut from this log may be committed, and yet in no log at hand."""
         # An unreadable disk rules nothing out.
         if disk.owner is None or disk.facts is None:
@@ -171,9 +179,9 @@ class _Search:
         # Controllers store no keys. A refilled peer has all that was committed, and so has a majority of intact voters.
         return disk.owner.gid != 0 and disk.facts.mode == "recovering" and disk.owner.gid not in self.sure
 
-    def _at_home(self, disks: Sequence[Disk], scope: Scope) -> list[Disk]:
+    def _directories_in_use(self, disks: Sequence[InspectedDisk], scope: InspectScope) -> list[InspectedDisk]:
         """Keep, of several directories of one peer, the first with the peer's name: that one is in use, however old."""
-        homes: dict[object, Disk] = {}  # by cluster, group and peer, whatever the incarnation
+        homes: dict[object, InspectedDisk] = {}  # by cluster, group and peer, whatever the incarnation
         for disk in disks:
             # Neither an unreadable disk nor one under another name is a home. They stay, unless their peer has one.
             if disk.owner is None or disk.place.name != disk.owner.name:
@@ -190,7 +198,7 @@ class _Search:
                 )
         return [disk for disk in disks if disk.owner is None or homes.get(disk.owner[:3], disk) is disk]
 
-    def _logs(self, disks: Sequence[Disk]) -> Iterator[Log]:
+    def _logs(self, disks: Sequence[InspectedDisk]) -> Iterator[PeerLog]:
         for disk in disks:
             if disk.owner is None or disk.facts is None:
                 self.limits.append(
@@ -204,9 +212,9 @@ class _Search:
                 if len(disks) == 1 or disk.owner.gid > 0:
                     self.limits.append(f"{disk.place} has no log, and was not compared")
             elif disk.owner.gid:
-                yield Log(disk, disk.facts, disk.facts.shape)
+                yield PeerLog(disk, disk.facts, disk.facts.shape)
 
-    def _choose_sides(self) -> None:
+    def _choose_representatives(self) -> None:
         """Fill `sides` and `sure`, and add a limit for each group of which too little is at hand."""
         if self.stage is None:
             self.limits.append("no controller can be read, so it is not known which groups there are")
@@ -214,7 +222,7 @@ class _Search:
         expected = {*self.stage.groups, *self.stage.targets} if self.stage else set()
         # Controllers (0) store no keys, and a retired group is no longer part of the cluster, so neither has a side.
         for gid in sorted({*self.members.groups, *expected} - {0, *self.retired}):
-            log, sure = _side_of(self.members.groups.get(gid, Group(gid, ())))
+            log, sure = _representative_log(self.members.groups.get(gid, ReplicaGroup(gid, ())))
             if log is not None:
                 self.sides[gid] = log.disk
             if sure:
@@ -224,16 +232,16 @@ class _Search:
                     f"no majority of group {gid} is at hand and agrees, so its present state is not known"
                 )
         for gid in sorted(self.retired):
-            self.limits += _limits_of_retired(self.members.groups.get(gid, Group(gid, ())))
+            self.limits += _retired_group_caveats(self.members.groups.get(gid, ReplicaGroup(gid, ())))
 
-    def _rollbacks(self, shown: Collection[int]) -> Iterator[str]:
+    def _rollback_caveats(self, shown: Collection[int]) -> Iterator[str]:
         """Yield a limit for each group that may have lost writes which are on no disk at hand.
 
         `shown` are the groups of which lost writes are listed.
         """
         named_groups: set[int | None] = {0}  # controllers store no keys
         # Listed writes already account for a mismatch between a group's disks.
-        for doubt in mismatches(self.members, self.words, explained=shown):
+        for doubt in mismatch_doubts(self.members, self.words, explained=shown):
             # Peers that have diverged have the same entries and only different states, so no write is lost.
             if doubt.gid not in named_groups and doubt.kind != "diverged":
                 named_groups.add(doubt.gid)
@@ -241,44 +249,50 @@ class _Search:
 
     def run(self, progress: Progress) -> LostWrites:
         """Read the disks, and compare them shard by shard."""
-        self._fill_ledger(progress)
-        lost = _Pile(self, "lost")
-        kept = _Pile(self, "kept")
+        self._fill_database(progress)
+        lost = _LostWriteCollection(self, "lost")
+        kept = _LostWriteCollection(self, "kept")
         unserved = []
         for shard, stretches in groupby(sorted(self.ledger.stretches, key=_shard), key=_shard):
-            if not self._compare(list(stretches), lost, kept):
+            if not self._compare_segments(list(stretches), lost, kept):
                 unserved.append(shard)
         if unserved:
-            self.limits.append(f"no group at hand serves {named('shard', unserved)}, so nothing there was compared")
-        self.limits += [*lost.doubts(), *self._unreplayed(), *self._rollbacks({write.gid for write in lost})]
+            self.limits.append(
+                f"no group at hand serves {format_numbered('shard', unserved)}, so nothing there was compared"
+            )
+        self.limits += [
+            *lost.doubts(),
+            *self._unreplayed_caveats(),
+            *self._rollback_caveats({write.gid for write in lost}),
+        ]
         # Several shards of one disk can give the same limit.
         return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
 
-    def _fill_ledger(self, progress: Progress) -> None:
+    def _fill_database(self, progress: Progress) -> None:
         """Outline every disk, and replay the shards for which that does not rule out a loss."""
         # The cluster's side is read last: running peers go on meanwhile.
-        logs = sorted(self.logs.values(), key=lambda log: self._is_side(log.disk))
+        logs = sorted(self.logs.values(), key=lambda log: self._is_representative(log.disk))
         # Not every disk knows the cluster's number of shards. The sides are asked first.
-        shards = next(filter(None, (AtHand(log.disk.place).shards for log in reversed(logs))), None)
+        shards = next(filter(None, (PeerWithSiblings(log.disk.place).shards for log in reversed(logs))), None)
         for done, log in enumerate(logs):
             progress(done, 2 * len(logs))
-            if outline := outline_of(log.disk, shards):
+            if outline := read_outline(log.disk, shards):
                 self.outlines[log.disk.place] = outline
-        self.past = {log.disk.place for log in logs if self._is_past(log)}
+        self.past = {log.disk.place for log in logs if self._is_ancestor_log(log)}
         suspect = self._suspect_shards()
-        for done, log in enumerate(self._without_twins(logs), len(logs)):
+        for done, log in enumerate(self._without_redundant_logs(logs), len(logs)):
             progress(done, 2 * len(logs))
             if suspect is None or suspect & shards_in(self.outlines[log.disk.place]):
-                self._read(log, shards, suspect)
+                self._replay_disk(log, shards, suspect)
 
-    def _is_side(self, disk: Disk) -> bool:
+    def _is_representative(self, disk: InspectedDisk) -> bool:
         return any(disk is side for side in self.sides.values())
 
-    def _is_member(self, one: Stretch | Log) -> bool:
+    def _is_member(self, one: HistorySegment | PeerLog) -> bool:
         group = None if _gid(one.disk) in self.retired else self.members.groups.get(_gid(one.disk))
         return group is not None and any(disk is one.disk for disk in group.disks)
 
-    def _is_past(self, log: Log) -> bool:
+    def _is_ancestor_log(self, log: PeerLog) -> bool:
         """Return whether the side of its group provably continues the history of a log."""
         side = self.sides.get(_gid(log.disk))
         # A disk has no outline if a part of it cannot be read, and then nothing is proved.
@@ -288,11 +302,11 @@ class _Search:
             return True
         ours = self.outlines[log.disk.place]
         present = self.logs[side.place]
-        if contradict(log, present):
+        if have_forked(log, present):
             return False
         # A member's uncommitted tail is no loss. That of another disk may have been committed.
-        through = min(self._committed(log), ours.last) if self._is_member(log) else ours.last
-        if (proved := self._leads_to(log.disk, side, through)) is not None:
+        through = min(self._commit_index(log), ours.last) if self._is_member(log) else ours.last
+        if (proved := self._is_prefix_of(log.disk, side, through)) is not None:
             return proved
 
         # A peer that has left or lagged for long shares no entries. Its writes can be lost only if members were put back
@@ -303,14 +317,16 @@ class _Search:
         group = self.members.groups[_gid(side)]
         # A witness is a voter on the cluster's side that ran at this log's last write, and has committed beyond it.
         witnesses = sum(
-            ran_through(other.facts.journal, ours.time_ms)
+            was_running_at(other.facts.journal, ours.time_ms)
             for other in group.logs
-            if other.shape.commit > ours.last and not contradict(other, present) and not group.learns(other.shape.peer)
+            if other.shape.commit > ours.last
+            and not have_forked(other, present)
+            and not group.is_non_voter(other.shape.peer)
         )
         # If it is no member and the group does not know that it left, the group may have gone back behind it.
         return (has_left or self._is_member(log)) and 2 * witnesses > group.size
 
-    def _leads_to(self, one: Disk, other: Disk, through: int) -> bool | None:
+    def _is_prefix_of(self, one: InspectedDisk, other: InspectedDisk, through: int) -> bool | None:
         """Return whether one history, up to an index, is the beginning of the other one.
 
         Return None if they share too few entries to tell: only commands are unique, because they have a time.
@@ -328,7 +344,7 @@ class _Search:
     def _is_repaired(self, shard: int) -> bool:
         """Return whether the shard may have gone on from an older copy."""
         # Without controllers, no repair can be ruled out. An `epoch` above 0 shows that they were rebuilt.
-        return self.stage is None or bool(self.stage.epoch) or any(self._recoveries(shard))
+        return self.stage is None or bool(self.stage.epoch) or any(self._recovery_counts(shard))
 
     def _suspect_shards(self) -> set[int] | None:
         """Return the shards to replay, or None for all."""
@@ -336,44 +352,50 @@ class _Search:
         if self.outlines.keys() != self.logs.keys():
             return None
         disks = [
-            Outlined(_gid(log.disk), self.outlines[place], self._is_side(log.disk), place in self.past)
+            OutlinedDisk(_gid(log.disk), self.outlines[place], self._is_representative(log.disk), place in self.past)
             for place, log in self.logs.items()
         ]
         return suspect_shards(disks).union(*(filter(self._is_repaired, shards_in(one.outline)) for one in disks))
 
-    def _without_twins(self, logs: list[Log]) -> list[Log]:
+    def _without_redundant_logs(self, logs: list[PeerLog]) -> list[PeerLog]:
         """Return the logs that must be replayed, and note the others in `twins`.
 
         The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all.
         """
         # A side gives the cluster's present state. A disk without an outline cannot be shown to equal another.
-        needed = {log.disk.place: log for log in logs if self._is_side(log.disk) or log.disk.place not in self.outlines}
+        needed = {
+            log.disk.place: log
+            for log in logs
+            if self._is_representative(log.disk) or log.disk.place not in self.outlines
+        }
         others = [log for log in logs if log.disk.place not in needed]
         for log in sorted(others, key=lambda log: self.outlines[log.disk.place].replays_from):
-            if twin := next((other for other in needed.values() if self._tells_all_of(other, log)), None):
+            if twin := next((other for other in needed.values() if self._subsumes(other, log)), None):
                 self.twins.setdefault(twin.disk.place, []).append(log.disk)
             else:
                 needed[log.disk.place] = log
         return [log for log in logs if log.disk.place in needed]
 
-    def _tells_all_of(self, one: Log, other: Log) -> bool:
+    def _subsumes(self, one: PeerLog, other: PeerLog) -> bool:
         ours, theirs = self.outlines.get(one.disk.place), self.outlines[other.disk.place]
         # These decide which writes count and how they are judged, so they must be equal for one replay to serve both.
-        alike = {(_gid(log.disk), log.shape.last, self._is_member(log), self._committed(log)) for log in (one, other)}
+        alike = {
+            (_gid(log.disk), log.shape.last, self._is_member(log), self._commit_index(log)) for log in (one, other)
+        }
         # Exports may reach further back than the outline shows.
         if ours is None or len(alike) > 1 or theirs.has_exports:
             return False
         reaches = ours.first <= theirs.first and ours.replays_from <= theirs.replays_from
-        return reaches and bool(self._leads_to(other.disk, one.disk, theirs.last))
+        return reaches and bool(self._is_prefix_of(other.disk, one.disk, theirs.last))
 
-    def holders(self, stretch: Stretch) -> list[str]:
+    def holders(self, stretch: HistorySegment) -> list[str]:
         """Return the labels of the disks that have a stretch."""
         # A twin may reach less far back, and so lack a stretch that has ended before its first entry.
-        end = LAST if stretch.end.how == "held" else self.ledger.point(stretch, LAST).at
+        end = LAST if stretch.end.how == "held" else self.ledger.checkpoint(stretch, LAST).at
         twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
         return [disk.label for disk in (stretch.disk, *twins)]
 
-    def _unreplayed(self) -> Iterator[str]:
+    def _unreplayed_caveats(self) -> Iterator[str]:
         """Yield a limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
         for span in self.ledger.unreplayed:
             stretches = [stretch for stretch in self.ledger.stretches if stretch.shard == span.shard]
@@ -381,16 +403,16 @@ class _Search:
             is_replayed_elsewhere = any(
                 (stretch.gid, stretch.end.num) == (span.gid, span.num)
                 and stretch.end.how != "gap"
-                and self.ledger.point(stretch, LAST).at >= span.last
+                and self.ledger.checkpoint(stretch, LAST).at >= span.last
                 for stretch in stretches
             )
             if is_replayed_elsewhere:
                 continue
             # The move has taken the writes along, unless the cluster has undone it or does not know of it.
-            of_cluster = (stretch for stretch in stretches if self._is_side(stretch.disk))
+            of_cluster = (stretch for stretch in stretches if self._is_representative(stretch.disk))
             # Spans are noted for all shards, also for those that are not suspect, and so have no stretches to judge by.
             went_back = bool(stretches) and all(stretch.end.num < span.num for stretch in of_cluster)
-            recovered = any(count > first_count(span.num) for count in self._recoveries(span.shard))
+            recovered = any(count > first_count(span.num) for count in self._recovery_counts(span.shard))
             # The move may be in a history that its group has lost. A retired group has no side, so it is never in `past`.
             is_off = span.disk.place not in self.past and span.gid not in self.retired
             # A revoked copy was deleted without handing its writes on.
@@ -401,9 +423,9 @@ class _Search:
                     f"lost. They cannot be replayed, because the state before them is gone: see `{log}`"
                 )
 
-    def _was_handed_on(self, stretch: Stretch) -> bool:
+    def _was_handed_on(self, stretch: HistorySegment) -> bool:
         """Return whether the group went on from a stretch as the shard's owner, and no repair has taken the shard back."""
-        controllers = self.members.groups.get(0, Group(0, ())).disks
+        controllers = self.members.groups.get(0, ReplicaGroup(0, ())).disks
         owned = {(num, shard, gid) for disk in controllers if disk.facts for num, shard, _, gid in disk.facts.changes}
         return (
             stretch.disk.place in self.past
@@ -411,34 +433,36 @@ class _Search:
             and (stretch.end.brought_by, stretch.shard, stretch.gid) in owned
         )
 
-    def _committed(self, log: Log) -> int:
-        disk, committed = log.disk, self._commitment(_gid(log.disk)).through(log.shape)
+    def _commit_index(self, log: PeerLog) -> int:
+        disk, committed = log.disk, self._commitment(_gid(log.disk)).committed_through(log.shape)
         # `later` is the second reading of a running peer, which may have committed more by then.
-        if self._is_side(disk) and disk.later and disk.later.shape:
+        if self._is_representative(disk) and disk.later and disk.later.shape:
             committed = max(committed, disk.later.shape.commit)
         return committed
 
-    def _read(self, log: Log, shards: int | None, only: set[int] | None) -> None:
+    def _replay_disk(self, log: PeerLog, shards: int | None, only: set[int] | None) -> None:
         disk = log.disk
         try:
             answer = ask("writes", disk.place, shards=shards, only=None if only is None else sorted(only))
             rows = (row for some in answer for row in some["batch"])
-            damage = self.ledger.add(disk, _gid(disk), self._committed(log), rows)
+            damage = self.ledger.add(disk, _gid(disk), self._commit_index(log), rows)
         except Unreadable as error:
             damage = [error.why]
         self.limits += [f"{disk.label}: {text}" for text in damage]
         # The unreadable part may have later writes, so "not written since" can no longer be proved.
-        if damage and self._is_side(disk):
+        if damage and self._is_representative(disk):
             self.sure.discard(_gid(disk))
 
-    def _commitment(self, gid: int) -> Commitment:
+    def _commitment(self, gid: int) -> CommitProof:
         return GroupHistory.of(gid, [log.disk for log in self.logs.values() if _gid(log.disk) == gid]).commitment()
 
-    def _compare(self, stretches: list[Stretch], lost: _Pile, kept: _Pile) -> bool:
+    def _compare_segments(
+        self, stretches: list[HistorySegment], lost: _LostWriteCollection, kept: _LostWriteCollection
+    ) -> bool:
         """Compare the stretches of one shard, and fill the piles. Return False if that needs an owner, and there is none."""
         # A stretch is "held" if the group still has the shard at the end of that log.
-        held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_side(stretch.disk)]
-        owner = max(held, key=self._claim, default=None)
+        held = [stretch for stretch in stretches if stretch.end.how == "held" and self._is_representative(stretch.disk)]
+        owner = max(held, key=self._ownership_rank, default=None)
         if owner is None:
             return all(map(self._has_ended_empty, stretches))  # then there was nothing to lose
         # These copies came by the move for which the owner froze the shard, or later. `committed` counts their
@@ -447,15 +471,21 @@ class _Search:
         if owner.end.frozen and any(stretch.committed > 0 for stretch in successors):
             return False  # it has gone on at a group that is lost, and a recovery may still take it from there
 
-        line = Line(self.ledger, owner, stretches)
-        now = self.ledger.point(owner, LAST).changes
+        line = Mainline(self.ledger, owner, stretches)
+        now = self.ledger.checkpoint(owner, LAST).changes
         # A stretch of which nothing is committed has no acknowledged write to lose.
         others = (stretch for stretch in stretches if stretch is not owner and stretch.committed >= 0)
-        branches = [Branch(line, stretch, self._origin(stretch)) for stretch in others]
-        starts = [*(self.ledger.point(stretch, 0).changes for stretch in stretches), *self._recoveries(owner.shard)]
+        branches = [Branch(line, stretch, self._recovery_source(stretch)) for stretch in others]
+        starts = [
+            *(self.ledger.checkpoint(stretch, 0).changes for stretch in stretches),
+            *self._recovery_counts(owner.shard),
+        ]
         for branch in branches:
             # The count jumps at each recovery or cancelled move. A second one may have lost later writes of these keys.
-            jumped_twice = any(has_jumped(branch.last.changes, count) and has_jumped(count, now) for count in starts)
+            jumped_twice = any(
+                has_recovery_between(branch.last.changes, count) and has_recovery_between(count, now)
+                for count in starts
+            )
             lost.add(branch, doubtful=self._is_doubtful(branch), again=jumped_twice)
             self._note_undecided_writes(branch)
 
@@ -465,26 +495,28 @@ class _Search:
         rivals = [branch for branch in off_the_line if self._is_member(branch.stretch)]
         if rivals and owner.committed >= 0:
             rival = max(rivals, key=lambda branch: branch.last.changes).stretch
-            kept.add(Branch(Line(self.ledger, rival, stretches), owner), doubtful=False)
+            kept.add(Branch(Mainline(self.ledger, rival, stretches), owner), doubtful=False)
         return True
 
-    def _has_ended_empty(self, stretch: Stretch) -> bool:
+    def _has_ended_empty(self, stretch: HistorySegment) -> bool:
         # The hash of a shard without keys is zero.
-        return stretch.end.how != "held" and self.ledger.point(stretch, LAST).hash == "0" * 32
+        return stretch.end.how != "held" and self.ledger.checkpoint(stretch, LAST).hash == "0" * 32
 
     def _is_doubtful(self, branch: Branch) -> bool:
         """Return whether anything speaks against taking a branch for the past of the line."""
         stretch = branch.stretch
         # A former owner would have frozen the shard, an outside disk may be of another history, and a recovery or a
         # cancelled move (a jump) may have left writes behind.
-        serves_beside_owner = self._is_side(stretch.disk) and stretch.end.how == "held" and not stretch.end.frozen
+        serves_beside_owner = (
+            self._is_representative(stretch.disk) and stretch.end.how == "held" and not stretch.end.frozen
+        )
         is_stranger = not self._is_member(stretch) and stretch.disk.place not in self.past
         return serves_beside_owner or is_stranger or (branch.jumped and not self._was_handed_on(stretch))
 
     def _note_undecided_writes(self, branch: Branch) -> None:
         """Add a limit if a branch ends with writes that may have been committed, and that the cluster may lack."""
         stretch = branch.stretch
-        may_be_lost = branch.is_off or stretch.gid in self.retired or self._lacks(branch)
+        may_be_lost = branch.is_off or stretch.gid in self.retired or self._may_have_committed_tail(branch)
         first_undecided = max(stretch.committed, branch.cut) + 1
         if may_be_lost and any(self.ledger.keys((stretch, first_undecided, LAST))):
             self.limits.append(
@@ -492,23 +524,23 @@ class _Search:
                 f"listed: see `{command('shardkv inspect log', stretch.disk.place)}`"
             )
 
-    def _recoveries(self, shard: int) -> Iterator[int]:
+    def _recovery_counts(self, shard: int) -> Iterator[int]:
         """Yield the counts of changes that recoveries may have given to a shard."""
         for kind, num, text in self.stage.repairs if self.stage else ():
-            if kind == "recovery" and may_have(text, shard):
+            if kind == "recovery" and may_include_shard(text, shard):
                 yield first_count(num)
 
-    def _lacks(self, branch: Branch) -> bool:
+    def _may_have_committed_tail(self, branch: Branch) -> bool:
         """Return whether a disk that is no member has a tail which its group may have committed."""
         last = self.logs[branch.stretch.disk.place].shape.last
-        return not self._is_member(branch.stretch) and self._commitment(branch.stretch.gid).of(last) != "no"
+        return not self._is_member(branch.stretch) and self._commitment(branch.stretch.gid).commit_status(last) != "no"
 
-    def _claim(self, stretch: Stretch) -> tuple[int, int, bool]:
+    def _ownership_rank(self, stretch: HistorySegment) -> tuple[int, int, bool]:
         """Rank a copy, highest the one that counts. After `--accept-loss` two have one number; the right one has jumped."""
         # During a move, the frozen source and the serving target can be equal in number and count.
-        return stretch.end.num, self.ledger.point(stretch, LAST).changes, not stretch.end.frozen
+        return stretch.end.num, self.ledger.checkpoint(stretch, LAST).changes, not stretch.end.frozen
 
-    def _origin(self, stretch: Stretch) -> Origin | None:
+    def _recovery_source(self, stretch: HistorySegment) -> RecoverySource | None:
         """Return the first recovery of the shard after this stretch, if its group was given up."""
         # A frozen copy may have gone on at another group, so a later recovery does not show where it parted from the line.
         if not self.stage or stretch.gid not in self.retired or stretch.end.frozen:
@@ -519,47 +551,47 @@ class _Search:
                 continue
             if source.last is None or source.gid != stretch.gid:  # the copy was not made from this group's log
                 # An empty shard has none of this log's entries. Of a backup or another group's copy, that is unknown.
-                return Origin(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
+                return RecoverySource(num, last=0 if source.is_empty else None, backup_ms=source.backup_ms)
             # With the very log that was copied, a shared point shows the parting, and `Branch` need not go by the index.
             at_hand = any(
                 self.logs[other.disk.place].shape.last == source.last
                 for other in self.ledger.stretches
                 if (other.gid, other.shard) == (stretch.gid, stretch.shard)
             )
-            return Origin(num, last=source.last.index, at_hand=at_hand)
+            return RecoverySource(num, last=source.last.index, at_hand=at_hand)
         return None
 
 
-def _limits_of_retired(group: Group) -> Iterator[str]:
+def _retired_group_caveats(group: ReplicaGroup) -> Iterator[str]:
     """Yield limits if a group that was given up may have committed more than its disks at hand show."""
     # A recovering or forming peer (not `counts`) may lack what it has acknowledged.
     at_hand = {log.shape.peer for log in group.logs if log.shape.counts}
     if not group.logs:
         yield f"group {group.gid} was given up, and none of its members' directories is at hand"
     # While the members change, there are two sets of voters. An absent majority of either may have committed alone.
-    for voters in group.electorates:
+    for voters in group.voter_sets:
         absent = voters - at_hand
         if 2 * len(absent) > len(voters):
-            names = listed(peer_name(group.gid, peer) for peer in sorted(absent))
+            names = join_words(peer_name(group.gid, peer) for peer in sorted(absent))
             yield f"group {group.gid} was given up, and may have committed more on {names}: not at hand"
 
 
-def _gid(disk: Disk) -> int:
+def _gid(disk: InspectedDisk) -> int:
     assert disk.owner is not None
     return disk.owner.gid
 
 
-def _shard(stretch: Stretch) -> int:
+def _shard(stretch: HistorySegment) -> int:
     return stretch.shard
 
 
-class _Pile(Collection[LostWrite]):
+class _LostWriteCollection(Collection[LostWrite]):
     """The keys that the branches have named, as one list."""
 
-    def __init__(self, search: _Search, name: str) -> None:
+    def __init__(self, search: _LostWriteSearch, name: str) -> None:
         self._search, self._ledger, self._name = search, search.ledger, name
-        self._branches: dict[Stretch, Branch] = {}
-        self._later: dict[Stretch, list[Branch]] = {}
+        self._branches: dict[HistorySegment, Branch] = {}
+        self._later: dict[HistorySegment, list[Branch]] = {}
 
     def add(self, branch: Branch, *, doubtful: bool, again: bool = False) -> None:
         """Add the keys that a branch has lost.
@@ -570,7 +602,7 @@ class _Pile(Collection[LostWrite]):
         self._branches[branch.stretch] = branch
         for key, word in branch.lost_keys():
             if word != UNSURE or branch.is_off or doubtful:
-                self._ledger.put(self._name, key, branch.stretch, "unknown" if again and word == "no" else word)
+                self._ledger.add_result(self._name, key, branch.stretch, "unknown" if again and word == "no" else word)
 
     def __len__(self) -> int:
         return self._count
@@ -591,10 +623,10 @@ class _Pile(Collection[LostWrite]):
         by_state: dict[tuple[object, ...], list[tuple[Branch, str]]] = {}
         for branch, word in said:
             if word != UNSURE:
-                cell = branch.cell(key)
+                cell = branch.key_state(key)
                 # A `LostWrite` has no version of its own, so states that differ only in that are listed once.
                 by_state.setdefault((cell.value, cell.expires_ms), []).append((branch, word))
-        writes = {state: self._write(key, holders) for state, holders in by_state.items()}
+        writes = {state: self._make_lost_write(key, holders) for state, holders in by_state.items()}
         for state, write in writes.items():
             if write is None:
                 continue
@@ -615,14 +647,14 @@ class _Pile(Collection[LostWrite]):
         examples: dict[str, bytes] = {}
         for key, said in self._by_key():
             unsure = {branch.stretch.disk.label for branch, word in said if word == UNSURE}
-            if unsure and not any(self._write(key, [one]) for one in said if one[1] != UNSURE):
+            if unsure and not any(self._make_lost_write(key, [one]) for one in said if one[1] != UNSURE):
                 counts.update(unsure)
                 examples = dict.fromkeys(unsure, key) | examples
         for label, count in sorted(counts.items()):
             yield (
-                f"{label} differs from the cluster in {counted(count, 'more key' if self else 'key')}, such as "
-                f"{quoted(examples[label])}. The logs do not reach back far enough to tell whether its values were lost or "
-                "overwritten later: compare them with `shardkv inspect get`"
+                f"{label} differs from the cluster in {pluralize(count, 'more key' if self else 'key')}, such as "
+                f"{quote_bytes(examples[label])}. The logs do not reach back far enough to tell whether its values "
+                "were lost or overwritten later: compare them with `shardkv inspect get`"
             )
 
     def _by_key(self) -> Iterator[tuple[bytes, list[tuple[Branch, str]]]]:
@@ -630,29 +662,32 @@ class _Pile(Collection[LostWrite]):
 
         Leave out the states that a later part of the same lost history has overwritten, or only seen expire.
         """
-        for key, rows in groupby(self._ledger.pile(self._name), key=lambda row: row[0]):
+        for key, rows in groupby(self._ledger.results(self._name), key=lambda row: row[0]):
             said = [(self._branches[stretch], word) for _, stretch, word in rows]
             last = [
                 (branch, word)
                 for branch, word in said
-                if all(_equal(key, branch, later) or _ran_out(key, branch, later) for later in self._after(branch))
-                and not any(_ran_out(key, earlier, branch) for earlier, _ in said)
+                if all(
+                    _has_same_state(key, branch, later) or _expired_between(key, branch, later)
+                    for later in self._continuing_branches(branch)
+                )
+                and not any(_expired_between(key, earlier, branch) for earlier, _ in said)
             ]
             if last:
                 yield key, last
 
-    def _after(self, branch: Branch) -> list[Branch]:
+    def _continuing_branches(self, branch: Branch) -> list[Branch]:
         """Return the branches that continue this one, off the line."""
         stretch, end, logs = branch.stretch, branch.last, self._search.logs
 
         def follows(other: Branch) -> bool:
-            if point := self._ledger.last_with(other.stretch, end.hash, end.changes, end.changes):
+            if point := self._ledger.last_checkpoint_with_hash(other.stretch, end.hash, end.changes, end.changes):
                 # It passes through this branch's end, and continues it only if it has committed more.
                 return point.step < other.stretch.committed
             # Without a shared point, a later stretch of the same group follows unless their logs are forked.
             behind_a_gap = other.stretch.gid == stretch.gid and other.first.changes > end.changes
-            behind_a_gap &= continues(end.changes, other.first.changes)  # after a jump, it went on without this one
-            return behind_a_gap and not contradict(logs[stretch.disk.place], logs[other.stretch.disk.place])
+            behind_a_gap &= is_continuous(end.changes, other.first.changes)  # after a jump, it went on without this one
+            return behind_a_gap and not have_forked(logs[stretch.disk.place], logs[other.stretch.disk.place])
 
         if stretch not in self._later:
             of_shard = (other for other in self._branches.values() if other.stretch.shard == stretch.shard)
@@ -661,13 +696,13 @@ class _Pile(Collection[LostWrite]):
             ]
         return self._later[stretch]
 
-    def _write(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> LostWrite | None:
+    def _make_lost_write(self, key: bytes, said: Sequence[tuple[Branch, str]]) -> LostWrite | None:
         """Describe the lost state of a key that these branches share. Return None if the key is missing on both sides."""
         # Prefer a branch that knows when the key was written, and so by whom.
-        branch = max((branch for branch, _ in said), key=lambda branch: branch.lost_cell(key).time_ms or 0)
+        branch = max((branch for branch, _ in said), key=lambda branch: branch.lost_key_state(key).time_ms or 0)
         stretch = branch.stretch
-        cell = branch.lost_cell(key)
-        now = branch.line.now(key)
+        cell = branch.lost_key_state(key)
+        now = branch.line.current_state(key)
         # A lost delete, or a lost value that has expired, would leave the key missing too.
         if now.value is None and (cell.value is None or has_expired(cell, stretch)):
             return None
@@ -687,18 +722,18 @@ class _Pile(Collection[LostWrite]):
 
 def _has_written_after(key: bytes, branch: Branch, earlier: Iterable[Branch]) -> bool:
     """Return whether a branch has written a key after the cluster had given up all the `earlier` ones."""
-    return bool(branch.cell(key).step) and all(other.precedes(branch) for other in earlier)
+    return bool(branch.key_state(key).step) and all(other.precedes(branch) for other in earlier)
 
 
-def _equal(key: bytes, branch: Branch, later: Branch) -> bool:
-    one, other = branch.cell(key), later.cell(key)
+def _has_same_state(key: bytes, branch: Branch, later: Branch) -> bool:
+    one, other = branch.key_state(key), later.key_state(key)
     return one.same(other) and one.expires_ms == other.expires_ms
 
 
-def _ran_out(key: bytes, branch: Branch, later: Branch) -> bool:
+def _expired_between(key: bytes, branch: Branch, later: Branch) -> bool:
     """Return whether a key has expired on one branch, and the other one begins after that, without it."""
     return (
-        continues(branch.last.changes, later.first.changes)
-        and later.cell(key) == Cell()
-        and has_expired(branch.cell(key), branch.stretch)
+        is_continuous(branch.last.changes, later.first.changes)
+        and later.key_state(key) == KeyState()
+        and has_expired(branch.key_state(key), branch.stretch)
     )

@@ -13,7 +13,7 @@ It is *not committed* if it can never be: a committed entry of another term has 
 before it. Everything else is *unknown*. The first, second and fourth proof stay true for ever, so the peers may be
 read at different moments. Learners, recovering peers and disks that were replaced count for no majority.
 
-`survey.log_shape` reads a shape, and `GroupHistory` asks several places for theirs.
+`read_facts.log_shape` reads a shape, and `GroupHistory` asks several places for theirs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from operator import itemgetter
 from typing import Literal
 
 from shardkv.raftlog.types import ZERO, LogId
-from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.text.formatting import Row
 
 Committed = Literal["yes", "no", "unknown"]
@@ -53,7 +53,7 @@ class LogShape:
     @classmethod
     def from_row(cls, row: Row) -> LogShape:
         """Build a shape from its JSON."""
-        return typed(cls, row)
+        return from_json(cls, row)
 
     @property
     def last(self) -> LogId:
@@ -72,12 +72,12 @@ class LogShape:
             return self.position(at.index) == at
         return None if at.term < self.first.term else at.term == self.first.term
 
-    def common(self, other: LogShape) -> int:
+    def last_common_index(self, other: LogShape) -> int:
         """Return the last index at which both logs are known to have the same position."""
         ours = dict(self.ends)
         return max((min(index, ours[term]) for term, index in other.ends if term in ours), default=0)
 
-    def runs(self) -> Iterator[tuple[int, int, int]]:
+    def term_ranges(self) -> Iterator[tuple[int, int, int]]:
         """Yield (term, first known index, last index) for each term."""
         start = self.first.index
         for term, index in self.ends:
@@ -85,7 +85,7 @@ class LogShape:
             start = index + 1
 
 
-class Commitment:
+class CommitProof:
     """What the logs of one group prove together. `last` is the greatest position that is certainly committed."""
 
     def __init__(self, logs: Iterable[LogShape]) -> None:
@@ -93,17 +93,17 @@ class Commitment:
         self._through: dict[int, int] = {}  # term -> the highest index of it that is committed
         self._since: dict[int, int] = {}  # term -> the lowest one that is known
         for log in self.logs:
-            self._add(log, log.commit)
-        for at in _on_a_majority(self.logs):
+            self._add_commit(log, log.commit)
+        for at in _positions_on_a_majority(self.logs):
             self._through[at.term] = max(at.index, self._through.get(at.term, 0))
         before = None
         while before != self._through:  # a log with older entries passes the proof on to them
             before = dict(self._through)
             for log in self.logs:
-                self._add(log, self.through(log))
+                self._add_commit(log, self.committed_through(log))
         self.last = max((LogId(*at) for at in self._through.items()), default=ZERO)
 
-    def of(self, at: tuple[int, int]) -> Committed:
+    def commit_status(self, at: tuple[int, int]) -> Committed:
         """Decide whether the entry at (term, index) is committed."""
         term, index = at
         if index <= self._through.get(term, 0):
@@ -112,29 +112,29 @@ class Commitment:
         earlier = any(other < term and last >= index for other, last in self._through.items())
         return "no" if later or earlier else "unknown"
 
-    def through(self, log: LogShape) -> int:
+    def committed_through(self, log: LogShape) -> int:
         """Return the last index of this log that is certainly committed."""
         known = (min(index, self._through.get(term, 0)) for term, index in log.ends)
         return max(log.commit, *known)
 
-    def _add(self, log: LogShape, commit: int) -> None:
-        for term, first, last in log.runs():
+    def _add_commit(self, log: LogShape, commit: int) -> None:
+        for term, first, last in log.term_ranges():
             if first <= commit:
                 self._through[term] = max(min(last, commit), self._through.get(term, 0))
                 self._since[term] = min(first, self._since.get(term, first))
 
 
-def _on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
+def _positions_on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
     """Yield the positions that are committed because of which peers have them."""
-    counted = _counted_logs(logs)
+    counted = _quorum_logs(logs)
     stopped = not any(log.running for log in logs)
     # The last entry of each term is enough: those before a committed one are committed too.
     for at in {at for log in counted.values() for at in log.ends}:
-        if _is_safe(at, counted, stopped=stopped):
+        if _is_proven_committed(at, counted, stopped=stopped):
             yield at
 
 
-def _counted_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
+def _quorum_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
     """Return, by peer, the logs that count for a majority."""
     # Replacing a peer's disk raises its incarnation, so a disk with a lower one was replaced.
     incarnations: dict[int, int] = {}
@@ -151,7 +151,7 @@ def _counted_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
     return counted
 
 
-def _is_safe(at: LogId, counted: dict[int, LogShape], *, stopped: bool) -> bool:
+def _is_proven_committed(at: LogId, counted: dict[int, LogShape], *, stopped: bool) -> bool:
     """Return whether the module's second or third proof holds for an entry. `stopped` means that no peer runs."""
     holders = [log for log in counted.values() if log.holds(at)]
     # While members change, the holders may differ about the voters. Then the proof must hold for each of them.

@@ -1,4 +1,4 @@
-"""What is known of each place after it was read: the answers of `verify` and `survey`, as values."""
+"""What is known of each place after it was read: the answers of `verify` and `read_facts`, as values."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shardkv.raftlog.types import ZERO, LogId
 from shardkv.tools.common.recovery_text import BegunRecovery
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
-from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.text.formatting import Row
 
 NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
@@ -24,7 +24,7 @@ Problem = Literal["crash", "log", "state", "old-log", "old-state", "two-peers"]
 state/ alone, and `log` any other. The rest say how log/ and state/ do not belong together."""
 
 
-class Owner(NamedTuple):
+class DiskOwner(NamedTuple):
     """Whose disk it is. `cluster` is in hex."""
 
     cluster: str
@@ -38,7 +38,7 @@ class Owner(NamedTuple):
         return peer_name(self.gid, self.peer)
 
 
-class Line(NamedTuple):
+class JournalLine(NamedTuple):
     """A line of a peer's journal."""
 
     time_ms: int
@@ -48,7 +48,7 @@ class Line(NamedTuple):
     peer: int | None
 
 
-class Shard(NamedTuple):
+class ShardFacts(NamedTuple):
     """A shard in a group's state: the numbers of the last change with a step here, and of the one that brought it."""
 
     state: str
@@ -56,7 +56,7 @@ class Shard(NamedTuple):
     brought_by: int
 
 
-class Stage(NamedTuple):
+class ControllerRecords(NamedTuple):
     """The controllers' records as of a position. `posted` is the number of the last change, and `open` are the shards
     that are not where it wants them. `groups` has the number of peers of each group in the current configuration.
     `repairs` are the (kind, number, text) of the rebuilds and recoveries in force (`shardkv.ctrler.repairs`)."""
@@ -82,13 +82,13 @@ class Stage(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Facts:
+class DiskFacts:
     """What a disk says about its group and cluster. A kvsrv has no `shape`.
 
     `applied` is None if state/ cannot be used. `shards` and `stages` are None if the log does not continue the state,
     too. `members` are the (peer, incarnation) of the voters at the commit index; `learners` and `next_id` are as in
     that membership. `leaders` are the (term, peer) that entries name.
-    `moves` and `changes` are explained in `survey`.
+    `moves` and `changes` are explained in `read_facts`.
     """
 
     running: bool
@@ -106,12 +106,12 @@ class Facts:
     members_at: int | None = None
     """The index of its last change of members; 0 if that is in the stored state. None in the answer of an older peer."""
     leaders: tuple[tuple[int, int], ...] = ()
-    journal: tuple[Line, ...] = ()
+    journal: tuple[JournalLine, ...] = ()
     applied: LogId | None = None
     state_hash: str = ""
-    shards: Mapping[int, Shard] | None = None
+    shards: Mapping[int, ShardFacts] | None = None
     moves: Mapping[int, tuple[int, bool]] = field(default_factory=dict)
-    stages: tuple[Stage, ...] | None = None
+    stages: tuple[ControllerRecords, ...] | None = None
     changes: tuple[tuple[int, int, int, int], ...] = ()
     epoch: int = 0
     level: int = 0
@@ -138,13 +138,13 @@ class Facts:
         return peer < self.next_id and all(peer != member for member, _ in (*self.members, *self.learners))
 
     @classmethod
-    def from_row(cls, row: Row) -> Facts:
-        """Build the facts from an answer of `survey`."""
-        return typed(cls, row)
+    def from_row(cls, row: Row) -> DiskFacts:
+        """Build the facts from an answer of `read_facts`."""
+        return from_json(cls, row)
 
 
 @dataclass
-class Disk:
+class InspectedDisk:
     """A place that was read. `label` is its name for people. `problems` is what is wrong with it by itself, and `opened`
     is false if there was nothing to read. `log_missing`: the reason is that log/ is gone.
 
@@ -157,9 +157,9 @@ class Disk:
     label: str
     problems: list[str]
     opened: bool = True
-    owner: Owner | None = None
-    facts: Facts | None = None
-    later: Facts | None = None
+    owner: DiskOwner | None = None
+    facts: DiskFacts | None = None
+    later: DiskFacts | None = None
     digests: Digests = field(default_factory=Digests)
     log_missing: bool = False
     kinds: Mapping[str, Problem] = field(default_factory=dict)

@@ -44,7 +44,7 @@ class Digests:
                 return self._file.read((last - first + 1) * DIGEST_BYTES)
         return b""
 
-    def stretches(self, other: Digests) -> Iterator[tuple[int, int, bool]]:
+    def common_ranges(self, other: Digests) -> Iterator[tuple[int, int, bool]]:
         """Yield the ranges of entries that both have, as (first, last, whether they are equal)."""
         done = 0
         for low, high in sorted((max(a[0], b[0]), min(a[1], b[1])) for a, b in product(self._spans, other._spans)):
@@ -60,7 +60,7 @@ class Digests:
         Each is 0 if there is none.
         """
         equal = 0
-        for first, last, same in self.stretches(other):
+        for first, last, same in self.common_ranges(other):
             if first <= through and not same:
                 return equal, first
             equal = min(last, through) if first <= through else equal

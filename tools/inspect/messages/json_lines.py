@@ -1,4 +1,4 @@
-"""What the process that reads tells the one that asks: lines of JSON, and the values that they stand for.
+"""The messages from the reader process to its client: lines of JSON, and the values that they stand for.
 
 Running peers of other releases write and read these lines too. So a key keeps its name, and a new field has a default.
 """
@@ -13,7 +13,7 @@ from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
-from shardkv.tools.inspect.stopped_peer_guard import check_all
+from shardkv.tools.inspect.stopped_peer_guard import check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
 
 WRONG, REFUSED, NOTHING = 1, 2, 3
@@ -24,36 +24,36 @@ TRIES_MAX = 10_000
 T = TypeVar("T")
 
 
-def line_of(value: Row) -> str:
+def encode_line(value: Row) -> str:
     """Encode one object of an answer as a line."""
     return json.dumps(value, separators=(",", ":")) + "\n"
 
 
-def say(value: Row, *, checked: bool = False) -> None:
-    """Write one object. Raises `Started`, unless the caller has `checked` that itself."""
+def write_object(value: Row, *, checked: bool = False) -> None:
+    """Write one object. Raises `PeerStarted`, unless the caller has `checked` that itself."""
     if not checked:
-        check_all()
-    print(line_of(value), end="", file=sys.stdout, flush=True)
+        check_still_stopped()
+    print(encode_line(value), end="", file=sys.stdout, flush=True)
 
 
-def fail(text: str, code: int) -> int:
+def write_error(text: str, code: int) -> int:
     """Write why there is no answer, or no more of it. Returns the exit code."""
-    say({"error": text, "exit": code}, checked=True)
+    write_object({"error": text, "exit": code}, checked=True)
     return code
 
 
-def typed(kind: type[T], value: Any) -> T:
+def from_json(kind: type[T], value: Any) -> T:
     """Build a dataclass or a named tuple from its JSON, by its annotations. Keys that it does not know are left out."""
-    return cast(T, _maker(cast(Any, kind))(value))
+    return cast(T, _decoder_for(cast(Any, kind))(value))
 
 
 @cache
-def _maker(kind: Any) -> Callable[[Any], Any]:
+def _decoder_for(kind: Any) -> Callable[[Any], Any]:
     """Return the function that builds a value of the type `kind` from its JSON."""
     origin, parts = get_origin(kind), get_args(kind)
     # `_fields` marks a named tuple.
     if is_dataclass(kind) or hasattr(kind, "_fields"):
-        makers = {name: _maker(hint) for name, hint in get_type_hints(kind).items()}
+        makers = {name: _decoder_for(hint) for name, hint in get_type_hints(kind).items()}
         make: Any = kind
 
         def from_row(row: Any) -> Any:
@@ -64,21 +64,21 @@ def _maker(kind: Any) -> Callable[[Any], Any]:
         return from_row
     if origin in (Union, UnionType):
         # A union is taken for `X | None`.
-        return lambda value: None if value is None else _maker(parts[0])(value)
+        return lambda value: None if value is None else _decoder_for(parts[0])(value)
     if origin is Mapping:  # as rows, each with the key first
         # A value is the rest of its row: several fields, or one item alone.
-        return lambda rows: {key: _maker(parts[1])(rest if rest[1:] else rest[0]) for key, *rest in rows}
+        return lambda rows: {key: _decoder_for(parts[1])(rest if rest[1:] else rest[0]) for key, *rest in rows}
     if origin is tuple and parts[-1] is ...:
-        return lambda items: tuple(map(_maker(parts[0]), items))
+        return lambda items: tuple(map(_decoder_for(parts[0]), items))
     # JSON has only lists for these two. All other values need no conversion.
     return origin if origin in (tuple, frozenset) else lambda value: value
 
 
-# --- what a log says (`read.scan`) -----------------------------------------------------------------------------------
+# --- what a log says (`disk.entry_events`) ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, kw_only=True)
-class Logged:
+class EntryEvent:
     """Something that an entry says. `time_ms` is 0 if the entry has no time."""
 
     index: int = 0
@@ -86,12 +86,12 @@ class Logged:
     time_ms: int = 0
 
     def as_row(self) -> Row:
-        """Return the object from which `logged` builds this event."""
+        """Return the object from which `parse_entry_event` builds this event."""
         return {"type": _NAMES[type(self)], **asdict(self)}
 
 
 @dataclass(frozen=True)
-class Elected(Logged):
+class Elected(EntryEvent):
     """The first entry of a leader."""
 
     leader: int
@@ -99,7 +99,7 @@ class Elected(Logged):
 
 
 @dataclass(frozen=True)
-class Members(Logged):
+class MembersChanged(EntryEvent):
     """The members from here on, as [peer, incarnation]. `change` says in words what is new, if that is known."""
 
     voters: list[list[int]]
@@ -109,7 +109,7 @@ class Members(Logged):
 
 
 @dataclass(frozen=True)
-class Move(Logged):
+class Move(EntryEvent):
     """A step of change `num` in a group: freeze (for group `gid`), chunk, install (with `rows`), delete, keep or revoke."""
 
     step: str
@@ -120,21 +120,21 @@ class Move(Logged):
 
 
 @dataclass(frozen=True)
-class NewEpoch(Logged):
+class NewEpoch(EntryEvent):
     """A command of rebuilt controllers."""
 
     epoch: int
 
 
 @dataclass(frozen=True)
-class Repaired(Logged):
+class Repaired(EntryEvent):
     """The controllers' list of rebuilds, recoveries and restores: [kind, number, text] for each."""
 
     made: list[list[Any]]
 
 
 @dataclass(frozen=True)
-class ConfigRecord(Logged):
+class ConfigRecord(EntryEvent):
     """A `record` of the controllers: next, current or past. `client`, `seq` and `version` are those of its put. `why` and
     `end_ms` are known only of an old configuration in a state."""
 
@@ -155,7 +155,7 @@ class ConfigRecord(Logged):
 
 _TYPES = {
     "noop": Elected,
-    "members": Members,
+    "members": MembersChanged,
     "move": Move,
     "epoch": NewEpoch,
     "repair": Repaired,
@@ -164,6 +164,6 @@ _TYPES = {
 _NAMES = {kind: name for name, kind in _TYPES.items()}
 
 
-def logged(row: Row) -> Logged | None:
+def parse_entry_event(row: Row) -> EntryEvent | None:
     """Build an event from its object. Return None for a type of a later release."""
-    return typed(_TYPES[row["type"]], row) if row["type"] in _TYPES else None
+    return from_json(_TYPES[row["type"]], row) if row["type"] in _TYPES else None

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from shardkv.raftlog.start_facts import FACTS, StartFacts, facts_in
-from shardkv.tools.inspect.text.formatting import Row, counted, safe
+from shardkv.raftlog.start_facts import FACTS, StartFacts, parse_start_facts
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, pluralize
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Start:
     """The recovery in words, for people. A later release may use other words."""
 
 
-def starts_in(journal: Iterable[Row]) -> list[Start]:
+def starts_in_journal(journal: Iterable[Row]) -> list[Start]:
     """Return a `Start` for each line "start" of a journal, in order."""
     starts: list[Start] = []
     for line in journal:
@@ -46,13 +46,13 @@ def starts_in(journal: Iterable[Row]) -> list[Start]:
             starts.append(Start(line["boot"], line["time_ms"]))
         elif starts and line["name"] == "snapshot installed":
             starts[-1] = replace(starts[-1], snapshots_received=starts[-1].snapshots_received + 1)
-        elif starts and line["name"].startswith(FACTS) and (facts := facts_in(line["name"])):
+        elif starts and line["name"].startswith(FACTS) and (facts := parse_start_facts(line["name"])):
             fields = {name: value for name, value in facts._asdict().items() if name != "problem"}
-            starts[-1] = replace(starts[-1], **fields, text=safe(_words(facts, line["boot"])))
+            starts[-1] = replace(starts[-1], **fields, text=escape_unprintable(_describe_recovery(facts, line["boot"])))
     return starts
 
 
-def _words(facts: StartFacts, number: int) -> str:
+def _describe_recovery(facts: StartFacts, number: int) -> str:
     """Describe what the start with this number has recovered."""
     text = ""
     if not facts.clean:
@@ -65,13 +65,13 @@ def _words(facts: StartFacts, number: int) -> str:
         state = f"the snapshot at index {facts.snapshot}" if facts.snapshot else "an empty state"
         text += f"its own disk has {state}"
         if facts.replayed:
-            text += f" plus {counted(facts.replayed, 'entry', 'entries')} to replay"
+            text += f" plus {pluralize(facts.replayed, 'entry', 'entries')} to replay"
         if facts.configuration_num is not None:
             text += f": configuration {facts.configuration_num}"
         if facts.unfinished_change:
             text += f" with change {facts.unfinished_change} unfinished"
         if later := facts.last - facts.snapshot - facts.replayed:
-            text += f"; {counted(later, 'later entry waits', 'later entries wait')} for a leader"
+            text += f"; {pluralize(later, 'later entry waits', 'later entries wait')} for a leader"
     if facts.problem:
         text += f"; its configuration is not recorded ({facts.problem})"
     return text + "".join(f"; repaired: {note}" for note in facts.repaired)

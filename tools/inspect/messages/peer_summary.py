@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.tools.inspect.messages.commit_proof import LogShape
-from shardkv.tools.inspect.messages.json_lines import typed
+from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.text.formatting import Row
 
 
@@ -43,16 +43,18 @@ class PeerSummary:
 
     @staticmethod
     def from_row(row: Row) -> PeerSummary:
-        """Build a summary from the object of `read.info.heading`."""
-        known = typed(PeerSummary, {key: value for key, value in row.items() if value is not None and key != "shape"})
+        """Build a summary from the object of `peer_info.peer_summary`."""
+        known = from_json(
+            PeerSummary, {key: value for key, value in row.items() if value is not None and key != "shape"}
+        )
         return replace(known, shape=LogShape.from_row(row["shape"])) if "shape" in row else known
 
     @property
-    def durable(self) -> int:
+    def durable_commit(self) -> int:
         """The last index that the peer has stored as committed."""
         return max(self.commit, self.applied.index)
 
     @property
-    def installing(self) -> bool:
+    def is_installing_snapshot(self) -> bool:
         """Whether it has the state of a snapshot, and still the log from before it, which may never have been committed."""
         return self.intent == self.applied

@@ -13,21 +13,21 @@ REPORT_ENTRIES = 256
 """A reader reports once in so many entries."""
 
 
-def unwatched(done: int, total: int) -> None:
+def no_progress(done: int, total: int) -> None:
     """Show no progress."""
 
 
-def part_of(progress: Progress, number: int, parts: int) -> Progress:
+def sub_progress(progress: Progress, number: int, parts: int) -> Progress:
     """Return the progress of one of several equal parts of the work, which are numbered from 0."""
     return lambda done, total: progress(1000 * number + 1000 * done // max(total, 1), 1000 * parts)
 
 
-def reports_at(done: int, total: int) -> list[Row]:
+def progress_reports(done: int, total: int) -> list[Row]:
     """Return what a reader adds to its answer after `done` entries: usually nothing."""
     return [] if done % REPORT_ENTRIES else [{"progress": [min(done, total), total]}]
 
 
-def without_reports(answer: Iterable[Row], progress: Progress) -> Iterator[Row]:
+def consume_progress(answer: Iterable[Row], progress: Progress) -> Iterator[Row]:
     """Pass a reader's reports to `progress`, and yield the rest of its answer."""
     for row in answer:
         if "progress" in row:

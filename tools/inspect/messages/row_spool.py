@@ -21,7 +21,7 @@ def write_rows(file: IO[bytes], rows: Iterable[tuple[bytes, bytes]]) -> int:
     return count
 
 
-def locate_rows(file: IO[bytes], start: int, end: int) -> Iterator[tuple[bytes, int, int]]:
+def iter_payload_offsets(file: IO[bytes], start: int, end: int) -> Iterator[tuple[bytes, int, int]]:
     """Yield each key between two offsets, with the length and offset of its payload.
 
     Payloads stay on disk, because a merge holds one row of each of up to 16,384 shards.

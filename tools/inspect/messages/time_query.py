@@ -1,4 +1,4 @@
-"""The values that `read.moment` sends to `ask.moment`, for questions about a point in time."""
+"""The values that `queries.state_at_time` sends to `point_in_time`, for questions about a point in time."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from shardkv.config import shard_of
 from shardkv.machine.shards import State
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.messages.commit_proof import LogShape
-from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.text.formatting import format_time
 
 
-def iso(time_ms: int) -> str:
-    """Format a time as `times.parse_time` takes it."""
-    return clock(max(time_ms, 1)).replace(" ", "T") + "Z"
+def format_iso_time(time_ms: int) -> str:
+    """Format a time as `time_parser.parse_time` takes it."""
+    return format_time(max(time_ms, 1)).replace(" ", "T") + "Z"
 
 
 class KeyRange(NamedTuple):
@@ -57,7 +57,7 @@ class DiskEnd:
 
 
 @dataclass(frozen=True)
-class Controllers:
+class ControllersAt:
     """The configuration at the time asked for (`num`, `owners`). The rest is as of the end of a controller's log: the highest
     configuration number, the size of each group, and the record `tokens` in hex."""
 

@@ -32,10 +32,12 @@ def compare_backups(first: ClusterAt, second: ClusterAt) -> Iterator[KeyChange]:
     for key, pairs in groupby(both, lambda pair: pair[1].key):
         old, new = map(dict(pairs).get, (0, 1))
         is_left_out = any(shard_of(key, header.shards) in header.missing for header in incomplete)
-        yield KeyChange(key, "not_compared" if is_left_out else _change(old, new, second.header.began_ms), old, new)
+        yield KeyChange(
+            key, "not_compared" if is_left_out else _classify_change(old, new, second.header.began_ms), old, new
+        )
 
 
-def _change(old: KeyAt | None, new: KeyAt | None, second_ms: int) -> Change:
+def _classify_change(old: KeyAt | None, new: KeyAt | None, second_ms: int) -> Change:
     if old is None:
         return "added"
     if new is None:

@@ -23,18 +23,25 @@ from shardkv.machine.versioned import decode_row
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup.file import Header, is_backup, open_backup
 from shardkv.tools.backup.frames import BadFile
-from shardkv.tools.backup.runs import usual_folder
+from shardkv.tools.backup.runs import default_temp_folder
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
-from shardkv.tools.inspect.checks.doubts import DisksAtHand
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.checks.doubts import AvailableDisks
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each, is_address
 from shardkv.tools.inspect.history.mass_writes import mass_writes_at
-from shardkv.tools.inspect.messages.json_lines import typed
-from shardkv.tools.inspect.messages.row_spool import locate_rows, write_rows
-from shardkv.tools.inspect.messages.time_query import Controllers, DiskEnd, GroupAt, KeyRange, ShardAt, iso
-from shardkv.tools.inspect.point_in_time.group_state import GroupDisks, Question
-from shardkv.tools.inspect.point_in_time.shard_owners import Missing, copy_of
-from shardkv.tools.inspect.text.formatting import named
+from shardkv.tools.inspect.messages.json_lines import from_json
+from shardkv.tools.inspect.messages.row_spool import iter_payload_offsets, write_rows
+from shardkv.tools.inspect.messages.time_query import (
+    ControllersAt,
+    DiskEnd,
+    GroupAt,
+    KeyRange,
+    ShardAt,
+    format_iso_time,
+)
+from shardkv.tools.inspect.point_in_time.group_state import GroupDisks, TimeQuery
+from shardkv.tools.inspect.point_in_time.shard_owners import MissingShard, authoritative_copy
+from shardkv.tools.inspect.text.formatting import format_numbered
 
 
 class KeyAt(NamedTuple):
@@ -60,12 +67,12 @@ class ClusterAt:
 
     def stored_rows(self, copy: ShardAt) -> Iterator[tuple[bytes, bytes]]:
         """Yield a shard's keys and payloads in order, including expired ones."""
-        for key, length, offset in locate_rows(self.file, copy.start, copy.end):
+        for key, length, offset in iter_payload_offsets(self.file, copy.start, copy.end):
             yield key, os.pread(self.file.fileno(), length, offset)
 
     def rows(self) -> Iterator[KeyAt]:
         """Yield the unexpired keys of all shards, in order."""
-        runs = [zip(locate_rows(self.file, one.start, one.end), repeat(one)) for one in self.copies.values()]
+        runs = [zip(iter_payload_offsets(self.file, one.start, one.end), repeat(one)) for one in self.copies.values()]
         for (key, length, offset), copy in merge(*runs):
             version, value, expires_ms = decode_row(b"", key, os.pread(self.file.fileno(), length, offset))
             if not 0 < expires_ms <= copy.time_ms:
@@ -85,17 +92,19 @@ def cluster_at(
     """Read directories as of a time, or of their end, or read one backup. `for_backup`: entries that are not known to be
     committed count too, and the shards of the groups in `without` may be missing. Raises `Failure` and `OSError`."""
     has_proc = sys.platform == "linux"  # then the file needs no name, and a kill leaves nothing behind
-    with TemporaryFile(dir=usual_folder()) if has_proc else NamedTemporaryFile(dir=usual_folder()) as file:
+    with (
+        TemporaryFile(dir=default_temp_folder()) if has_proc else NamedTemporaryFile(dir=default_temp_folder()) as file
+    ):
         if for_backup or not any(map(is_backup, paths)):
             name = f"{Path('/proc/self').resolve()}/fd/{file.fileno()}" if has_proc else file.name
-            yield _Directories(paths, Question(at_ms, keys, shards or 0, name, for_backup), set(without)).read(file)
+            yield _ClusterQuery(paths, TimeQuery(at_ms, keys, shards or 0, name, for_backup), set(without)).read(file)
         elif len(paths) > 1 or at_ms is not None:
             fail("a backup has only one state: give it alone, and without a time", USAGE)
         else:
             yield _read_backup(paths[0], keys, file)
 
 
-def _wanted(keys: KeyRange, count: int) -> list[int]:
+def _wanted_shards(keys: KeyRange, count: int) -> list[int]:
     if keys.shard is not None and keys.shard >= count:
         fail(f"there is no shard {keys.shard}: the last one is {count - 1}", USAGE)
     return keys.shards(count)
@@ -104,7 +113,7 @@ def _wanted(keys: KeyRange, count: int) -> list[int]:
 def _read_backup(path: Path, keys: KeyRange, file: IO[bytes]) -> ClusterAt:
     try:
         with open_backup(path) as reader:
-            found, wanted = ClusterAt(file, reader.header), set(_wanted(keys, reader.header.shards))
+            found, wanted = ClusterAt(file, reader.header), set(_wanted_shards(keys, reader.header.shards))
             for head, page in reader.pages():
                 if head.shard in wanted:
                     new = ShardAt(head.shard, time_ms=head.time_ms, wall_ms=head.wall_ms, start=file.tell())
@@ -114,16 +123,16 @@ def _read_backup(path: Path, keys: KeyRange, file: IO[bytes]) -> ClusterAt:
         fail(str(error), UNREACHABLE)
     file.flush()
     if missing := wanted & found.header.missing:
-        found.limits.append(f"the backup was made without {named('shard', missing)}")
+        found.limits.append(f"the backup was made without {format_numbered('shard', missing)}")
     if missing == wanted:
         fail(found.limits[0], UNREACHABLE)
     return found
 
 
-class _Directories:
+class _ClusterQuery:
     """One question to the given directories of a cluster."""
 
-    def __init__(self, paths: Sequence[Path], question: Question, without: set[int]) -> None:
+    def __init__(self, paths: Sequence[Path], question: TimeQuery, without: set[int]) -> None:
         self._without = without
         self._unread: list[str] = []
         for path in paths:
@@ -131,25 +140,25 @@ class _Directories:
                 fail(f"{path} is an address, but a point in time is read from peers' directories", USAGE)
             if not path.exists():
                 fail(f"{path} does not exist", UNREACHABLE)
-        self._at_hand = DisksAtHand(scope_of(paths))
-        self._disks = self._read_ends()
-        self._group_0 = GroupDisks(0, self._of(0), question) if self._of(0) else None
+        self._at_hand = AvailableDisks(discover_peers(paths))
+        self._disks = self._read_disk_ends()
+        self._group_0 = GroupDisks(0, self._disks_of_group(0), question) if self._disks_of_group(0) else None
         self._controllers = self._read_controllers(question.at_ms)
         counts = [self._controllers.shard_count, *(disk.shard_count for disk in self._disks.values()), question.shards]
         if not any(counts):
             fail("no directory says how many shards the cluster has: add that of a controller", UNREACHABLE)
         self._question = replace(question, shards=next(filter(None, counts)))
         gids = sorted({disk.gid for disk in self._disks.values()} - {0})
-        self._groups = {gid: GroupDisks(gid, self._of(gid), self._question) for gid in gids}
+        self._groups = {gid: GroupDisks(gid, self._disks_of_group(gid), self._question) for gid in gids}
         for gid in sorted(set(self._at_hand.gids) - without):
             for pair in self._at_hand.forks(gid):
                 one, other = (self._at_hand.group(gid).places[name] for name in pair)
                 fail(f"{one} and {other} have different committed entries: give the disks of one history", UNREACHABLE)
 
-    def _of(self, gid: int) -> dict[Path, DiskEnd]:
+    def _disks_of_group(self, gid: int) -> dict[Path, DiskEnd]:
         return {place: disk for place, disk in self._disks.items() if disk.gid == gid}
 
-    def _read_ends(self) -> dict[Path, DiskEnd]:
+    def _read_disk_ends(self) -> dict[Path, DiskEnd]:
         """Ask each directory where it ends, and note those left unread. Raise `Failure` unless they show one cluster."""
         scope = self._at_hand.scope
         now_ms = time.time_ns() // 1_000_000
@@ -158,7 +167,7 @@ class _Directories:
             if isinstance(row, Unreadable):
                 self._unread.append(row.message)
                 continue
-            disk = typed(DiskEnd, row)
+            disk = from_json(DiskEnd, row)
             if disk.shape.running:  # it is alive now, however long ago it last wrote
                 disk = replace(disk, alive_ms=max(disk.alive_ms, now_ms))
             disks[place] = disk
@@ -173,32 +182,34 @@ class _Directories:
             fail("; ".join(self._unread), UNREACHABLE)
         return disks
 
-    def _read_controllers(self, at_ms: int | None) -> Controllers:
+    def _read_controllers(self, at_ms: int | None) -> ControllersAt:
         for place in self._group_0.disks if self._group_0 else ():
             try:
                 (row,) = ask("controllers", place, at_ms=at_ms)
-                return typed(Controllers, row)
+                return from_json(ControllersAt, row)
             except Unreadable as error:
                 self._unread.append(error.message)
-        return Controllers()
+        return ControllersAt()
 
     def read(self, file: IO[bytes]) -> ClusterAt:
         """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is missing."""
-        wanted = _wanted(self._question.keys, self._question.shards)
+        wanted = _wanted_shards(self._question.keys, self._question.shards)
         self._read_groups(wanted)
-        chosen = {shard: copy_of(shard, self._groups, self._controllers) for shard in wanted}
-        missing = {shard: copy.gid for shard, copy in chosen.items() if isinstance(copy, Missing)}
-        self._refuse(missing)
+        chosen = {shard: authoritative_copy(shard, self._groups, self._controllers) for shard in wanted}
+        missing = {shard: copy.gid for shard, copy in chosen.items() if isinstance(copy, MissingShard)}
+        self._fail_for_missing_shards(missing)
         copies = {shard: copy for shard, copy in chosen.items() if isinstance(copy, ShardAt)}
-        # `_refuse` has passed, so every shard belongs to a group that the user has left out.
+        # `_fail_for_missing_shards` has passed, so every shard belongs to a group that the user has left out.
         if not copies:
             fail("--without: no shard is left to back up", USAGE)
 
         at_ms = self._question.at_ms
         end_ms = max(disk.alive_ms for disk in self._disks.values())
-        cluster = ClusterAt(file, self._header(frozenset(missing), end_ms), copies, notes=self._unread)
+        cluster = ClusterAt(file, self._backup_header(frozenset(missing), end_ms), copies, notes=self._unread)
         if at_ms is not None and at_ms > end_ms:
-            cluster.limits.append(f"the disks end at {iso(end_ms)}, so they prove nothing about {iso(at_ms)}")
+            cluster.limits.append(
+                f"the disks end at {format_iso_time(end_ms)}, so they prove nothing about {format_iso_time(at_ms)}"
+            )
         self._add_remarks_of_groups(cluster)
         # A chosen time, which is never 0, may cut a mass delete or load in two. None stands for the end of the disks.
         if at_ms:
@@ -259,7 +270,7 @@ class _Directories:
             text = replace(write, whole=write.whole and knows_all_groups).text
             yield f"this time is in the middle of {text}. Only to undo that, use {write.before}"
 
-    def _refuse(self, missing: Mapping[int, int | None]) -> None:
+    def _fail_for_missing_shards(self, missing: Mapping[int, int | None]) -> None:
         """Raise `Failure` for missing shards, unless the user has left out their group.
 
         `missing` has the group that should have each shard, or None if that is not known.
@@ -273,8 +284,8 @@ class _Directories:
         unexcused = {shard: gid for shard, gid in missing.items() if gid not in excused}
         if unexcused:
             reasons = self._why_missing(unexcused, unread)
-            when = f" as of {iso(self._question.at_ms)}" if self._question.at_ms else ""
-            fail(f"{named('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}", UNREACHABLE)
+            when = f" as of {format_iso_time(self._question.at_ms)}" if self._question.at_ms else ""
+            fail(f"{format_numbered('shard', unexcused)} cannot be read{when}: {'; '.join(reasons)}", UNREACHABLE)
 
     def _why_missing(self, missing: Mapping[int, int | None], unread: set[int]) -> list[str]:
         """Say why shards are missing, and what to do. `unread` are the groups whose disks could not answer."""
@@ -285,12 +296,14 @@ class _Directories:
 
         reasons = []
         if not_given := holders - self._groups.keys():
-            reasons.append(f"no directory of {named('group', not_given)} was read")
+            reasons.append(f"no directory of {format_numbered('group', not_given)} was read")
         if any(group.is_before_restore for group in unread_holders):
             reasons.append("the past begins with a restore from a backup")
         later_times = self._earliest_times(missing, unread_holders)
         if later_times:
-            reasons.append(f"after that, the earliest time that these disks can show is {iso(max(later_times))}")
+            reasons.append(
+                f"after that, the earliest time that these disks can show is {format_iso_time(max(later_times))}"
+            )
         for group in unread_holders:
             reasons += group.problems
         # The groups at hand have answered, and none has the shards.
@@ -314,19 +327,21 @@ class _Directories:
             # A group that got the shards later does not limit a time before the first configuration.
             of_first_owners = [window_starts[gid] for gid in first_owners & window_starts.keys()]
             # If no window is in the way, the shards had not arrived yet. The other windows are the last resort.
-            return of_first_owners or self._next_installs(shards) or list(window_starts.values())
-        return list(window_starts.values()) or self._next_installs(shards)
+            return of_first_owners or self._next_install_times(shards) or list(window_starts.values())
+        return list(window_starts.values()) or self._next_install_times(shards)
 
-    def _next_installs(self, shards: Collection[int]) -> list[int]:
+    def _next_install_times(self, shards: Collection[int]) -> list[int]:
         """Return when each of these shards next arrived on a given disk. Empty unless all did."""
         if (at_ms := self._question.at_ms) is None:  # nothing comes after the end of the disks
             return []
         # The latest come first, so that each shard's earliest install stays in `times`.
-        moves = sorted((move for one in self._groups.values() for move in one.handovers), key=lambda one: -one.time_ms)
+        moves = sorted(
+            (move for one in self._groups.values() for move in one.shard_handovers), key=lambda one: -one.time_ms
+        )
         times = {move.shard: move.time_ms for move in moves if move.step == "install" and move.time_ms > at_ms}
         return [times[shard] for shard in shards] if times.keys() >= set(shards) else []
 
-    def _header(self, missing: frozenset[int], end_ms: int) -> Header:
+    def _backup_header(self, missing: frozenset[int], end_ms: int) -> Header:
         """Build a backup's header. Its tokens, and the number that gives a restore its floor, are as of the disks' end."""
         disks, controllers = list(self._disks.values()), self._controllers
         # Without controllers, only the groups at hand show the sizes.

@@ -7,21 +7,21 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from shardkv.peer.cut_entries import cut_files, unused_text
+from shardkv.peer.cut_entries import cut_files, format_omitted_note
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
-from shardkv.tools.inspect.cluster.reading_order import Holdings, reading_order
+from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.messages.commit_proof import LogShape
-from shardkv.tools.inspect.messages.json_lines import Move, typed
-from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupAt, KeyRange, ShardAt, iso
-from shardkv.tools.inspect.text.formatting import counted
+from shardkv.tools.inspect.messages.json_lines import Move, from_json
+from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupAt, KeyRange, ShardAt, format_iso_time
+from shardkv.tools.inspect.text.formatting import pluralize
 
 SKEW_MS = 1000
 """Groups whose disks end this close together count as stopped at the same time."""
 
 
 @dataclass(frozen=True)
-class Question:
+class TimeQuery:
     """What each group is asked. `at_ms` is None for the end of the disks. `file` is the path of the row file.
     `with_undecided`: also apply entries that are not known to be committed."""
 
@@ -35,9 +35,9 @@ class Question:
 class GroupDisks:
     """The given disks of one group. After `read`, `found` is its state, or else `problems` and `earliest_ms` say why."""
 
-    def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], question: Question) -> None:
+    def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], question: TimeQuery) -> None:
         self.gid, self._question = gid, question
-        held = {place: Holdings(disk.shape.last.index, disk.shape.last.term) for place, disk in disks.items()}
+        held = {place: ReplicaCoverage(disk.shape.last.index, disk.shape.last.term) for place, disk in disks.items()}
         self.disks = {place: disks[place] for place in reading_order(held)}
         """The most up-to-date log first, as Raft would elect it."""
         self._place = next(iter(self.disks))
@@ -68,54 +68,54 @@ class GroupDisks:
         for place in self.disks:
             self._place = place
             try:
-                found = self._ask(self._question.keys)
+                found = self._query_state(self._question.keys)
             except Unreadable as error:
                 self.problems.append(error.message)
                 continue
             if found.earliest_ms is not None:
                 self.earliest_ms = min(found.earliest_ms, self.earliest_ms or found.earliest_ms)
                 self.is_before_restore |= found.is_before_restore
-            elif found.passed or self._commitment.through(self._log) >= self._commitment.last.index:
+            elif found.passed or self._commitment.committed_through(self._log_shape) >= self._commitment.last.index:
                 self.found, self.shards = found, {copy.shard: copy for copy in found.shards}
                 return
             else:
                 self.problems.append(f"{self._place} lacks committed entries")
 
     @property
-    def _log(self) -> LogShape:
+    def _log_shape(self) -> LogShape:
         return self.disks[self._place].shape
 
     @property
     def _applies_undecided(self) -> bool:
-        return self._question.with_undecided and bool(self._newest.holds(self._log.last))
+        return self._question.with_undecided and bool(self._newest.holds(self._log_shape.last))
 
-    def _ask(self, keys: KeyRange, index: int | None = None) -> GroupAt:
+    def _query_state(self, keys: KeyRange, index: int | None = None) -> GroupAt:
         (row,) = ask(
             "group_at",
             self._place,
             shards=self._question.shards,
             at_ms=self._question.at_ms or self._alive_ms,
-            committed=self._commitment.through(self._log),
+            committed=self._commitment.committed_through(self._log_shape),
             with_undecided=self._applies_undecided,
             keys=[keys.start.hex(), None if keys.stop is None else keys.stop.hex(), keys.shard],
             file=self._question.file,
             index=index,
         )
-        return typed(GroupAt, row)
+        return from_json(GroupAt, row)
 
     @cached_property
-    def handovers(self) -> list[Move]:
+    def shard_handovers(self) -> list[Move]:
         """The freezes and installs in the window of the disk that has answered. Raises `Unreadable`."""
         if self.found is None:
             return []
-        last = max(self.found.index, self._commitment.through(self._log))
-        return [typed(Move, row) for row in ask("handovers", self._place, shards=self._question.shards, last=last)]
+        last = max(self.found.index, self._commitment.committed_through(self._log_shape))
+        return [from_json(Move, row) for row in ask("handovers", self._place, shards=self._question.shards, last=last)]
 
-    def after_each(self, step: str, shard: int, nums: range) -> Iterator[ShardAt]:
+    def shard_after_steps(self, step: str, shard: int, nums: range) -> Iterator[ShardAt]:
         """Yield the shard just after each freeze or install with one of these numbers. Raises `Unreadable`."""
-        for move in self.handovers:
+        for move in self.shard_handovers:
             if (move.step, move.shard) == (step, shard) and move.num in nums:
-                yield from self._ask(self._question.keys._replace(shard=shard), move.index).shards
+                yield from self._query_state(self._question.keys._replace(shard=shard), move.index).shards
 
     def _may_be_acknowledged(self) -> bool:
         """Return whether a quorum may have the first entry that is not known to be committed."""
@@ -131,11 +131,11 @@ class GroupDisks:
         if not self.sees_every_commit:
             yield (
                 f"group {self.gid}: only {len(self._voting)} of {len(self.voters)} voters were read, so writes after "
-                f"{iso(self.disks[self._place].written_ms)} may be on the other disks"
+                f"{format_iso_time(self.disks[self._place].written_ms)} may be on the other disks"
             )
         elif self._alive_ms < (self._question.at_ms or 0):
-            yield self._ends_early()
-        left_out = self._log.last != self._newest.last or (self.found.undecided and not self._applies_undecided)
+            yield self._early_end_warning()
+        left_out = self._log_shape.last != self._newest.last or (self.found.undecided and not self._applies_undecided)
         if left_out and self._may_be_acknowledged():
             yield (
                 f"group {self.gid}: entries after index {self.found.index} were left out. They are not known to be "
@@ -148,22 +148,22 @@ class GroupDisks:
             return
         if self.found.undecided and self._applies_undecided:
             yield (
-                f"group {self.gid}: applied {counted(self.found.undecided, 'entry', 'entries')} not known to be "
+                f"group {self.gid}: applied {pluralize(self.found.undecided, 'entry', 'entries')} not known to be "
                 "committed, because the end of a log can have acknowledged writes"
             )
         if self.sees_every_commit and self._question.at_ms is None and self._alive_ms + SKEW_MS < as_of_ms:
-            yield self._ends_early()
-        yield from map(unused_text, self._cut_files())
+            yield self._early_end_warning()
+        yield from map(format_omitted_note, self._cut_entry_files())
 
-    def _cut_files(self) -> list[Path]:
+    def _cut_entry_files(self) -> list[Path]:
         """List the files of cut entries that may have commits which these logs lack."""
         # Half of the voters are not enough here: the damaged entry may have removed one of two.
         if 2 * len(self._voting) > len(self.voters):
             return []
         return [file for place, disk in self.disks.items() if not disk.shape.counts for file in cut_files(place)]
 
-    def _ends_early(self) -> str:
+    def _early_end_warning(self) -> str:
         return (
-            f"group {self.gid}: the disks end at {iso(self._alive_ms)}; if they are old copies, later writes are "
+            f"group {self.gid}: the disks end at {format_iso_time(self._alive_ms)}; if they are old copies, later writes are "
             "missing"
         )

@@ -27,7 +27,7 @@ class PrefixSize(NamedTuple):
 
 
 @dataclass
-class Sizes:
+class SizeSummary:
     """The largest parts, and the totals of all."""
 
     largest: list[PrefixSize] = field(default_factory=list)
@@ -35,9 +35,9 @@ class Sizes:
     size: int = 0
 
 
-def prefix_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int) -> Sizes:
+def prefix_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int) -> SizeSummary:
     """Add up (key, length of its value) by the part that follows `prefix`. The rows must be in the order of their keys."""
-    total = Sizes()
+    total = SizeSummary()
 
     def part_of(row: tuple[bytes, int]) -> tuple[bytes, str]:
         found = _PART.match(row[0], len(prefix))

@@ -12,17 +12,17 @@ from typing import NamedTuple
 
 from shardkv.config import NOBODY
 from shardkv.machine.shards import State
-from shardkv.tools.inspect.messages.time_query import Controllers, ShardAt
+from shardkv.tools.inspect.messages.time_query import ControllersAt, ShardAt
 from shardkv.tools.inspect.point_in_time.group_state import GroupDisks
 
 
-class Missing(NamedTuple):
+class MissingShard(NamedTuple):
     """A shard that no disk has. `gid` is the group that should have it, or None if that is not known."""
 
     gid: int | None
 
 
-def _rank(copy: ShardAt) -> tuple[int, int]:
+def _rank_copy(copy: ShardAt) -> tuple[int, int]:
     """Rank a copy by its change, and by its step within that change."""
     frozen, installed, kept_by_cancellation = range(3)
     if copy.state == State.DELETED:  # it counts by its install, because cancelled changes raise its number
@@ -32,41 +32,43 @@ def _rank(copy: ShardAt) -> tuple[int, int]:
     return copy.num, installed if copy.num == copy.arrived else kept_by_cancellation
 
 
-def copy_of(shard: int, groups: Mapping[int, GroupDisks], controllers: Controllers) -> ShardAt | Missing:
+def authoritative_copy(
+    shard: int, groups: Mapping[int, GroupDisks], controllers: ControllersAt
+) -> ShardAt | MissingShard:
     """Return the copy of a shard that counts, or the group that should have it. Raises `Unreadable`."""
     # None: no controller says who owned the shard then. NOBODY, which is 0: they say that no group did.
     owner = controllers.owners[shard] if controllers.owners else None
     records = [group.shards[shard] for group in groups.values() if shard in group.shards]
     # A source's record keeps its target after the rows are deleted, so it still shows where they went.
     served_or_sent = (record for record in records if record.state == State.SERVING or record.target is not None)
-    copy = max(served_or_sent, key=_rank, default=None)
+    copy = max(served_or_sent, key=_rank_copy, default=None)
     if copy is None:  # a shard that no group owns is empty, not missing
-        return ShardAt(shard) if owner == NOBODY else Missing(owner)
+        return ShardAt(shard) if owner == NOBODY else MissingShard(owner)
     # An owner that was not read may have newer rows. Only a copy from a later change than the controllers' overrules
     # it.
     if owner and not _was_read(owner, groups) and copy.num <= controllers.num:
-        return Missing(owner)
+        return MissingShard(owner)
     # The shard is not on its way to another group: it is served (None), or was frozen to belong to no group (NOBODY).
     if copy.target is None or copy.target == NOBODY:
-        return _unless_outdated(copy, groups, owner)
+        return _copy_unless_outdated(copy, groups, owner)
 
     # The shard was frozen for a move. Only the target can show that it has not been written there since.
     if not _was_read(copy.target, groups):
-        return Missing(copy.target)
+        return MissingShard(copy.target)
     target = groups[copy.target]
     # If the target knows a later change, the shard has moved on from there. But a cancelled change raises a number too,
     # so that does not count while the controllers name the source. A target without a record knows no change.
     if target.shards.get(shard, copy).num > copy.num and owner != copy.gid:
-        return Missing(owner)
+        return MissingShard(owner)
     # A frozen copy still has its rows, and a deleted one has none.
-    return copy if copy.state == State.FROZEN else _handed_over(copy, groups[copy.gid], target)
+    return copy if copy.state == State.FROZEN else _copy_in_transit(copy, groups[copy.gid], target)
 
 
 def _was_read(gid: int, groups: Mapping[int, GroupDisks]) -> bool:
     return gid in groups and groups[gid].found is not None
 
 
-def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int | None) -> ShardAt | Missing:
+def _copy_unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int | None) -> ShardAt | MissingShard:
     """Return a copy that shows no move, unless the shard may have gone to a group that could not be read."""
     holder = groups[copy.gid]
     # Without an owner from the controllers, only the other groups can reveal a move.
@@ -78,11 +80,11 @@ def _unless_outdated(copy: ShardAt, groups: Mapping[int, GroupDisks], owner: int
                 continue
             knows_later_change = any(disk.nums.get(copy.shard, 0) > copy.num for disk in group.disks.values())
             if knows_later_change:  # nothing dates that move
-                return Missing(gid)
+                return MissingShard(gid)
     return copy
 
 
-def _handed_over(deleted: ShardAt, source: GroupDisks, target: GroupDisks) -> ShardAt | Missing:
+def _copy_in_transit(deleted: ShardAt, source: GroupDisks, target: GroupDisks) -> ShardAt | MissingShard:
     """Find a shard that the source has deleted and the target has not installed: its clock is ahead, or its disk lags.
 
     A frozen shard cannot change, so either end of the move has its rows.
@@ -90,9 +92,9 @@ def _handed_over(deleted: ShardAt, source: GroupDisks, target: GroupDisks) -> Sh
     # Cancelled changes raise a deleted record's number, so the move may be any change since the shard arrived.
     shard, nums = deleted.shard, range(deleted.arrived + 1, deleted.num + 1)
     # A step in the log may have been refused. The state after it shows whether it took effect.
-    installed = (one for one in target.after_each("install", shard, nums) if one.state == State.SERVING)
+    installed = (one for one in target.shard_after_steps("install", shard, nums) if one.state == State.SERVING)
     # An earlier freeze may have been cancelled, and the shard written again.
-    frozen = (one for one in source.after_each("freeze", shard, nums[-1:]) if one.state == State.FROZEN)
+    frozen = (one for one in source.shard_after_steps("freeze", shard, nums[-1:]) if one.state == State.FROZEN)
     for copy in chain(installed, frozen):
         return copy
-    return Missing(target.gid)
+    return MissingShard(target.gid)

@@ -12,36 +12,36 @@ from shardkv.peer.cut_entries import read_cut_entries
 from shardkv.places import peer_name
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import DamagedFile
-from shardkv.tools.inspect.disk.entry_json import KIND_NAMES, Style
+from shardkv.tools.inspect.disk.entry_json import KIND_NAMES, DisplayStyle
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown
 from shardkv.tools.inspect.disk.token_names import token_name
-from shardkv.tools.inspect.queries.dump_log import Wanted, Writer
-from shardkv.tools.inspect.text.formatting import Row, counted
+from shardkv.tools.inspect.queries.dump_log import BlockFormatter, EntryFilter
+from shardkv.tools.inspect.text.formatting import Row, pluralize
 
 
-def cut_log(file: Path, form: str, **options: Any) -> Iterator[Row]:
-    """Yield {kind, text} for each wanted entry. `form` and `options` are as for `listing.log`, without outcomes.
+def dump_cut_entries(file: Path, form: str, **options: Any) -> Iterator[Row]:
+    """Yield {kind, text} for each wanted entry. `form` and `options` are as for `dump_log.dump_log`, without outcomes.
 
     Raises `StoreError`, after the readable entries, if the file is damaged.
     """
     saved = read_cut_entries(file)
-    wanted = Wanted(**{one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options})
+    wanted = EntryFilter(**{one.name: options.pop(one.name) for one in fields(EntryFilter) if one.name in options})
     # As in a peer's log, authors are shown only if one is asked for. The names of tokens are beside this file.
     author = None if wanted.by is None else partial(token_name, directory=file.parent)
-    style = Style(**options, controller=saved.gid == 0, author=author, brief=form == "table")
+    style = DisplayStyle(**options, controller=saved.gid == 0, author=author, brief=form == "table")
     # A key's shard depends on the number of shards. The keys of the controllers (group 0) are in no shard.
     if wanted.shard is not None and style.shards is None and not style.controller:
         raise ShardsUnknown
 
-    writer = Writer(peer_name(saved.gid, saved.peer), wanted, style, form, is_cut=True)
-    for entry in _chosen(saved.entries, wanted, style):
+    writer = BlockFormatter(peer_name(saved.gid, saved.peer), wanted, style, form, is_cut=True)
+    for entry in _filter_entries(saved.entries, wanted, style):
         yield {"kind": KIND_NAMES[entry.kind], "text": writer.text(entry, None)}
 
     if saved.unreadable:
-        raise DamagedFile(f"it is damaged: {counted(saved.unreadable, 'entry', 'entries')} cannot be read")
+        raise DamagedFile(f"it is damaged: {pluralize(saved.unreadable, 'entry', 'entries')} cannot be read")
 
 
-def _chosen(entries: Iterable[Entry], wanted: Wanted, style: Style) -> list[Entry]:
+def _filter_entries(entries: Iterable[Entry], wanted: EntryFilter, style: DisplayStyle) -> list[Entry]:
     """Return the entries that meet the conditions, cut first to `tail` and then to `limit`."""
     chosen = [entry for entry in entries if _is_in_range(entry, wanted) and wanted.matches(entry, style)]
     if wanted.tail is not None:
@@ -50,5 +50,5 @@ def _chosen(entries: Iterable[Entry], wanted: Wanted, style: Style) -> list[Entr
     return chosen[: wanted.limit]
 
 
-def _is_in_range(entry: Entry, wanted: Wanted) -> bool:
+def _is_in_range(entry: Entry, wanted: EntryFilter) -> bool:
     return wanted.first <= entry.index and (wanted.last is None or entry.index <= wanted.last)

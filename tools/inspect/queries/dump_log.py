@@ -1,7 +1,8 @@
 """A peer's log, entry by entry: choose entries, and show them.
 
 A log is shown as text that is made here, where it is read, because passing on one object for each entry takes ten
-times as long. `log` yields the text in blocks, so that several processes can share a long log (`reader.log_lines`).
+times as long. `dump_log` yields the text in blocks, so that several processes can share a long log
+(`reader_client.log_lines`).
 """
 
 from __future__ import annotations
@@ -24,29 +25,29 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.disk.entry_json import (
     COMMAND_NAMES,
     KIND_NAMES,
-    Decoded,
-    Style,
-    decoded,
-    describe,
-    diagnostic,
+    DecodedOperation,
+    DisplayStyle,
+    cbor_diagnostic,
+    decode_entry_operations,
+    describe_entry,
     entry_heading,
+    hide_token_verifiers,
     keys_in,
-    showable,
 )
 from shardkv.tools.inspect.disk.entry_source import EntrySource
-from shardkv.tools.inspect.disk.entry_text import Narrator, change_of_members, outcome_for_keys
+from shardkv.tools.inspect.disk.entry_text import EntryFormatter, format_member_change, outcome_for_keys
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.readable_entries import Gap, members_before
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.disk.token_names import token_name
 from shardkv.tools.inspect.queries.operation_sizes import operation_sizes
-from shardkv.tools.inspect.text.formatting import DAY_MS, Row, is_text, key_meant, quoted
-from shardkv.tools.inspect.text.log_table import HEADER, Table, cluster_line
+from shardkv.tools.inspect.text.formatting import DAY_MS, Row, is_text, parse_displayed_key, quote_bytes
+from shardkv.tools.inspect.text.log_table import HEADER, LogTable, cluster_log_line
 from shardkv.wire.protocol import KeyCommand, Transact
 
 
 @dataclass(frozen=True)
-class Wanted:
+class EntryFilter:
     """The conditions on the entries to show.
 
     An entry must meet all conditions. For those on keys, shards, sessions, authors and commands it is enough that one of
@@ -80,34 +81,34 @@ class Wanted:
         return None if self.kind in KIND_NAMES.values() else self.kind
 
     @cached_property
-    def of_operations(self) -> bool:
+    def filters_operations(self) -> bool:
         """Whether there is a condition on operations."""
         return any(one is not None for one in (self.command, self.key, self.prefix, self.by, self.shard, self.session))
 
     @cached_property
-    def _everything(self) -> bool:
+    def _matches_everything(self) -> bool:
         heads = (self.kind, self.term, self.since_ms, self.until_ms)
-        return not self.of_operations and all(condition is None for condition in heads)
+        return not self.filters_operations and all(condition is None for condition in heads)
 
     @cached_property
     def _keys(self) -> set[bytes]:
         key = bytes.fromhex(self.key or "")
         # A binary key is shown as "0x...". A user who types that may mean either that key or the text itself.
-        return {key, key_meant(key)}
+        return {key, parse_displayed_key(key)}
 
     @cached_property
     def _prefixes(self) -> tuple[bytes, bytes]:
         prefix = bytes.fromhex(self.prefix or "")
-        return prefix, key_meant(prefix)
+        return prefix, parse_displayed_key(prefix)
 
-    def wants(self, key: bytes) -> bool:
+    def matches_key(self, key: bytes) -> bool:
         """Return whether this is a key that was asked for. Without a condition on keys, all are."""
         return key in self._keys if self.key is not None else key.startswith(self._prefixes)
 
-    def matches(self, entry: Entry, style: Style) -> bool:
+    def matches(self, entry: Entry, style: DisplayStyle) -> bool:
         """Return whether the entry meets the conditions."""
         # This is only a shortcut for a listing without conditions.
-        if self._everything:
+        if self._matches_everything:
             return True
         if self.term is not None and entry.id.term != self.term:
             return False
@@ -118,17 +119,19 @@ class Wanted:
             return False
         if self.until_ms is not None and not 0 < entry.time_ms <= self.until_ms:  # 0 means that it has no time
             return False
-        if not self.of_operations:
+        if not self.filters_operations:
             return True
         # A command has its keys as plain bytes, and searching them saves decoding it.
         if not any(key in entry.data for key in (self._prefixes if self.key is None else self._keys)):
             return False
         # An entry that cannot be decoded has no operation that could fit.
         with suppress(CodecError):
-            return entry.kind is EntryKind.COMMAND and any(self.fits(one, style) for one in decoded(entry))
+            return entry.kind is EntryKind.COMMAND and any(
+                self.matches_operation(one, style) for one in decode_entry_operations(entry)
+            )
         return False
 
-    def fits(self, one: Decoded, style: Style) -> bool:
+    def matches_operation(self, one: DecodedOperation, style: DisplayStyle) -> bool:
         """Return whether an operation meets the conditions."""
         operation, command, _ = one
         if self.session is not None:
@@ -170,8 +173,8 @@ class Wanted:
         return self.shard is None or (style.shards is not None and shard_of(command.key, style.shards) == self.shard)
 
 
-def _first_word(one: Decoded, style: Style) -> str:
-    return Narrator(controller=style.controller).encoded(one.operation.command).split()[0].rstrip(":")
+def _first_word(one: DecodedOperation, style: DisplayStyle) -> str:
+    return EntryFormatter(controller=style.controller).format_encoded(one.operation.command).split()[0].rstrip(":")
 
 
 # --- read entries ----------------------------------------------------------------------------------------------------
@@ -179,7 +182,7 @@ def _first_word(one: Decoded, style: Style) -> str:
 
 def style_of(
     peer: OpenPeer, shards: int | None = None, authors: bool = False, names: Row | None = None, **style: Any
-) -> Style:
+) -> DisplayStyle:
     """Return the style for a peer's entries.
 
     The keys of the controllers are in no shard. With `authors`, each operation has its author; `names` are those of earlier
@@ -187,11 +190,13 @@ def style_of(
     """
     controller = peer.stamp.gid == 0
     style["author"] = cache(partial(token_name, directory=peer.directory, earlier=names)) if authors else None
-    style.setdefault("members", partial(change_of_members, partial(members_before, peer.log), peer.stamp.gid))
-    return Style(**style, shards=None if controller else shard_count(peer, shards), controller=controller)
+    style.setdefault("members", partial(format_member_change, partial(members_before, peer.log), peer.stamp.gid))
+    return DisplayStyle(**style, shards=None if controller else shard_count(peer, shards), controller=controller)
 
 
-def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: int, *, by_keys: bool) -> int:
+def _tail_start_index(
+    newest: Iterable[Entry], wanted: EntryFilter, style: DisplayStyle, last: int, *, by_keys: bool
+) -> int:
     """Return the index at which the last `tail` wanted entries begin.
 
     `by_keys`: an entry counts once for each of its keys.
@@ -207,7 +212,7 @@ def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: in
         key_count = 0
         if by_keys and entry.kind is EntryKind.COMMAND:
             with suppress(CodecError):
-                key_count = sum(len(keys_in(operation.command)) for operation in decoded(entry))
+                key_count = sum(len(keys_in(operation.command)) for operation in decode_entry_operations(entry))
         # An entry without keys counts too.
         left -= key_count or 1
         if left <= 0:
@@ -215,7 +220,7 @@ def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: in
     return first
 
 
-def _with_days(wanted: Wanted, source: EntrySource) -> Wanted:
+def _resolve_times_of_day(wanted: EntryFilter, source: EntrySource) -> EntryFilter:
     """Return `wanted` with its times of day placed on the day of the last entry that has a time."""
     times = (one.time_ms for one in source.backwards(source.low, source.high))
     day = next(filter(None, times), 0) // DAY_MS * DAY_MS if wanted.of_day else 0
@@ -230,11 +235,11 @@ BLOCK_CHARS = 1 << 20
 """A block with more text than this is passed on in parts."""
 
 
-Told = tuple[Entry, list[Row | None] | None]
+EntryWithOutcomes = tuple[Entry, list[Row | None] | None]
 """An entry, and the outcomes of its operations if they are wanted."""
 
 
-def log(
+def dump_log(
     directory: Path,
     form: str,
     readers: int = 1,
@@ -248,12 +253,12 @@ def log(
 ) -> Iterator[Row]:
     """Yield the wanted entries as text.
 
-    `options` are the fields of `Wanted` and the arguments of `style_of`. `form` is table, jsonl, json (the same as jsonl),
-    diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the outcomes), sizes
-    (JSON with `operation_sizes`), or count for no text. With `outcomes`, each operation has its outcome. With `kept`,
-    compacted entries come from the kept past. `lines` is {form, gid, runs [[first, last, peers]]}: the entries of these
-    runs are committed and not forked, and become objects of `cluster_line`. A block then has a list `rows` of all its
-    objects, and no text.
+    `options` are the fields of `EntryFilter` and the arguments of `style_of`. `form` is table, jsonl, json (the same as
+    jsonl), diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the
+    outcomes), sizes (JSON with `operation_sizes`), or count for no text. With `outcomes`, each operation has its
+    outcome. With `kept`, compacted entries come from the kept past. `lines` is {form, gid, runs [[first, last,
+    peers]]}: the entries of these runs are committed and not forked, and become objects of `cluster_log_line`. A block
+    then has a list `rows` of all its objects, and no text.
 
     First comes {first, last, readers, heading}: the indexes to look at, how many processes should share them, and the
     lines above a table. Then, for each block: {text, counts (by kind), shown (the last index in the text), through (the
@@ -262,15 +267,15 @@ def log(
     there are at most `alone` + 1.
 
     It reads on past damaged entries, and raises `CorruptLog` for them at the end. Also raises `StoreError`, and
-    `NotThere` for a kvsrv.
+    `NothingToRead` for a kvsrv.
     """
-    conditions = {one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options}
+    conditions = {one.name: options.pop(one.name) for one in fields(EntryFilter) if one.name in options}
     with open_log(directory, cut=True) as peer:
         # The recent past is loaded back to the first wanted index, and with None not at all.
         source = EntrySource(peer, conditions.get("first", 0) if kept else None)
-        members = partial(change_of_members, source.members_before, peer.stamp.gid)
+        members = partial(format_member_change, source.members_before, peer.stamp.gid)
         style = style_of(peer, **options, members=members, brief=form in ("table", "brief", "page"))
-        wanted = _with_days(Wanted(**conditions), source)
+        wanted = _resolve_times_of_day(EntryFilter(**conditions), source)
         # A key's shard depends on the number of shards. The keys of the controllers are in no shard.
         if wanted.shard is not None and style.shards is None and not style.controller:
             raise ShardsUnknown
@@ -283,30 +288,30 @@ def log(
             readers = 1
         if wanted.tail is not None:
             # The log browser ("page") holds the values of every key, so its limit counts keys.
-            first = _tail_begins(source.backwards(first, last), wanted, style, last, by_keys=form == "page")
+            first = _tail_start_index(source.backwards(first, last), wanted, style, last, by_keys=form == "page")
         heading = _heading(peer, style, wanted, source.low, source.high)
         yield {"first": first, "last": last, "readers": readers, "heading": heading, **peer.warning()}
 
-        writer = Writer(peer.name, wanted, style, form, lines)
-        # A controller's record is worded by what is new in it, so the narrator needs the earlier ones.
+        writer = BlockFormatter(peer.name, wanted, style, form, lines)
+        # A controller's record is worded by what is new in it, so the formatter needs the earlier ones.
         if style.controller:
             # One block bounds the cost. Without an older record, it says what the new one holds instead of what has
             # changed.
-            writer.overhear(source.forwards(max(source.low, first - BLOCK), first - 1))
+            writer.feed_context(source.forwards(max(source.low, first - BLOCK), first - 1))
         if outcomes:  # all at once: a state stays open meanwhile, and a slow reader must not pin its pages
             yield from list(writer.block(_with_outcomes(peer, style, first, last, form), last))
         else:
-            yield from _blocks(writer, source, range(first + reader * BLOCK, last + 1, readers * BLOCK), last)
+            yield from _format_blocks(writer, source, range(first + reader * BLOCK, last + 1, readers * BLOCK), last)
         _raise_for_damage(writer.gaps)
 
 
-def _wanted_range(wanted: Wanted, source: EntrySource) -> tuple[int, int]:
+def _wanted_range(wanted: EntryFilter, source: EntrySource) -> tuple[int, int]:
     """Return the first and the last wanted index that the source has."""
     last = source.high if wanted.last is None else min(source.high, wanted.last)
     return max(source.low, wanted.first), last
 
 
-def _blocks(writer: Writer, source: EntrySource, starts: range, last: int) -> Iterator[Row]:
+def _format_blocks(writer: BlockFormatter, source: EntrySource, starts: range, last: int) -> Iterator[Row]:
     """Yield the blocks that begin at `starts`, without outcomes, until the writer's limit is reached."""
     for start in starts:
         end = min(start + BLOCK - 1, last)
@@ -331,7 +336,7 @@ def _follows_restore(peer: OpenPeer) -> bool:
         return False
 
 
-def _heading(peer: OpenPeer, style: Style, wanted: Wanted, low: int, high: int) -> list[str]:
+def _heading(peer: OpenPeer, style: DisplayStyle, wanted: EntryFilter, low: int, high: int) -> list[str]:
     lines, gone = [], low - 1
     if low > high:
         # The log is empty, so only its base says how far it is compacted.
@@ -350,11 +355,13 @@ def _heading(peer: OpenPeer, style: Style, wanted: Wanted, low: int, high: int) 
     return [*lines, HEADER]
 
 
-def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: str) -> Iterator[Told | Gap]:
-    from shardkv.tools.inspect.queries.full_replay import Past, outcomes_of  # which takes long to load
+def _with_outcomes(
+    peer: OpenPeer, style: DisplayStyle, first: int, last: int, form: str
+) -> Iterator[EntryWithOutcomes | Gap]:
+    from shardkv.tools.inspect.queries.full_replay import FullReplay, outcomes_of  # which takes long to load
     from shardkv.tools.inspect.queries.key_changes import outcomes_with_values
 
-    for step in Past(peer, style.shards, since=first, whole_log=True).steps() if first <= last else ():
+    for step in FullReplay(peer, style.shards, since=first, whole_log=True).steps() if first <= last else ():
         if isinstance(step, Gap):
             if step.last >= first and step.first <= last:
                 yield step
@@ -366,40 +373,47 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: st
 
 def _key_name(key: bytes) -> str:
     """Show a key, in quotes only if it could not be typed otherwise, or would look like a binary key."""
-    return key.decode() if key and is_text(key) and key_meant(key) == key else quoted(key, len(key))
+    return key.decode() if key and is_text(key) and parse_displayed_key(key) == key else quote_bytes(key, len(key))
 
 
-class Writer:
+class BlockFormatter:
     """A formatter of the wanted entries as blocks of text.
 
-    `left` is how many more are wanted, `gaps` what could not be read. For `lines`, see `log`. `is_cut` means that a
+    `left` is how many more are wanted, `gaps` what could not be read. For `lines`, see `dump_log`. `is_cut` means that a
     repair has cut the entries from their log.
     """
 
     def __init__(
-        self, peer: str, wanted: Wanted, style: Style, form: str, lines: Row | None = None, *, is_cut: bool = False
+        self,
+        peer: str,
+        wanted: EntryFilter,
+        style: DisplayStyle,
+        form: str,
+        lines: Row | None = None,
+        *,
+        is_cut: bool = False,
     ) -> None:
         self._lines, self._is_cut = lines, is_cut
         self._peer, self._wanted, self._style, self._form = peer, wanted, style, form
-        self._narrator = style.narrator()
-        self._table = Table()
+        self._narrator = style.make_formatter()
+        self._table = LogTable()
         self._encode = json.JSONEncoder().encode
         self.left = sys.maxsize if wanted.limit is None else wanted.limit
         self.gaps: list[Gap] = []
 
-    def overhear(self, found: Iterable[Entry | Gap]) -> None:
-        """Give the narrator entries that are not shown, so that it knows what is new in later ones."""
+    def feed_context(self, found: Iterable[Entry | Gap]) -> None:
+        """Give the formatter entries that are not shown, so that it knows what is new in later ones."""
         for entry in found:
             if isinstance(entry, Entry):
                 self._narrator.lines(entry)
 
-    def block(self, found: Iterable[Told | Gap], end: int) -> Iterator[Row]:
+    def block(self, found: Iterable[EntryWithOutcomes | Gap], end: int) -> Iterator[Row]:
         """Yield the wanted ones of these entries as a block, in parts if they are long."""
         lines: list[str] = []
         rows: list[Row] = []
         counts: Counter[str] = Counter()
         size = shown = 0
-        self._table = Table()  # so a block is the same, whichever process has read the one before it
+        self._table = LogTable()  # so a block is the same, whichever process has read the one before it
 
         def part() -> Row:
             return {"text": "\n".join(lines), "counts": counts, "shown": shown} | ({"rows": rows} if rows else {})
@@ -412,12 +426,12 @@ class Writer:
             entry, outcomes = item
             if not self._wanted.matches(entry, self._style):
                 if self._style.controller:
-                    self._narrator.lines(entry)  # as in `overhear`
+                    self._narrator.lines(entry)  # as in `feed_context`
                 continue
             counts[KIND_NAMES[entry.kind]] += 1
             self.left, shown = self.left - 1, entry.id.index
             if self._lines:
-                rows.append(_finished(self._row(entry, outcomes), self._lines))
+                rows.append(_prerender_line(self._row(entry, outcomes), self._lines))
                 size += len(rows[-1].get("line", "")) + len(entry.data)
             elif self._form != "count":
                 lines.append(self.text(entry, outcomes))
@@ -431,10 +445,14 @@ class Writer:
 
     def _sizes(self, entry: Entry) -> Row:
         wanted, style = self._wanted, self._style
-        operations: Iterable[Decoded] = ()
+        operations: Iterable[DecodedOperation] = ()
         with suppress(CodecError):
-            operations = decoded(entry) if entry.kind is EntryKind.COMMAND else ()
-        sizes = [operation_sizes(one, style, wanted.wants) for one in operations if wanted.fits(one, style)]
+            operations = decode_entry_operations(entry) if entry.kind is EntryKind.COMMAND else ()
+        sizes = [
+            operation_sizes(one, style, wanted.matches_key)
+            for one in operations
+            if wanted.matches_operation(one, style)
+        ]
         return entry_heading(entry) | {"sizes": sizes}
 
     def text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
@@ -442,33 +460,35 @@ class Writer:
         if self._form == "sizes":
             return self._encode(self._sizes(entry))
         if self._form == "diag":
-            return diagnostic(showable(entry, self._style), in_hex=self._style.in_hex or self._style.raw)
+            return cbor_diagnostic(
+                hide_token_verifiers(entry, self._style), in_hex=self._style.in_hex or self._style.raw
+            )
         row = self._row(entry, outcomes)
         return self._table.lines(row) if self._form == "table" else self._encode(row)
 
     def _row(self, entry: Entry, outcomes: list[Row | None] | None) -> Row:
-        row = {"peer": self._peer, **describe(entry, self._style, self._narrator)}
+        row = {"peer": self._peer, **describe_entry(entry, self._style, self._narrator)}
         # Only a command entry that was decoded has "operations". For any other entry, `outcomes` is empty too.
         if outcomes is not None:
             for operation_row, outcome in zip(row.get("operations", ()), outcomes, strict=True):
                 operation_row["outcome"] = outcome
         # The log browser gets no fields of commands, but needs the keys to which the outcome's values belong.
         if self._form == "page" and "operations" in row:
-            for operation_row, operation in zip(row["operations"], decoded(entry), strict=True):
+            for operation_row, operation in zip(row["operations"], decode_entry_operations(entry), strict=True):
                 operation_row["keys"] = [_key_name(key) for key in keys_in(operation.command)]
-        if self._wanted.of_operations and "operations" in row:
+        if self._wanted.filters_operations and "operations" in row:
             wanted = self._wanted
             fitting = []
-            for operation_row, operation in zip(row["operations"], decoded(entry), strict=True):
-                if not wanted.fits(operation, self._style):
+            for operation_row, operation in zip(row["operations"], decode_entry_operations(entry), strict=True):
+                if not wanted.matches_operation(operation, self._style):
                     continue
                 fitting.append(operation_row)
                 command = operation.command
                 # A line may be cut, so a transaction that also has other keys gets new words, with the wanted ones first.
-                if text := self._narrator.for_keys(command, wanted.wants):
+                if text := self._narrator.format_for_keys(command, wanted.matches_key):
                     operation_row["text"] = text
                 if outcomes is not None:
-                    operation_row["outcome"] = outcome_for_keys(command, operation_row["outcome"], wanted.wants)
+                    operation_row["outcome"] = outcome_for_keys(command, operation_row["outcome"], wanted.matches_key)
             if self._style.brief or self._is_cut:  # a log's full JSON keeps all operations of a matching entry
                 row["operations"] = fitting
         if self._is_cut:  # the file does not say which of its entries were committed
@@ -476,10 +496,10 @@ class Writer:
         return row
 
 
-def _finished(row: Row, lines: Row) -> Row:
-    """Make an entry's line if it is in one of the runs (see `log`). Only the caller knows the marks of the others."""
+def _prerender_line(row: Row, lines: Row) -> Row:
+    """Make an entry's line if it is in one of the runs (see `dump_log`). Only the caller knows the marks of the others."""
     for first, last, peers in lines["runs"]:
         if first <= row["index"] <= last:
             row |= {"gid": lines["gid"], "peers": peers, "fate": "yes", "forked": False}
-            return cluster_line(lines["form"], row)
+            return cluster_log_line(lines["form"], row)
     return row

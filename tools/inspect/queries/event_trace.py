@@ -1,6 +1,6 @@
 """What a peer's log and journal say of the past, for the commands that put several peers side by side.
 
-Both answers begin with the object of `heading`; that of `trace` also has the `shape` of the log, if it can be read.
+Both answers begin with the object of `peer_summary`; that of `trace` also has the `shape` of the log, if it can be read.
 Then come, for a peer with a log:
 
     sketch   {"rows": [[index, term, digest, kind, voters | null] ...]}, for comparing the log of a running peer. In place
@@ -9,11 +9,11 @@ Then come, for a peer with a log:
         journal  time_ms boot name term peer owner
         run      first last term from_ms to_ms           consecutive entries of one term; if compared, also their digests
         kept     as run                                  those that only the kept past has
-        past     first last problem [restored]           as `entry_source.kept`
+        past     first last problem [restored]           as `entry_source.retained_range`
         gap      index last term time_ms text            entries that cannot be read
         current  num next                                controllers: the configuration in force, the stored record next
-        stored   as `answers.ConfigRecord`               controllers: an old configuration
-        and what the entries say: see `answers.Logged`
+        stored   as `json_lines.ConfigRecord`            controllers: an old configuration
+        and what the entries say: see `json_lines.EntryEvent`
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_jo
 from shardkv.raftlog.types import ZERO, Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.store.records import prefix_stop
-from shardkv.tools.inspect.disk.entry_events import COPYING, PAST, PROBE, events_of, record_of
+from shardkv.tools.inspect.disk.entry_events import COPYING, PAST, PROBE, controller_record_event, events_of
 from shardkv.tools.inspect.disk.entry_source import EntrySource
-from shardkv.tools.inspect.disk.entry_text import change_of_members
+from shardkv.tools.inspect.disk.entry_text import format_member_change
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.disk.readable_entries import Gap, digest
-from shardkv.tools.inspect.disk.stored_state import moment, record_in
-from shardkv.tools.inspect.messages.json_lines import Members, Move
+from shardkv.tools.inspect.disk.stored_state import controller_record, open_state_view
+from shardkv.tools.inspect.messages.json_lines import MembersChanged, Move
 from shardkv.tools.inspect.queries import peer_info
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -48,29 +48,29 @@ BATCH = 512
 """Rows of a sketch in one object, and the most digests of a run."""
 
 
-def heading(peer: OpenPeer) -> Row:
-    """Return what `info.heading` says of the peer, and `voters`: those as of the log's base, none of a kvsrv."""
+def trace_header(peer: OpenPeer) -> Row:
+    """Return what `info.peer_summary` says of the peer, and `voters`: those as of the log's base, none of a kvsrv."""
     voters: list[list[int]] = []
     if "log" in peer.engines:
         with peer.log.read() as log:
             voters = pack_membership(read_base(log)[1])[0]
-    return {"applied": [0, 0], **peer_info.heading(peer), "voters": voters}
+    return {"applied": [0, 0], **peer_info.peer_summary(peer), "voters": voters}
 
 
 # --- the sketch ------------------------------------------------------------------------------------------------------
 
 
-def sketch(directory: Path) -> Iterator[Row]:
+def digest_rows(directory: Path) -> Iterator[Row]:
     """Yield the sketch that the module's docstring describes. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
-        yield heading(peer)
+        yield trace_header(peer)
         if "log" not in peer.engines:
             return
         rows: list[list[object]] = []
         for entry in EntrySource(peer, None):
             if isinstance(entry, Entry):
                 told = events_of(entry) if entry.kind is EntryKind.MEMBERSHIP else ()
-                voters = next((one.voters for one in told if isinstance(one, Members)), None)
+                voters = next((one.voters for one in told if isinstance(one, MembersChanged)), None)
                 rows.append([entry.index, entry.term, digest(entry).hex(), entry.kind.name.lower(), voters])
             elif entry.damage:
                 rows.append([entry.first, entry.last, entry.text, "gap", None])
@@ -83,44 +83,44 @@ def sketch(directory: Path) -> Iterator[Row]:
 # --- the trace -------------------------------------------------------------------------------------------------------
 
 
-def trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared: str = "") -> Iterator[Row]:
+def read_event_trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared: str = "") -> Iterator[Row]:
     """Yield the trace that the module's docstring describes.
 
     Compacted entries that are `known`, as (group, first, last), may be left out. `compared` is as of
     `ask.traces.read_trace`. Raises `StoreError` and `CodecError`.
     """
     with open_log(directory) as peer:
-        head = heading(peer)
+        head = trace_header(peer)
         with suppress(StoreError, CodecError):  # a damaged log may have no shape, but still has entries to show
             head["shape"] = asdict(log_shape(peer))
         yield head
         # Only the controllers (group 0) have configurations in their state. A comparison needs only the entries, and
         # neither those records nor the journal.
         if peer.stamp.gid == 0 and not peer.without_state and not compared:
-            yield from _stored(peer)
+            yield from _stored_config_rows(peer)
         # A kvsrv has no log.
         if "log" in peer.engines:
             with peer.log.read() as txn:
                 journal = [{"type": "journal", **asdict(record)} for record in (() if compared else read_journal(txn))]
             yield from journal
-            needed = _last_unknown(known, peer.stamp.gid, head["base"][1])
+            needed = _last_index_caller_lacks(known, peer.stamp.gid, head["base"][1])
             # `compared` is "", "all" or "log". With "log", only the extent of the recent past is wanted, and not its
             # entries.
             reads_past = compared != "log"
             # With None, the recent past is not loaded at all.
             source = EntrySource(peer, 1 if needed else None, to_read=reads_past)
-            yield from _entries(peer, source, source.compacted(needed if reads_past else 0), "kept", bool(compared))
-            yield from _entries(peer, source, source.logged(), "run", bool(compared))
-            yield {"type": "past", **source.reach()}
+            yield from _entry_rows(peer, source, source.compacted(needed if reads_past else 0), "kept", bool(compared))
+            yield from _entry_rows(peer, source, source.log_entries(), "run", bool(compared))
+            yield {"type": "past", **source.available_range()}
 
 
-def _last_unknown(known: Sequence[tuple[int, int, int]], gid: int, base: int) -> int:
+def _last_index_caller_lacks(known: Sequence[tuple[int, int, int]], gid: int, base: int) -> int:
     """Return the last compacted index that the caller lacks, or 0. Only a known range that reaches `base` counts."""
     # The recent past is read from its beginning, so only its end can be left out.
     return min([base, *(first - 1 for group, first, last in known if group == gid and last >= base)])
 
 
-def _entries(
+def _entry_rows(
     peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap], kind: str, compared: bool
 ) -> Iterator[Row]:
     """Yield the events and gaps among `entries`, and their runs as objects of the type `kind`."""
@@ -163,33 +163,33 @@ def _entries(
                     continue
                 begun_copies.add((event.shard, event.num))
             # The entry only lists the members. What is new follows from the membership before it.
-            if isinstance(event, Members):
-                event = replace(event, change=change_of_members(source.members_before, peer.stamp.gid, entry))
+            if isinstance(event, MembersChanged):
+                event = replace(event, change=format_member_change(source.members_before, peer.stamp.gid, entry))
             yield event.as_row()
     if run is not None:
         yield run | {"digests": b"".join(digests).hex()}
 
 
-def _number_in_force(peer: OpenPeer) -> int:
+def _current_config_number(peer: OpenPeer) -> int:
     """Return the number of the configuration in force, or 0 if it cannot be read.
 
     `info.committed_configuration` has it too, but loads all modules of a peer.
     """
     # Committed entries may have a newer one than the stored state. If they cannot be applied, the stored one counts.
     for through_log in ("log" in peer.engines, False):
-        with suppress(CorruptLog, CorruptRecord, CodecError), moment(peer, through_log=through_log) as now:
-            value = record_in(now.machine, now.txn, CURRENT)
+        with suppress(CorruptLog, CorruptRecord, CodecError), open_state_view(peer, through_log=through_log) as now:
+            value = controller_record(now.machine, now.txn, CURRENT)
             return 0 if value is None else unpack_config(value).num
     return 0
 
 
-def _stored(peer: OpenPeer) -> Iterator[Row]:
-    current = {"type": "current", "num": _number_in_force(peer)}
+def _stored_config_rows(peer: OpenPeer) -> Iterator[Row]:
+    current = {"type": "current", "num": _current_config_number(peer)}
     with peer.view() as view:
-        value = partial(record_in, view.machine, view.state)
+        value = partial(controller_record, view.machine, view.state)
 
         def record(key: str) -> Row | None:
-            found = None if (data := value(key)) is None else record_of(key.encode(), data)
+            found = None if (data := value(key)) is None else controller_record_event(key.encode(), data)
             return None if found is None else found.as_row()
 
         yield {**current, "next": record(NEXT)}

@@ -17,11 +17,11 @@ from shardkv.raftlog.types import Entry
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_owner
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.disk.entry_json import Style, describe
+from shardkv.tools.inspect.disk.entry_json import DisplayStyle, describe_entry
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
-from shardkv.tools.inspect.disk.readable_entries import Gap, batch_from, indexes
+from shardkv.tools.inspect.disk.readable_entries import Gap, index_range, read_batch
 from shardkv.tools.inspect.queries.dump_log import style_of
-from shardkv.tools.inspect.stopped_peer_guard import Started, check_all
+from shardkv.tools.inspect.stopped_peer_guard import PeerStarted, check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
 
 T = TypeVar("T")
@@ -46,18 +46,18 @@ class LogTail:
         self._txnid = -1
         self._highest = 0
         with engine.read() as txn:
-            self.next = first if first is not None else (indexes(txn)[1] or read_base(txn)[0].index) + 1
+            self.next = first if first is not None else (index_range(txn)[1] or read_base(txn)[0].index) + 1
 
-    def continue_in(self, engine: LmdbEngine) -> None:
+    def switch_engine(self, engine: LmdbEngine) -> None:
         """Go on in a log that was opened again."""
         self._engine, self._txnid = engine, -1
 
-    def news(self) -> Iterator[Row | Entry]:
+    def poll(self) -> Iterator[Row | Entry]:
         """Yield new entries, and {event: truncated | compacted | unreadable, from, to}.
 
-        Yield nothing if there was no commit. Raises `StoreError`, and `Started`: then go on with `continue_in`.
+        Yield nothing if there was no commit. Raises `StoreError`, and `PeerStarted`: then go on with `switch_engine`.
         """
-        check_all()
+        check_still_stopped()
         txnid = self._engine.last_txnid()
         if txnid == self._txnid:
             return
@@ -72,18 +72,18 @@ class LogTail:
         before = self.next, self._seen.copy()
         try:
             with self._engine.read() as txn:
-                return self._batch(txn)
+                return self._read_batch(txn)
         finally:
             try:
-                check_all()
-            except Started:
+                check_still_stopped()
+            except PeerStarted:
                 self.next, self._seen = before
                 raise
 
-    def _batch(self, txn: ReadTxn) -> tuple[list[Row | Entry], bool]:
+    def _read_batch(self, txn: ReadTxn) -> tuple[list[Row | Entry], bool]:
         """Return the next events and entries, and whether they reach the end of the log."""
         news: list[Row | Entry] = []
-        first_replaced = self._first_replaced(txn)
+        first_replaced = self._first_overwritten_index(txn)
         if first_replaced is not None:
             news.append({"event": "truncated", "from": first_replaced, "to": self.next - 1})
             for index in [index for index in self._seen if index >= first_replaced]:
@@ -94,8 +94,8 @@ class LogTail:
         if base.index >= self.next:
             news.append({"event": "compacted", "from": self.next, "to": base.index})
             self.next = base.index + 1
-        last = indexes(txn)[1]
-        batch = batch_from(txn, self.next, last) if self.next <= last else []
+        last = index_range(txn)[1]
+        batch = read_batch(txn, self.next, last) if self.next <= last else []
         for item in batch:
             if isinstance(item, Gap):
                 news.append({"event": "unreadable", "from": item.first, "to": item.last})
@@ -110,7 +110,7 @@ class LogTail:
         is_complete = not batch or self.next > last
         return news, is_complete
 
-    def _first_replaced(self, txn: ReadTxn) -> int | None:
+    def _first_overwritten_index(self, txn: ReadTxn) -> int | None:
         """Return the first shown index that holds another entry now, or none now.
 
         The search goes backwards: if an entry is still the same, so are those before it. Compacted entries do not count.
@@ -130,7 +130,7 @@ class LogTail:
             first = index
         return first
 
-    def again(self, index: int) -> bool:
+    def mark_shown(self, index: int) -> bool:
         """Record that an index is shown. Return whether it was shown before, with another entry."""
         before, self._highest = self._highest, max(self._highest, index)
         return index <= before
@@ -144,15 +144,15 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
     its reader is gone. It runs as long as the process that has started it. Raises `StoreError`.
     """
     with ExitStack() as opened:
-        files = _log_files(directory)
+        files = _log_inodes(directory)
 
-        def begin(peer: OpenPeer) -> tuple[OpenPeer, Style, LogTail]:
+        def begin(peer: OpenPeer) -> tuple[OpenPeer, DisplayStyle, LogTail]:
             return peer, style_of(peer), LogTail(peer.log, first)
 
         peer, style, tail = _open(directory, opened, begin)
         name, running = peer.name, peer.running
-        # `style.members` looks up earlier entries in `peer.log`, which `_open_again` closes.
-        narrator = replace(style, members=None).narrator()
+        # `style.members` looks up earlier entries in `peer.log`, which `_reopen` closes.
+        narrator = replace(style, members=None).make_formatter()
         yield {"event": "following", "peer": name, "from": tail.next, "running": running}
         parent = os.getppid()
         checked_at = time.monotonic()
@@ -160,23 +160,23 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
         # When the parent dies, this process gets another one.
         while os.getppid() == parent:
             try:
-                for item in tail.news():
+                for item in tail.poll():
                     if isinstance(item, Entry):
-                        row = describe(item, style, narrator)
-                        yield {"peer": name, **row, "again": tail.again(item.id.index)}
+                        row = describe_entry(item, style, narrator)
+                        yield {"peer": name, **row, "again": tail.mark_shown(item.id.index)}
                     else:
                         yield item
-            except Started:
+            except PeerStarted:
                 # The peer does not know of this reader: it was stopped, or has another lock file now.
-                _open_again(directory, opened, tail)
+                _reopen(directory, opened, tail)
             now = time.monotonic()
             if now - checked_at >= ALIVE_S:
                 checked_at = now
                 # A peer that shrinks its log replaces the files, and the open ones no longer grow.
-                if (present := _log_files(directory)) and present != files:
+                if (present := _log_inodes(directory)) and present != files:
                     files = present
-                    _open_again(directory, opened, tail)
-                was_running, running = running, _runs(directory)
+                    _reopen(directory, opened, tail)
+                was_running, running = running, _is_peer_running(directory)
                 if was_running != running:
                     yield {"event": "started" if running else "stopped"}
             if now - idle_sent_at >= 1.0:
@@ -185,29 +185,29 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
             time.sleep(POLL_S)
 
 
-def _open_again(directory: Path, opened: ExitStack, tail: LogTail) -> None:
-    _open(directory, opened, lambda peer: tail.continue_in(peer.log))
+def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
+    _open(directory, opened, lambda peer: tail.switch_engine(peer.log))
 
 
 def _open(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
     """Open the log in place of the one in `opened`, and `read` from it. Repeat both while the result may be invalid."""
     end = time.monotonic() + OPENING_S
     while True:
-        with suppress(Started):  # all that counts was checked when it was read
+        with suppress(PeerStarted):  # all that counts was checked when it was read
             opened.close()
         try:
             peer = opened.enter_context(open_log(directory))
             try:
                 return read(peer)
             finally:
-                check_all()  # also before an error, which may come from overwritten pages
-        except Started:
+                check_still_stopped()  # also before an error, which may come from overwritten pages
+        except PeerStarted:
             if time.monotonic() > end:
                 raise
         time.sleep(POLL_S)
 
 
-def _log_files(directory: Path) -> list[int]:
+def _log_inodes(directory: Path) -> list[int]:
     """Return the inodes of the log's files, which change when the peer shrinks it. The list is empty while one is missing."""
     try:
         return [(directory / "log" / name).stat().st_ino for name in (DATA_FILE, LOCK_FILE)]
@@ -215,7 +215,7 @@ def _log_files(directory: Path) -> list[int]:
         return []
 
 
-def _runs(directory: Path) -> bool:
+def _is_peer_running(directory: Path) -> bool:
     """Return whether a peer holds the lock of log/, according to the kernel's list if there is one."""
     if sys.platform != "linux":
         return has_owner(directory / "log")

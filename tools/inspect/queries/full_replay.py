@@ -1,9 +1,9 @@
-"""A peer's past, entry by entry, as far back as its log, its `window` and its exports reach, with what each operation did.
+"""Replay a peer's history as far back as its log, undo window and exports reach, with what each operation did.
 
 What an operation did is found by applying it to the state before it. The states to begin with are the empty one, those
 of the exports, the first one of the window, and the stored one. Between them
 there may be entries without a known state. For those, only the replies
-are known that a session still remembers. `Past.limits` says where that is so, and which entries are gone.
+are known that a session still remembers. `FullReplay.limits` says where that is so, and which entries are gone.
 """
 
 from __future__ import annotations
@@ -36,21 +36,29 @@ from shardkv.raftlog.types import RESTORED_AT, Entry, EntryKind, LogId
 from shardkv.store.engine import CorruptRecord, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.export import import_peer
-from shardkv.tools.inspect.disk.entry_json import Decoded, decoded
-from shardkv.tools.inspect.disk.entry_text import outcome_words
+from shardkv.tools.inspect.disk.entry_json import DecodedOperation, decode_entry_operations
+from shardkv.tools.inspect.disk.entry_text import format_outcome
 from shardkv.tools.inspect.disk.lazy_replay import Replay, SkippingReplay
 from shardkv.tools.inspect.disk.operation_effects import apply
-from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer, View, open_peer
-from shardkv.tools.inspect.disk.readable_entries import Gap, indexes, readable_entries
-from shardkv.tools.inspect.disk.stored_state import HELD, Player, joins, need_shards, overlaid, reply_row, session_of
-from shardkv.tools.inspect.disk.undo_window import Window, open_window
-from shardkv.tools.inspect.reader_failures import is_shortage
-from shardkv.tools.inspect.text.formatting import Row, position
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView, open_peer
+from shardkv.tools.inspect.disk.readable_entries import Gap, index_range, readable_entries
+from shardkv.tools.inspect.disk.stored_state import (
+    HELD,
+    Replayer,
+    log_continues_state,
+    open_overlay_replayer,
+    reply_row,
+    require_shard_count,
+    session_of,
+)
+from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_window
+from shardkv.tools.inspect.reader_failures import is_resource_error
+from shardkv.tools.inspect.text.formatting import Row, format_position
 from shardkv.wire.protocol import Command, KeyCommand
 
 
 @dataclass(frozen=True)
-class Reach:
+class PeerExtent:
     """Which entries a peer has, and which state. Entries up to `base` are compacted. What is applied is committed
     too. `replaced`: the state is a snapshot that the log does not lead to, so what it has of the same indexes may differ."""
 
@@ -62,28 +70,29 @@ class Reach:
     replaced: bool
 
 
-def reach(peer: OpenPeer) -> Reach:
-    """Return the reach of a peer at this moment. Raises `StoreError`, `NotThere` for a kvsrv."""
+def read_extent(peer: OpenPeer) -> PeerExtent:
+    """Return the reach of a peer at this moment. Raises `StoreError`, `NothingToRead` for a kvsrv."""
     _ = peer.log  # raises for a kvsrv
     with peer.view() as view:
-        return reach_in(view)
+        return extent_in_view(view)
 
 
-def reach_in(view: View) -> Reach:
+def extent_in_view(view: PeerView) -> PeerExtent:
     """Return the reach of a peer in a view."""
     assert view.log is not None
     applied, _, state_hash = read_applied(view.meta)
     base, _ = read_base(view.log)
-    last = indexes(view.log)[1] or base.index
+    last = index_range(view.log)[1] or base.index
     replaced = False
     with suppress(CorruptRecord, CorruptLog):  # whoever reads the entries reports that
-        replaced = not joins(view.log, applied)
-    return Reach(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash, replaced)
+        replaced = not log_continues_state(view.log, applied)
+    return PeerExtent(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash, replaced)
 
 
 @contextmanager
-def own_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Player]:
-    """Open a player whose effects go to the disk: to the state in a folder of `imported`, or else to an empty one."""
+def open_scratch_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Replayer]:
+    """Open a player whose effects go to the disk: to the state in a folder of `import_export_file`, or else to an empty
+    one."""
     with peer.view(shards) as view:
         machine = view.machine
     tables = state_tables(machine.tables)
@@ -94,11 +103,11 @@ def own_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) ->
         engine = stack.enter_context(closing(LmdbEngine.open(folder / "state", tables, None)))
         with engine.read() as txn:
             slot = SlotEngine(engine, machine.tables, read_slot(txn))
-            player = Player(machine, slot, read_applied(txn)[0], slot)
+            player = Replayer(machine, slot, read_applied(txn)[0], slot)
         yield stack.enter_context(closing(player))
 
 
-def imported(peer: OpenPeer, export: Path, folder: Path) -> Reach:
+def import_export_file(peer: OpenPeer, export: Path, folder: Path) -> PeerExtent:
     """Import an export of the peer's group into a new folder. Raises `BadFile`, `FormatMismatch`."""
     import_peer(export, folder)
     if is_old_peer(folder):
@@ -107,32 +116,32 @@ def imported(peer: OpenPeer, export: Path, folder: Path) -> Reach:
         theirs, ours = there.stamp, peer.stamp
         if (theirs.cluster, theirs.gid) != (ours.cluster, ours.gid):
             raise FormatMismatch(f"{export} is from another cluster or group (group {theirs.gid}, not {ours.gid})")
-        return reach(there)
+        return read_extent(there)
 
 
-def check_reaches(export: Path, there: Reach, here: Reach) -> None:
-    """Raise `NotThere` if entries between an export and the log of the peer are missing."""
+def check_export_meets_log(export: Path, there: PeerExtent, here: PeerExtent) -> None:
+    """Raise `NothingToRead` if entries between an export and the log of the peer are missing."""
     if there.committed < here.base.index:
-        raise NotThere(
+        raise NothingToRead(
             f"{export} has the entries up to {there.committed}, and the log begins after {here.base.index}: "
             "those between them are missing"
         )
 
 
-class Step(NamedTuple):
+class ReplayStep(NamedTuple):
     """An entry. `replay` is None if the state before it is not known. `later` is a later state."""
 
     entry: Entry
     replay: Replay | None
-    later: View
+    later: PeerView
 
     @property
-    def player(self) -> Player | None:
+    def player(self) -> Replayer | None:
         """The state before the entry, which is computed now. The caller applies the whole entry there, or none of it."""
-        return None if self.replay is None else self.replay.before(self.entry.id.index)
+        return None if self.replay is None else self.replay.state_before(self.entry.id.index)
 
 
-class Past:
+class FullReplay:
     """The past of a peer, with an `export` that the user names or else those that it has kept. Entries before `since` may
     be left out. `shards` is the number of shards, None if it is not known. With `whole_log`, it follows a log that a
     snapshot is replacing to its end, and not only as far as it is committed. With `skips`, it uses a `SkippingReplay`
@@ -174,33 +183,33 @@ class Past:
         )
         return [*self._limits, *blind]
 
-    def steps(self) -> Iterator[Step | Gap]:
+    def steps(self) -> Iterator[ReplayStep | Gap]:
         """Yield a step or a gap for each index, at most once, in order.
 
-        Raises `StoreError`, and for a named export what `imported` does.
+        Raises `StoreError`, and for a named export what `import_export_file` does.
         """
-        return (step for step in self.walk() if not isinstance(step, Player))
+        return (step for step in self.walk() if not isinstance(step, Replayer))
 
-    def walk(self) -> Generator[Step | Gap | Player, None, None]:
+    def walk(self) -> Generator[ReplayStep | Gap | Replayer, None, None]:
         """Yield the `steps`, and between them a player for each state from which the replay goes on."""
-        here = reach(self._peer)
+        here = read_extent(self._peer)
         try:
             for export in self._exports(here):
                 with ExitStack() as stack:
                     try:
-                        source = stack.enter_context(self._opened(export, here))
+                        source = stack.enter_context(self._open_export(export, here))
                     except (StoreError, CodecError) as error:
-                        if self._export is not None or is_shortage(error):
+                        if self._export is not None or is_resource_error(error):
                             raise
-                        self._damage(f"{export.name} cannot be read: {error}")
+                        self._note_damage(f"{export.name} cannot be read: {error}")
                         continue
-                    yield from self._through(source, stack, str(export))
+                    yield from self._replay_source(source, stack, str(export))
             with ExitStack() as stack:
-                yield from self._through(self._peer, stack, "the stored state")
+                yield from self._replay_source(self._peer, stack, "the stored state")
         finally:
             self._held.close()
 
-    def _exports(self, here: Reach) -> list[Path]:
+    def _exports(self, here: PeerExtent) -> list[Path]:
         from shardkv.peer.exports import kept_exports  # which loads Trio
 
         if self._export is not None:
@@ -209,29 +218,29 @@ class Past:
             return []
         kept = kept_exports(self._peer.directory)
         with open_window(self._peer, self._shards) as window:
-            if kept and window.start_for(self._since - 1).index < max(self._since, 1):
+            if kept and window.checkpoint_for_index(self._since - 1).index < max(self._since, 1):
                 return []
         first = max((index for index in kept if index < self._since), default=0)
         return [path for index, path in kept.items() if index >= first]
 
     @contextmanager
-    def _opened(self, export: Path, here: Reach) -> Iterator[OpenPeer]:
+    def _open_export(self, export: Path, here: PeerExtent) -> Iterator[OpenPeer]:
         with TemporaryDirectory(prefix="shardkv-inspect-") as folder:
-            there = imported(self._peer, export, Path(folder) / "peer")
+            there = import_export_file(self._peer, export, Path(folder) / "peer")
             if self._export is not None:
-                check_reaches(export, there, here)
+                check_export_meets_log(export, there, here)
             with open_peer(Path(folder) / "peer") as source:
                 yield source
 
-    def _through(self, source: OpenPeer, stack: ExitStack, name: str) -> Iterator[Step | Gap | Player]:
+    def _replay_source(self, source: OpenPeer, stack: ExitStack, name: str) -> Iterator[ReplayStep | Gap | Replayer]:
         """Yield the entries of the peer or of an export: first those up to its state, then those after it.
 
         `stack` holds the source, and is taken over if its state is used.
         """
         view = stack.enter_context(source.view(self._shards))
         assert view.log is not None
-        there = reach_in(view)
-        low, high = indexes(view.log)
+        there = extent_in_view(view)
+        low, high = index_range(view.log)
         # A log may keep entries below its base. An empty one has low > high.
         low = min(low, there.base.index + 1) if low <= high else there.base.index + 1
         # The uncommitted tail of an export may have been overwritten since.
@@ -241,15 +250,15 @@ class Past:
             # `there.committed` includes the snapshot. Of the old log, only what its own commit index covers is certain.
             if not self._whole_log:
                 last = min(last, read_hard(view.log).commit)
-        self._check_joint(view, there, name)
+        self._check_continuity(view, there, name)
 
-        window = Window(source, view, self._shards)
-        kept = self._kept_from(window, there, low)
+        window = UndoWindow(source, view, self._shards)
+        kept = self._undo_log_start(window, there, low)
         self._is_restored |= there.base == RESTORED_AT or (kept == RESTORED_AT.index and window.first == RESTORED_AT)
         if self._since > kept > self._done:  # the entries up to there are not wanted, so skipping them is no limit
             self._done, self._replay = kept, None
         elif self._done == 0 and low == 1:  # the log is complete, so it needs no stored state
-            self._replay = self._from_empty(source, window, there)
+            self._replay = self._start_from_empty(source, window, there)
             self.start = "an empty state"
             if source is not self._peer:  # the user is told that an export was used, and which
                 self.start += f", then {name}, as of index {there.stored.index}"
@@ -257,7 +266,7 @@ class Past:
         if kept < there.stored.index:
             self.start = self.start or f"the kept past, as of index {kept}"
             yield from self._entries(source, view, kept, quietly=True)
-            yield from self._kept(window, there.stored.index)
+            yield from self._undo_log_steps(window, there.stored.index)
         self.start = self.start or f"{name}, as of index {there.stored.index}"
         # The peer's own log may still have entries that an export lacks.
         yield from self._entries(self._peer, view, low - 1, quietly=True)
@@ -267,25 +276,25 @@ class Past:
         if self._done <= there.stored.index and self._continues(view, there):
             self._skip_to(there.stored.index)
             self._held.close()
-            player = stack.enter_context(overlaid(view))
+            player = stack.enter_context(open_overlay_replayer(view))
             self._replay = Replay(player, self._shard)
             self._held = stack.pop_all()  # the player goes on into the next source, and still reads this one
             yield player
         yield from self._entries(source, view, last)
 
-    def _from_empty(self, source: OpenPeer, window: Window, there: Reach) -> Replay:
+    def _start_from_empty(self, source: OpenPeer, window: UndoWindow, there: PeerExtent) -> Replay:
         """Begin the replay of a complete log."""
-        player = self._held.enter_context(own_state(source, self._shards))
+        player = self._held.enter_context(open_scratch_state(source, self._shards))
         log = window.view.log
         assert log is not None
         # The flushed states belong to this log only if it leads to the stored one. `_continues` reports if it does not.
         with suppress(CorruptRecord, CorruptLog):
-            if self._skips and source is self._peer and joins(log, there.stored):
+            if self._skips and source is self._peer and log_continues_state(log, there.stored):
                 replay = SkippingReplay(player, window, partial(read_entries, log), self._shard)
                 return self._held.enter_context(closing(replay))
         return Replay(player, self._shard)
 
-    def _kept_from(self, window: Window, there: Reach, low: int) -> int:
+    def _undo_log_start(self, window: UndoWindow, there: PeerExtent, low: int) -> int:
         """Return the index from which the kept past is used.
 
         It is that of the stored state if a replay from an export or from entry 1 is at hand, and no work can be saved.
@@ -295,25 +304,25 @@ class Past:
         if self._done + 1 >= max(low, self._since) and (self._replay is not None or self._done == 0):
             return there.stored.index
         # The last state that can be restored before the next wanted entry, or else the earliest one.
-        kept = window.start_for(max(self._done, self._since - 1)).index
+        kept = window.checkpoint_for_index(max(self._done, self._since - 1)).index
         # A complete log is replayed from entry 1, unless a kept state before `since` is a shorter way.
         return there.stored.index if low == 1 and not 0 < kept < self._since else kept
 
-    def _kept(self, window: Window, stored: int) -> Iterator[Step | Player]:
+    def _undo_log_steps(self, window: UndoWindow, stored: int) -> Iterator[ReplayStep | Replayer]:
         """Yield the entries of the kept past that have not come yet."""
         if self._done < stored:
             entries = partial(window.kept_entries, last=stored)
-            with window.player_at(self._done) as player, ExitStack() as stack:
+            with window.replayer_at(self._done) as player, ExitStack() as stack:
                 yield player
                 replay = Replay(player, self._shard)
                 if self._skips:
                     replay = stack.enter_context(closing(SkippingReplay(player, window, entries, self._shard)))
                 for entry in entries(self._done + 1):
-                    yield Step(entry, replay, window.view)
-                    replay.pass_over(entry)
+                    yield ReplayStep(entry, replay, window.view)
+                    replay.advance_past(entry)
             self._done, self._replay = stored, None
 
-    def _check_joint(self, view: View, there: Reach, name: str) -> None:
+    def _check_continuity(self, view: PeerView, there: PeerExtent, name: str) -> None:
         """Check that the entries so far lead to this log. If not, note damage, or raise `CorruptLog` for a named export."""
         assert view.log is not None
         if self._replay is None:  # no replay goes on into this log
@@ -324,30 +333,35 @@ class Past:
         with suppress(StoreError):
             found += [entry.id for entry in read_entries(view.log, at.index, at.index)]
         if found and found[0] != at:
-            why = f"the log of {name} has {position(found[0])}, but the export before it leads to {position(at)}"
+            why = (
+                f"the log of {name} has {format_position(found[0])}, "
+                f"but the export before it leads to {format_position(at)}"
+            )
             if self._export is not None:
                 raise CorruptLog(why)
-            self._damage(why)
+            self._note_damage(why)
             self._replay = None
 
-    def _continues(self, view: View, there: Reach) -> bool:
+    def _continues(self, view: PeerView, there: PeerExtent) -> bool:
         assert view.log is not None
         try:
-            # `joins` is false while a snapshot is replacing the log. Going on from that state would skip the old entries,
-            # which `whole_log` wants.
-            return joins(view.log, there.stored) or not self._whole_log
+            # `log_continues_state` is false while a snapshot is replacing the log. Going on from that state would skip
+            # the old entries, which `whole_log` wants.
+            return log_continues_state(view.log, there.stored) or not self._whole_log
         except CorruptRecord:
             return True  # the state has the effect of that entry
         except CorruptLog as error:
-            self._damage(str(error))
+            self._note_damage(str(error))
             return False
 
-    def _entries(self, source: OpenPeer, later: View, last: int, *, quietly: bool = False) -> Iterator[Step | Gap]:
+    def _entries(
+        self, source: OpenPeer, later: PeerView, last: int, *, quietly: bool = False
+    ) -> Iterator[ReplayStep | Gap]:
         """Yield the entries of a source up to `last`. `quietly`: those before the first one that it has are compacted."""
         first = self._done + 1
         if quietly:
             with source.log.read() as txn:
-                low, high = indexes(txn)
+                low, high = index_range(txn)
             # An empty log has low > high. Then all entries up to `last` are skipped.
             first = max(first, low) if low <= high else last + 1
             self._skip_to(min(first - 1, last))
@@ -360,7 +374,7 @@ class Past:
                 self._done, self._replay = item.last, None
                 yield item
                 continue
-            need_shards(source, self._shards, item)
+            require_shard_count(source, self._shards, item)
             self._done = item.id.index
             if self._replay is None:
                 # Consecutive entries without a known state make one range, and so one sentence in `limits`.
@@ -368,9 +382,9 @@ class Past:
                     self._blind.append([self._done, self._done])
                 self._blind[-1][1] = self._done
                 self.unknown += 1
-            yield Step(item, self._replay, later)
+            yield ReplayStep(item, self._replay, later)
             if self._replay is not None:
-                self._replay.pass_over(item)
+                self._replay.advance_past(item)
 
     def _skip_to(self, index: int) -> None:
         if index > self._done:
@@ -381,7 +395,7 @@ class Past:
             self.unknown += index - self._done
             self._done, self._replay = index, None
 
-    def _damage(self, text: str) -> None:
+    def _note_damage(self, text: str) -> None:
         self._limits.append(text)
         self.damaged = True
 
@@ -389,24 +403,24 @@ class Past:
 # --- what an operation did -------------------------------------------------------------------------------------------
 
 
-def outcomes_of(step: Step) -> list[Row | None]:
+def outcomes_of(step: ReplayStep) -> list[Row | None]:
     """Apply the entry of a step. Returns the outcome of each operation, None for those that are not known."""
     if (player := step.player) is None:
-        return [remembered(step.later, one.operation, one.command) for one in operations_of(step.entry)]
-    player.go_to(step.entry)
+        return [outcome_from_session(step.later, one.operation, one.command) for one in operations_of(step.entry)]
+    player.begin_entry(step.entry)
     found: list[Row | None] = [apply(player, one.operation, one.command).outcome() for one in operations_of(step.entry)]
-    player.settle()
+    player.flush()
     return found
 
 
-def operations_of(entry: Entry) -> Sequence[Decoded]:
+def operations_of(entry: Entry) -> Sequence[DecodedOperation]:
     """Return the operations of an entry. If it cannot be decoded, its clients got an error, and it has none."""
     with suppress(CodecError):
-        return decoded(entry) if entry.kind is EntryKind.COMMAND else []
+        return decode_entry_operations(entry) if entry.kind is EntryKind.COMMAND else []
     return []
 
 
-def remembered(later: View, operation: Operation, command: Command | None) -> Row | None:
+def outcome_from_session(later: PeerView, operation: Operation, command: Command | None) -> Row | None:
     """Return the outcome of an operation that is already applied, if a session still remembers its reply."""
     if not operation.client or not isinstance(command, KeyCommand):
         return None
@@ -417,4 +431,4 @@ def remembered(later: View, operation: Operation, command: Command | None) -> Ro
     if reply is None:
         return None
     outcome = {"effect": None, **reply_row(reply), "told_by": "session"}
-    return outcome | {"text": f"{outcome_words(command, outcome)}, as its session remembers"}
+    return outcome | {"text": f"{format_outcome(command, outcome)}, as its session remembers"}

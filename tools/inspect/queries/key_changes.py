@@ -9,16 +9,16 @@ from contextlib import suppress
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.machine.versioned import StoredRow
 from shardkv.raftlog.codec import CodecError, loads_stored
-from shardkv.tools.inspect.disk.entry_json import Style, plain, redacted
-from shardkv.tools.inspect.disk.operation_effects import Applied, apply
-from shardkv.tools.inspect.disk.stored_state import Player
+from shardkv.tools.inspect.disk.entry_json import DisplayStyle, redacted, to_json_value
+from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply
+from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.inspect.disk.token_names import without_verifiers
-from shardkv.tools.inspect.queries.full_replay import Step, operations_of, outcomes_of
-from shardkv.tools.inspect.text.controller_records import record_words
-from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, multiline
+from shardkv.tools.inspect.queries.full_replay import ReplayStep, operations_of, outcomes_of
+from shardkv.tools.inspect.text.controller_records import format_record
+from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, format_multiline
 
 
-def outcomes_with_values(step: Step, style: Style) -> list[Row | None]:
+def outcomes_with_values(step: ReplayStep, style: DisplayStyle) -> list[Row | None]:
     """Apply an entry like `outcomes_of`, and add the values of its keys to the outcomes.
 
     If the state is known, an outcome has only `text` and `values`: [before, after] for each key of `keys_in`. Each is
@@ -26,43 +26,45 @@ def outcomes_with_values(step: Step, style: Style) -> list[Row | None]:
     """
     if (player := step.player) is None:
         return outcomes_of(step)
-    player.go_to(step.entry)
+    player.begin_entry(step.entry)
     found: list[Row | None] = []
     for operation, command, _ in operations_of(step.entry):
         applied = apply(player, operation, command)
         outcome = applied.outcome()
         if command is None and style.salt is not None and outcome["code"] != "OK":
             outcome["text"] = f"refused: {outcome['code']}"  # the reason may quote the command
-        values = list(_values(player, applied, step.entry.time_ms, style))
+        values = list(_before_and_after_values(player, applied, step.entry.time_ms, style))
         found.append({"text": outcome["text"], "values": values})
-    player.settle()
+    player.flush()
     return found
 
 
-def _values(player: Player, applied: Applied, time_ms: int, style: Style) -> Iterator[tuple[object, object]]:
+def _before_and_after_values(
+    player: Replayer, applied: AppliedOperation, time_ms: int, style: DisplayStyle
+) -> Iterator[tuple[object, object]]:
     for key, old, new in applied.rows():
         # Only a ttl needs the shard's exact time, and settling a record is slow.
         has_ttl = (old and old.expires_ms) or (new and new.expires_ms)
         record = player.record(applied.shard) if has_ttl else player.machine.record(player.view, applied.shard)
-        yield _value(record, key, old, time_ms, style), _value(record, key, new, time_ms, style)
+        yield _display_value(record, key, old, time_ms, style), _display_value(record, key, new, time_ms, style)
 
 
-def _value(record: ShardRecord, key: bytes, row: StoredRow | None, time_ms: int, style: Style) -> object:
+def _display_value(record: ShardRecord, key: bytes, row: StoredRow | None, time_ms: int, style: DisplayStyle) -> object:
     if record.state not in (State.SERVING, State.FROZEN):
         return "not in this group"
     if row is None:
         return "no such key"
     if 0 < row.expires_ms <= max(record.time_ms, time_ms + record.ahead_ms):
         return "expired"
-    return [row.version, _text(key, row.value, style), row.expires_ms and row.expires_ms - record.ahead_ms]
+    return [row.version, _format_value(key, row.value, style), row.expires_ms and row.expires_ms - record.ahead_ms]
 
 
-def _text(key: bytes, value: bytes, style: Style) -> str:
+def _format_value(key: bytes, value: bytes, style: DisplayStyle) -> str:
     if style.salt is not None:
         return redacted(value, style.salt)
     if style.controller:
         value = without_verifiers(value)
         with suppress(CodecError):
-            fields = plain(loads_stored(value))
-            value = (record_words(key.decode(errors="replace"), fields) or json.dumps(fields)).encode()
-    return multiline(value, PAGE_VALUE_BYTES)
+            fields = to_json_value(loads_stored(value))
+            value = (format_record(key.decode(errors="replace"), fields) or json.dumps(fields)).encode()
+    return format_multiline(value, PAGE_VALUE_BYTES)

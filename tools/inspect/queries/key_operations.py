@@ -1,4 +1,4 @@
-"""What happened to a key in one peer's past. `key_history` puts the answers of several peers together."""
+"""What happened to a key in one peer's past. `key_in_cluster` puts the answers of several peers together."""
 
 from __future__ import annotations
 
@@ -14,25 +14,39 @@ from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.peer.exports import kept_exports
 from shardkv.peer.tokens import Grant
-from shardkv.raftlog.authors import own
+from shardkv.raftlog.authors import leader_operation
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.storage import CorruptLog
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
-from shardkv.tools.inspect.disk.entry_json import Decoded, Style, decoded_operation, describe_operation
+from shardkv.tools.inspect.disk.entry_json import DecodedOperation, DisplayStyle, decoded_operation, describe_operation
 from shardkv.tools.inspect.disk.entry_source import EntrySource
-from shardkv.tools.inspect.disk.entry_text import ROW, Narrator, outcome_for_keys, steps_done
+from shardkv.tools.inspect.disk.entry_text import ROW, EntryFormatter, outcome_for_keys, steps_done
 from shardkv.tools.inspect.disk.lazy_replay import NeedsAllShards, Replay
 from shardkv.tools.inspect.disk.operation_effects import apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
-from shardkv.tools.inspect.disk.stored_state import HELD, Player, key_row, key_text, moment, record_in
+from shardkv.tools.inspect.disk.stored_state import (
+    HELD,
+    Replayer,
+    controller_record,
+    key_row,
+    key_text,
+    open_state_view,
+)
 from shardkv.tools.inspect.disk.token_names import token_name, without_verifiers
-from shardkv.tools.inspect.disk.undo_window import past_damage
-from shardkv.tools.inspect.messages.progress import reports_at
-from shardkv.tools.inspect.queries.full_replay import Past, Reach, Step, operations_of, reach, remembered
-from shardkv.tools.inspect.text.formatting import Row, quoted
+from shardkv.tools.inspect.disk.undo_window import undo_log_damage
+from shardkv.tools.inspect.messages.progress import progress_reports
+from shardkv.tools.inspect.queries.full_replay import (
+    FullReplay,
+    PeerExtent,
+    ReplayStep,
+    operations_of,
+    outcome_from_session,
+    read_extent,
+)
+from shardkv.tools.inspect.text.formatting import Row, quote_bytes
 from shardkv.wire.protocol import (
     AddStep,
     Command,
@@ -63,10 +77,10 @@ def history(
 ) -> Iterator[Row]:
     """Yield what happened to a key (in hex): a heading, an object for each operation that touches the key, and an end.
 
-    The end has `present`, the key in the stored state; `limits`, `damaged` and `unknown`, as of `Past`; `replays_from`, the
-    index from which every entry has a known state; and `stopped_at`, the first index that was left out, or None.
-    Entries from the index `known_from` on may be left out, because another replica has replayed them.
-    With `progress`, it also yields those reports. Raise `StoreError` or `NotThere`.
+    The end has `present`, the key in the stored state; `limits`, `damaged` and `unknown`, as of `FullReplay`;
+    `replays_from`, the index from which every entry has a known state; and `stopped_at`, the first index that was left
+    out, or None. Entries from the index `known_from` on may be left out, because another replica has replayed them.
+    With `progress`, it also yields those reports. Raise `StoreError` or `NothingToRead`.
     """
     attempt = partial(_history, directory, bytes.fromhex(key), export, shards, in_hex, known_from, progress)
     skips = one_shard = True
@@ -101,9 +115,9 @@ def _history(
     With `skips`, it looks only at the entries that may concern the key. With `one_shard`, it may raise `NeedsAllShards`.
     """
     with open_peer(directory) as peer, ExitStack() as stack:
-        here = reach(peer)
+        here = read_extent(peer)
         shards = shard_count(peer, shards)
-        with moment(peer, shards=shards) as now:
+        with open_state_view(peer, shards=shards) as now:
             # In a shard group, the key's shard depends on their number. The controllers (group 0) have only one.
             if shards is None and peer.stamp.gid:
                 raise ShardsUnknown
@@ -111,10 +125,10 @@ def _history(
             head = {**now.heading(), "key": key_text(name, in_hex), "shard": shard_of(name, count)}
             present = key_row(now, name, in_hex)
         # The controllers' only shard is none of the cluster's, so their operations are shown without it.
-        style = Style(in_hex=in_hex, shards=shards if peer.stamp.gid else None, controller=peer.stamp.gid == 0)
-        subject = _Subject(name, head["shard"], count, here, style, style.narrator(), directory)
+        style = DisplayStyle(in_hex=in_hex, shards=shards if peer.stamp.gid else None, controller=peer.stamp.gid == 0)
+        subject = _KeyTracker(name, head["shard"], count, here, style, style.make_formatter(), directory)
         shard = subject.shard if one_shard else None
-        past = Past(peer, shards, None if export is None else Path(export), skips=skips, shard=shard)
+        past = FullReplay(peer, shards, None if export is None else Path(export), skips=skips, shard=shard)
         rows: list[Row] = []
         # A gap between exports is found only on the way. Stopping early would hide it, and `replays_from` would be wrong.
         if kept_exports(directory):
@@ -123,17 +137,17 @@ def _history(
         replays_from = 1
         stopped_at = None
         for done, step in enumerate(stack.enter_context(closing(past.walk()))):
-            if isinstance(step, Player):  # the replay goes on from another state
-                subject.watch(step)
+            if isinstance(step, Replayer):  # the replay goes on from another state
+                subject.track_expiry(step)
             # A gap in the log is reported through `past.limits`.
-            if not isinstance(step, Step):
+            if not isinstance(step, ReplayStep):
                 continue
             index = step.entry.index
             if progress:
-                yield from reports_at(done, done + here.last - index)
+                yield from progress_reports(done, done + here.last - index)
             # The state before this entry is gone, so only a session may still remember an outcome.
             if step.replay is None:
-                rows += subject.remembered(step)
+                rows += subject.operations_from_sessions(step)
                 continue
             if index > last_replayed + 1:  # the entry before it is gone, or had no known state
                 replays_from = index
@@ -141,13 +155,13 @@ def _history(
                 stopped_at = index
                 break
             if not skips or subject.may_concern(step.entry):
-                rows += subject.played(step.replay, step.entry)
+                rows += subject.replay_entry(step.replay, step.entry)
             last_replayed = index
         if stopped_at is None and last_replayed < here.last:  # not even the last entry has a known state
             replays_from = here.last + 1
         limits = past.limits
         # Damage in past/ matters only if something is unknown, which it may then explain.
-        if limits and (damage := past_damage(directory)):
+        if limits and (damage := undo_log_damage(directory)):
             limits.append(damage)
         extent = {"unknown": past.unknown, "replays_from": replays_from, "stopped_at": stopped_at}
         head |= {"first": here.base.index + 1, "last": here.last, "commit": here.committed, "start": past.start}
@@ -177,20 +191,20 @@ def _logged_grants(peer: OpenPeer) -> Iterator[Grant]:
                     yield from unpack_grants(command.value)
 
 
-def access(directory: Path, same_cluster: bool) -> Row:
+def describe_access(directory: Path, same_cluster: bool) -> Row:
     """Return {lines} that say who may use the cluster of a peer that was just imported.
 
     Only a controller has any. Its whole log counts, because a leader commits all that it has.
     """
     from shardkv.tools.cluster.files.settings import need_manifest
-    from shardkv.tools.cluster.old_keys import access_lines, revived_text
+    from shardkv.tools.cluster.old_keys import access_lines, restored_tokens_text
 
     with open_peer(directory) as peer:
         if not peer.is_controller or not peer.stamp.incarnation:  # a folder has no tokens
             return {"lines": []}
         kept = _last_grants(peer)
     if same_cluster:
-        text = revived_text(kept)
+        text = restored_tokens_text(kept)
         return {"lines": [f"{text} (unless other controllers have a newer log)"] if text else []}
     return {"lines": access_lines(directory.parent, need_manifest(directory.parent), kept)}
 
@@ -198,9 +212,9 @@ def access(directory: Path, same_cluster: bool) -> Row:
 def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
     """Return the grants at the end of the log, or None if they are unknown, as while the peer waits for a snapshot."""
     with suppress(StoreError, CodecError):
-        last = 0 if peer.is_kvsrv else reach(peer).last
-        with moment(peer, through_log=not peer.is_kvsrv, committed=last) as now:
-            grants = record_in(now.machine, now.txn, TOKENS)
+        last = 0 if peer.is_kvsrv else read_extent(peer).last
+        with open_state_view(peer, through_log=not peer.is_kvsrv, committed=last) as now:
+            grants = controller_record(now.machine, now.txn, TOKENS)
         return () if grants is None else unpack_grants(grants)
     return None
 
@@ -215,23 +229,23 @@ def _is_from_clients(entry: Entry) -> bool:
 
 
 @dataclass
-class _Subject:
+class _KeyTracker:
     """The key whose history is wanted, and its shard, which is one of `shards`."""
 
     key: bytes
     shard: int
     shards: int
-    here: Reach
-    style: Style
-    narrator: Narrator
+    here: PeerExtent
+    style: DisplayStyle
+    narrator: EntryFormatter
     directory: Path
     due_ms: int = versioned.NEVER_MS
     """No entry with an earlier time lets the key expire."""
 
-    def watch(self, player: Player) -> None:
+    def track_expiry(self, player: Replayer) -> None:
         """Note when the key can expire in this state."""
         self.due_ms = versioned.NEVER_MS
-        if (row := self._stored(player)) and row.expires_ms:
+        if (row := self._stored_row(player)) and row.expires_ms:
             due_ms = row.expires_ms - player.record(self.shard).ahead_ms
             # The group's time never goes back, though that of its entries may.
             self.due_ms = due_ms if due_ms > player.time_ms else 0
@@ -243,10 +257,10 @@ class _Subject:
         # A command has its keys as plain bytes, because the codec refuses strings in several parts.
         return self.key in entry.data or entry.time_ms >= self.due_ms or not _is_from_clients(entry)
 
-    def played(self, replay: Replay, entry: Entry) -> Iterator[Row]:
+    def replay_entry(self, replay: Replay, entry: Entry) -> Iterator[Row]:
         """Apply an entry. Yield the operations that touch the key, and its expiry."""
-        player = replay.before(entry.id.index)
-        for number, operation in enumerate(player.go_to(entry)):
+        player = replay.state_before(entry.id.index)
+        for number, operation in enumerate(player.begin_entry(entry)):
             decoded = decoded_operation(operation)
             command = decoded.command
             # A command that cannot be decoded has changed no key.
@@ -254,9 +268,9 @@ class _Subject:
                 continue
             # None stands for a command to the whole group, which concerns this shard too.
             if shard_for(command, self.shards) not in (None, self.shard):
-                replay.do(operation, command)
+                replay.apply_operation(operation, command)
                 continue
-            before = self._stored(player)
+            before = self._stored_row(player)
             rows = []
             if self._touches(command):
                 outcome = apply(player, operation, command).outcome()
@@ -264,30 +278,33 @@ class _Subject:
                 # something or was refused.
                 is_idle_step = not isinstance(command, KeyCommand) and outcome["effect"] == "none"
                 if not is_idle_step or outcome["code"] != "OK":
-                    rows.append(self._row(entry, number, decoded, outcome | {"version_after": self._version(player)}))
+                    rows.append(
+                        self._operation_row(entry, number, decoded, outcome | {"version_after": self._version(player)})
+                    )
                     if isinstance(command, Transact) and outcome["effect"] == "applied":
-                        rows[-1]["outcome"]["text"] += self._what_it_wrote(command, outcome, before, player)
+                        rows[-1]["outcome"]["text"] += self._txn_write_details(command, outcome, before, player)
             else:
-                replay.do(operation, command)
+                replay.apply_operation(operation, command)
             # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire. 0 means never.
             if before is not None and 0 < before.expires_ms <= player.record(self.shard).time_ms:
                 # A copied key is served only from its install on, so its expiry is shown after that. Any other operation
                 # finds it already expired.
-                rows.insert(len(rows) if isinstance(command, Install) else 0, self._expiry(entry, number))
+                rows.insert(len(rows) if isinstance(command, Install) else 0, self._expiry_row(entry, number))
             yield from rows
-        player.settle()
-        self.watch(player)
+        player.flush()
+        self.track_expiry(player)
 
-    def remembered(self, step: Step) -> Iterator[Row]:
+    def operations_from_sessions(self, step: ReplayStep) -> Iterator[Row]:
         """Yield the operations on the key in an entry whose state is not known."""
         for number, one in enumerate(operations_of(step.entry)):
-            # Unlike in `played`, commands to the whole group (None) are left out. They neither name the key nor move its
-            # shard, and only a replay can tell what they did.
+            # Unlike in `replay_entry`, commands to the whole group (None) are left out. They neither name the key nor
+            # move its shard, and only a replay can tell what they did.
             if one.command is None or shard_for(one.command, self.shards) != self.shard:
                 continue
             if self._touches(one.command):
-                outcome = remembered(step.later, one.operation, one.command)  # None if no session has the reply
-                yield self._row(step.entry, number, one, outcome and outcome | {"version_after": None})
+                # None if no session has the reply.
+                outcome = outcome_from_session(step.later, one.operation, one.command)
+                yield self._operation_row(step.entry, number, one, outcome and outcome | {"version_after": None})
 
     def _touches(self, command: Command) -> bool:
         """Return whether a command on the shard names the key, or changes where it is served."""
@@ -302,37 +319,37 @@ class _Subject:
                 return any(name == ROW + self.key for part in parts for name, _ in decode_entries(part))
             except CodecError:  # nothing shows that it has the key
                 return False
-        # `played` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores nothing.
+        # `replay_entry` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores nothing.
         return not isinstance(command, Expire | Note)
 
-    def _what_it_wrote(
-        self, command: Transact, outcome: Row, before: versioned.StoredRow | None, player: Player
+    def _txn_write_details(
+        self, command: Transact, outcome: Row, before: versioned.StoredRow | None, player: Replayer
     ) -> str:
         """Return what a transaction's outcome does not say: the key's new version, and the sum after an addition."""
-        after = self._stored(player)
+        after = self._stored_row(player)
         # It has removed the key, changed only its ttl, or written only other keys.
         if after is None or (before is not None and before.version == after.version):
             return ""
         reply = outcome["fields"][0]
         done = steps_done(command, reply) if isinstance(reply, list) else ()  # a text stands in for a long reply
         has_added = any(isinstance(step, AddStep) and step.key == self.key for step, _ in done)
-        return f", version {after.version}" + (f", now {quoted(after.value)}" if has_added else "")
+        return f", version {after.version}" + (f", now {quote_bytes(after.value)}" if has_added else "")
 
-    def _version(self, player: Player) -> int | None:
+    def _version(self, player: Replayer) -> int | None:
         """Return the key's version: 0 if it is missing, None if the group does not hold the shard."""
         if player.record(self.shard).state not in HELD:
             return None
-        row = self._stored(player)
+        row = self._stored_row(player)
         return 0 if row is None else row.version
 
-    def _stored(self, player: Player) -> versioned.StoredRow | None:
+    def _stored_row(self, player: Replayer) -> versioned.StoredRow | None:
         """Return the key's row, unless it has expired. A shard is also `HELD` while it arrives or is frozen."""
         record = player.record(self.shard)
         if record.state not in HELD:
             return None
         return versioned.live_row(player.view, scope_of(self.shard, record), self.key, record.time_ms)
 
-    def _expiry(self, entry: Entry, number: int) -> Row:
+    def _expiry_row(self, entry: Entry, number: int) -> Row:
         outcome: Row = {
             "effect": "applied",
             "code": "OK",
@@ -341,18 +358,20 @@ class _Subject:
             "told_by": "replay",
             "text": "done",
         }
-        row = self._row(entry, number, Decoded(own(b""), Expire()), outcome | {"version_after": 0})
-        name = self.key.hex() if self.style.in_hex else quoted(self.key, len(self.key))
+        row = self._operation_row(
+            entry, number, DecodedOperation(leader_operation(b""), Expire()), outcome | {"version_after": 0}
+        )
+        name = self.key.hex() if self.style.in_hex else quote_bytes(self.key, len(self.key))
         return row | {"text": f"expire {name}: its time is over"}
 
-    def _row(self, entry: Entry, number: int, one: Decoded, outcome: Row | None) -> Row:
+    def _operation_row(self, entry: Entry, number: int, one: DecodedOperation, outcome: Row | None) -> Row:
         index = entry.id.index
         if self.style.controller and isinstance(one.command, Put):
             # The controllers' list of tokens has their verifiers, which are never shown.
             one = one._replace(command=one.command._replace(value=without_verifiers(one.command.value)))
         said = describe_operation(one, self.style, self.narrator)
         # A transaction or a live page may have many keys, so its words are narrowed to this one.
-        if text := self.narrator.for_key(one.command, self.key):
+        if text := self.narrator.format_for_key(one.command, self.key):
             said["text"], outcome = text, outcome_for_keys(one.command, outcome, self.key.__eq__)
         return {
             "index": index,

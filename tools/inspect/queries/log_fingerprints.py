@@ -15,36 +15,37 @@ from shardkv.store.engine import Engine
 from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.peer_directory import open_log
 from shardkv.tools.inspect.disk.read_facts import log_shape
-from shardkv.tools.inspect.disk.readable_entries import indexes
+from shardkv.tools.inspect.disk.readable_entries import index_range
 from shardkv.tools.inspect.messages.entry_digests import DIGEST_BYTES
-from shardkv.tools.inspect.queries.event_trace import heading
+from shardkv.tools.inspect.queries.event_trace import trace_header
 from shardkv.tools.inspect.text.formatting import Row
 
 _RECORDS = 2048
 """So many records are read in one transaction. Each object of the answer costs a check of the peer's files."""
 
 
-def skim(*directories: Path) -> Iterator[Row]:
-    """Yield the objects of `_skim` for one directory after another."""
+def fingerprint_logs(*directories: Path) -> Iterator[Row]:
+    """Yield the objects of `_fingerprint_log` for one directory after another."""
     for directory in directories:
-        yield from _skim(directory)
+        yield from _fingerprint_log(directory)
 
 
-def _skim(directory: Path) -> Iterator[Row]:
-    """Yield the heading of a trace, then {first, last, term, digests} for consecutive entries, and last `EntrySource.reach`.
+def _fingerprint_log(directory: Path) -> Iterator[Row]:
+    """Yield the heading of a trace, then {first, last, term, digests} for consecutive entries, and last
+    `EntrySource.available_range`.
 
     The digests can be compared only with those of another skim. Raise `StoreError` at a damaged or missing record.
     """
     with open_log(directory) as peer:
-        yield heading(peer) | {"shape": asdict(log_shape(peer))}
+        yield trace_header(peer) | {"shape": asdict(log_shape(peer))}
         with peer.log.read() as txn:
-            low, high = indexes(txn)
+            low, high = index_range(txn)
         for first in range(low, high + 1, _RECORDS):
-            yield from _runs(peer.log, first, min(first + _RECORDS, high + 1))
-        yield EntrySource(peer, to_read=False).reach()
+            yield from _digests_by_term(peer.log, first, min(first + _RECORDS, high + 1))
+        yield EntrySource(peer, to_read=False).available_range()
 
 
-def _runs(log: Engine, first: int, stop: int) -> Iterator[Row]:
+def _digests_by_term(log: Engine, first: int, stop: int) -> Iterator[Row]:
     with log.read() as txn:
         records = txn.scan("entries", index_key(first), index_key(stop))
         # A record is an array whose first item is the term.

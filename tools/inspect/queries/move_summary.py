@@ -1,4 +1,4 @@
-"""An outline of a shard group's peer: its entries and its moves, without a replay. `judge.continuity` compares them."""
+"""A summary of a shard group's peer: its entries and its moves, without a replay. `lost_writes.precheck` compares them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import deque
 from pathlib import Path
 
 from shardkv.machine import versioned
-from shardkv.machine.shards import State, brought_by
+from shardkv.machine.shards import State, arrival_config_num
 from shardkv.peer.exports import kept_exports
 from shardkv.raftlog.storage import CorruptLog
 from shardkv.raftlog.types import EntryKind
@@ -16,15 +16,15 @@ from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.readable_entries import Gap, digest
 from shardkv.tools.inspect.disk.undo_window import open_window
 from shardkv.tools.inspect.messages.json_lines import Move
-from shardkv.tools.inspect.queries.full_replay import reach_in
+from shardkv.tools.inspect.queries.full_replay import extent_in_view
 from shardkv.tools.inspect.text.formatting import Row
 
 
-def outline(directory: Path, shards: int | None) -> Row:
-    """Return the fields of `ask.outlines.Outline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
+def summarize_moves(directory: Path, shards: int | None) -> Row:
+    """Return the fields of `disk_outline.DiskOutline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         view = window.view
-        here = reach_in(view)
+        here = extent_in_view(view)
         # Such a log does not lead to the stored state, so its entries say nothing certain about it.
         if here.replaced:
             raise CorruptLog("a snapshot is replacing the log")
@@ -49,7 +49,7 @@ def outline(directory: Path, shards: int | None) -> Row:
                 first_command = first_command or entry.index
                 time_ms = entry.time_ms
         deque(view.state.scan(versioned.ROWS), 0)  # reads each row, so that a damaged one raises
-        with window.player_at(here.last) as player:
+        with window.replayer_at(here.last) as player:
             records = enumerate(player.machine.records(player.view, slice(None)))
         return {
             "first": first,
@@ -62,7 +62,14 @@ def outline(directory: Path, shards: int | None) -> Row:
             "has_exports": window.first.index > 0 and bool(kept_exports(directory)),
             "steps": sorted(steps),
             "copies": [
-                [shard, record.state.name.lower(), record.num, brought_by(record), record.changes, record.digest.hex()]
+                [
+                    shard,
+                    record.state.name.lower(),
+                    record.num,
+                    arrival_config_num(record),
+                    record.changes,
+                    record.digest.hex(),
+                ]
                 for shard, record in records
                 # An absent shard was never in this group.
                 if record.state is not State.ABSENT

@@ -4,34 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from shardkv.tools.inspect.disk.entry_json import COMMAND_NAMES, Decoded, Style
+from shardkv.tools.inspect.disk.entry_json import COMMAND_NAMES, DecodedOperation, DisplayStyle
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Command, ExpiryStep, GetStep, KeyCommand, Step, Transact
 
 
-def operation_sizes(one: Decoded, style: Style, wants: Callable[[bytes], bool]) -> Row:
+def operation_sizes(one: DecodedOperation, style: DisplayStyle, wants: Callable[[bytes], bool]) -> Row:
     """Return {kind, by, bytes, writes}. `writes` has [key in hex, bytes of key and value] for each wanted key."""
     operation, command, _ = one
     has_keys = isinstance(command, KeyCommand) and not style.controller  # their records are no keys of the cluster
-    writes = _writes(command) if command is not None and has_keys else ()
+    writes = _written_key_sizes(command) if command is not None and has_keys else ()
     return {
-        "kind": _kind(command, style),
+        "kind": _command_kind(command, style),
         "by": style.author(operation.token) if style.author else "unknown",
         "bytes": len(operation.command),
         "writes": [[key.hex(), size] for key, size in writes if wants(key)],
     }
 
 
-def _kind(command: Command | None, style: Style) -> str:
+def _command_kind(command: Command | None, style: DisplayStyle) -> str:
     if command is None:
         return "undecodable"
     return "controller" if style.controller else COMMAND_NAMES[type(command)]
 
 
-def _writes(part: Command | Step) -> Iterator[tuple[bytes, int]]:
+def _written_key_sizes(part: Command | Step) -> Iterator[tuple[bytes, int]]:
     if isinstance(part, Transact):
         for step in (*part.steps, *part.otherwise):
-            yield from _writes(step)
+            yield from _written_key_sizes(step)
     elif not isinstance(part, (GetStep, ExpiryStep)):
         key, *values = (field for field in part if isinstance(field, bytes))
         yield key, len(key) + sum(map(len, values))

@@ -1,4 +1,4 @@
-"""Who a peer is and where it stands: `inspect info`, and the heading of the answers that compare peers (`traces`)."""
+"""Who a peer is and where it stands: `inspect info`, and the summary that begins the answers of `event_trace`."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_either, open_log
-from shardkv.tools.inspect.disk.readable_entries import ends, indexes
+from shardkv.tools.inspect.disk.readable_entries import index_range, readable_bounds
 from shardkv.tools.inspect.disk.shard_count import shard_count
-from shardkv.tools.inspect.disk.stored_state import Moment, joins, moment, record_in
+from shardkv.tools.inspect.disk.stored_state import StateView, controller_record, log_continues_state, open_state_view
 from shardkv.tools.inspect.disk.undo_window import open_window
 from shardkv.tools.inspect.disk.verify import damaged_records, record_count
-from shardkv.tools.inspect.messages.peer_starts import starts_in
-from shardkv.tools.inspect.text.formatting import Row, counted, named
+from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
+from shardkv.tools.inspect.text.formatting import Row, format_numbered, pluralize
 
 WRONG_MAX = 10
 """How many damaged records are named."""
@@ -59,23 +59,23 @@ def info(directory: Path) -> Row:
     is the configuration in the stored state, `config_committed` the one after the log up to the durable commit.
     `without_state` says why state/ cannot be used; then nothing else is known of it. So does `without_log` for log/.
     The sizes are those of the map, of what is used of it, and of what is free again in that. `first` and `last` are
-    entries that can be read. For `recovers`, see `recovers`, and for `past`, see `_past`.
+    entries that can be read. For "recovers", see `predict_recovery`, and for `past`, see `_undo_log_info`.
     """
     with open_either(directory) as peer:
         wrong = list(damaged_records(peer))
         row: Row = {
             **dict.fromkeys(KEYS),
-            **heading(peer),
+            **peer_summary(peer),
             "records": record_count(peer),
             "records_wrong": wrong[:WRONG_MAX],
             "checksums": f"{len(wrong)} records are wrong" if wrong else "all records pass",
         }
         if not peer.without_state:
-            row |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
-            row["servers"] = _servers(peer) if peer.is_controller else None
-        row["recovers"] = recovers(peer, row)
+            row |= _state_info(peer) | {"past": _undo_log_info(peer) if "log" in peer.engines else None}
+            row["servers"] = _group_addresses(peer) if peer.is_controller else None
+        row["recovers"] = predict_recovery(peer, row)
         with suppress(StoreError):  # `records_wrong` or `without_log` names the damage
-            row["starts"] = _starts(journal := _journal(peer))
+            row["starts"] = _start_rows(journal := _read_journal(peer))
             lines = [line["name"] for line in journal if line["name"] in ("start", "stop")]
             row["stopped_cleanly"] = lines[-1] == "stop" if lines and not peer.running else None
         for kind, engine in peer.engines.items():
@@ -92,27 +92,27 @@ def info(directory: Path) -> Row:
 
 
 def starts(directory: Path) -> list[Row]:
-    """Return each `Start` in a peer's journal. Raises `NotThere` for a kvsrv, and `StoreError`."""
+    """Return each `Start` in a peer's journal. Raises `NothingToRead` for a kvsrv, and `StoreError`."""
     with open_log(directory) as peer:
-        return _starts(_journal(peer))
+        return _start_rows(_read_journal(peer))
 
 
-def _journal(peer: OpenPeer) -> list[Row]:
+def _read_journal(peer: OpenPeer) -> list[Row]:
     with peer.log.read() as log:
         return [{"name": line.name, "boot": line.boot, "time_ms": line.time_ms} for line in read_journal(log)]
 
 
-def _starts(journal: list[Row]) -> list[Row]:
-    return [asdict(start) for start in starts_in(journal)]
+def _start_rows(journal: list[Row]) -> list[Row]:
+    return [asdict(start) for start in starts_in_journal(journal)]
 
 
-def who(directory: Path) -> Row:
-    """Return the `heading` of a peer, and `shard_count`: the number of shards, null if it is not known."""
+def summary_with_shard_count(directory: Path) -> Row:
+    """Return the `peer_summary` of a peer, and `shard_count`: the number of shards, null if it is not known."""
     with open_log(directory) as peer:
-        return {**heading(peer), "shard_count": shard_count(peer)}
+        return {**peer_summary(peer), "shard_count": shard_count(peer)}
 
 
-def heading(peer: OpenPeer) -> Row:
+def peer_summary(peer: OpenPeer) -> Row:
     """Return the peer's identity, and the positions of its log and its state. Those of a kvsrv are 0."""
     stamp = peer.stamp
     row: Row = {
@@ -135,7 +135,7 @@ def heading(peer: OpenPeer) -> Row:
     # If one of log/ and state/ cannot be used, the other still gives its part.
     if not peer.without_log:
         with peer.log.read() as log:
-            row |= _log_heading(log)
+            row |= _log_summary(log)
             members = read_base(log)[1]
     if not peer.without_state:
         with peer.view() as view:
@@ -148,9 +148,9 @@ def heading(peer: OpenPeer) -> Row:
     return row | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
 
-def _log_heading(log: ReadTxn) -> Row:
+def _log_summary(log: ReadTxn) -> Row:
     hard, base, intent = read_hard(log), read_base(log)[0], read_intent(log)
-    first, last = ends(log) or (None, base)
+    first, last = readable_bounds(log) or (None, base)
     return {
         "boot": read_boot(log),
         "term": hard.term,
@@ -168,9 +168,9 @@ def _log_heading(log: ReadTxn) -> Row:
     }
 
 
-def _state(peer: OpenPeer) -> Row:
+def _state_info(peer: OpenPeer) -> Row:
     shards = shard_count(peer)
-    with moment(peer, shards=shards) as now:
+    with open_state_view(peer, shards=shards) as now:
         found: Row = {"state_hash_now": now.machine.state_hash(now.txn).hex()}
         if not peer.is_controller:
             table = now.machine.shard_table(now.txn) if now.shards_known else []
@@ -179,12 +179,12 @@ def _state(peer: OpenPeer) -> Row:
         return found | {"config": configuration_at(now, shards), "config_committed": committed}
 
 
-def _servers(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
+def _group_addresses(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
     """Return each group's peers, as last reported to this controller. A configuration names those at the group's join."""
     from shardkv.ctrler.config_store import CURRENT, addresses_key, unpack_config, unpack_group  # which loads Trio
 
-    with suppress(StoreError, CodecError), moment(peer, through_log="log" in peer.engines) as now:
-        record = partial(record_in, now.machine, now.txn)
+    with suppress(StoreError, CodecError), open_state_view(peer, through_log="log" in peer.engines) as now:
+        record = partial(controller_record, now.machine, now.txn)
         groups = unpack_config(current).groups if (current := record(CURRENT)) else {}
         return [
             (gid, list(unpack_group(record(addresses_key(gid)), None)[0] or names)) for gid, names in groups.items()
@@ -192,7 +192,7 @@ def _servers(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
     return None
 
 
-def _past(peer: OpenPeer) -> Row:
+def _undo_log_info(peer: OpenPeer) -> Row:
     """Return {first, time_ms, bytes}: the position and the time of the earliest state in the peer's window, and the size of
     past/.
 
@@ -211,13 +211,13 @@ def committed_configuration(peer: OpenPeer) -> Row:
     If its log does not continue its state, return the stored one.
     """
     shards = shard_count(peer)
-    with suppress(CorruptLog, CorruptRecord), moment(peer, through_log="log" in peer.engines) as now:
+    with suppress(CorruptLog, CorruptRecord), open_state_view(peer, through_log="log" in peer.engines) as now:
         return configuration_at(now, shards)
-    with moment(peer) as now:
+    with open_state_view(peer) as now:
         return configuration_at(now, shards)
 
 
-def configuration_at(now: Moment, shards: int | None) -> Row:
+def configuration_at(now: StateView, shards: int | None) -> Row:
     """Return {num, next, json} of a controller's state."""
     from shardkv.ctrler.service import configuration  # which imports all of a peer
 
@@ -229,10 +229,10 @@ def configuration_at(now: Moment, shards: int | None) -> Row:
 # --- what a start would recover --------------------------------------------------------------------------------------
 
 
-def recovers(peer: OpenPeer, head: Row) -> Row:
+def predict_recovery(peer: OpenPeer, head: Row) -> Row:
     """Work out what the peer would have after a start, from its own disk.
 
-    The result is {text, snapshot, entries, later, later_text, contradiction}. `head` is its `heading`.
+    The result is {text, snapshot, entries, later, later_text, contradiction}. `head` is its `peer_summary`.
 
     It takes the stored state, which is as of the index `snapshot`, and applies the `entries` that it knows to be
     committed. Its log has `later` more, whose fate it learns from its group; `later_text` says what they would change.
@@ -246,21 +246,21 @@ def recovers(peer: OpenPeer, head: Row) -> Row:
         "later_text": "",
         "contradiction": False,
     }
-    if peer.has_own_machine:
+    if peer.has_custom_machine:
         return row | {"text": "the state of your own state machine, which is not checked"}
     if peer.without_state:
         return row | {"text": "no state: state/ cannot be used"}
     if peer.without_log:
         return row | {"text": "nothing: log/ cannot be used, and it has the peer's term and vote"}
     if "log" not in peer.engines:
-        with moment(peer) as now:
-            return row | {"text": f"{_holds(now)}, from its stored state"}
+        with open_state_view(peer) as now:
+            return row | {"text": f"{_describe_state(now)}, from its stored state"}
     with peer.view() as view:
         assert view.log is not None
-        last = indexes(view.log)[1]
+        last = index_range(view.log)[1]
         try:
             with suppress(CorruptRecord):  # a start does not need the entry that its state has applied
-                joins(view.log, read_applied(view.meta)[0])
+                log_continues_state(view.log, read_applied(view.meta)[0])
         except CorruptLog as error:
             text = f"nothing as it is: log/ and state/ do not fit, one may be an old copy ({error})"
             return row | {"text": text, "contradiction": True}
@@ -268,26 +268,26 @@ def recovers(peer: OpenPeer, head: Row) -> Row:
     commit = max(head["commit"], snapshot)
     entries, later = commit - snapshot, max(last - commit, 0)
     source = f"the snapshot at index {snapshot}" if snapshot else "an empty state"
-    holds = _holds_at(peer, commit)
+    holds = _describe_state_at(peer, commit)
     row |= {"snapshot": snapshot, "entries": entries, "later": later}
-    row["text"] = f"{holds}, from {source}" + (f" plus {counted(entries, 'entry', 'entries')}" if entries else "")
+    row["text"] = f"{holds}, from {source}" + (f" plus {pluralize(entries, 'entry', 'entries')}" if entries else "")
     if later:
-        then = _holds_at(peer, last)
-        more = counted(later, "more entry", "more entries")
+        then = _describe_state_at(peer, last)
+        more = pluralize(later, "more entry", "more entries")
         row["later_text"] = f"its log has {more}, which this disk does not mark as committed"
         row["later_text"] += "" if then == holds else f"; then it has {then}"
     return row
 
 
-def _holds_at(peer: OpenPeer, index: int) -> str:
+def _describe_state_at(peer: OpenPeer, index: int) -> str:
     try:
-        with moment(peer, through_log=True, committed=index) as now:
-            return _holds(now)
+        with open_state_view(peer, through_log=True, committed=index) as now:
+            return _describe_state(now)
     except (StoreError, CodecError) as error:
         return f"a state that cannot be computed ({error})"
 
 
-def _holds(now: Moment) -> str:
+def _describe_state(now: StateView) -> str:
     """Describe a state: a controller's configuration, or a group's keys and shards."""
     if now.is_controller:
         config = configuration_at(now, None)
@@ -299,12 +299,12 @@ def _holds(now: Moment) -> str:
     table = now.machine.shard_table(now.txn)
     served = [row for row in table if row.state == "serving"]
     if served:
-        keys = counted(sum(row.rows for row in served), "key")
-        text = f"{keys} in {named('shard', (row.shard for row in served))}"
+        keys = pluralize(sum(row.rows for row in served), "key")
+        text = f"{keys} in {format_numbered('shard', (row.shard for row in served))}"
     else:
         text = "no shard that it serves"
     # These are in the middle of a move: frozen in the old group, staging in the new one.
     for state, word in (("frozen", "frozen"), ("staging", "arriving")):
         if numbers := [row.shard for row in table if row.state == state]:
-            text += f", {named('shard', numbers)} {word}"
+            text += f", {format_numbered('shard', numbers)} {word}"
     return text

@@ -9,38 +9,38 @@ from itertools import pairwise
 from pathlib import Path
 from zlib import crc32
 
-from shardkv.peer.past_format import FOLDER, Kind, checkpoint, pieces_before
+from shardkv.peer.past_format import FOLDER, Kind, checkpoint, flushes_before
 from shardkv.raftlog.codec import dumps_plain, loads_stored, pack_entry
 from shardkv.raftlog.types import Entry
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_peer
-from shardkv.tools.inspect.disk.readable_entries import backwards, indexes
+from shardkv.tools.inspect.disk.readable_entries import entries_backwards, index_range
 from shardkv.tools.inspect.text.formatting import Row
 
 
-def sums(directory: Path, edges: list[int]) -> Row:
+def range_checksums(directory: Path, edges: list[int]) -> Row:
     """Return {sums}: the CRC of the entries from each index of `edges` to before the next one.
 
     It is null unless the peer has them all.
     """
     counts, crcs = [0] * (len(edges) + 1), [0] * (len(edges) + 1)
     with open_peer(directory) as peer:
-        for index, count, data in _encoded(peer, edges):
+        for index, count, data in _encoded_ranges(peer, edges):
             at = bisect_right(edges, index)
             counts[at] += count
             crcs[at] = crc32(data[::-1], crcs[at])  # backwards, so it does not matter where the frames end
     return {"sums": [crcs[at] if counts[at] == b - a else None for at, (a, b) in enumerate(pairwise(edges), 1)]}
 
 
-def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
+def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
     """Yield (first index, count, CBOR) of entries with no edge between them, the newest first."""
     with peer.view() as view:
         assert view.log is not None
         stored = checkpoint(view.state, view.machine.tables)
-        low, high = indexes(view.log)
+        low, high = index_range(view.log)
 
     def logged(first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
-        entries = backwards(peer.log, max(first, low, edges[0]), min(last, high, edges[-1]))
+        entries = entries_backwards(peer.log, max(first, low, edges[0]), min(last, high, edges[-1]))
         # A gap is left out. Then the count of its range falls short, and the sum is null.
         return ((entry.index, 1, dumps_plain(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
 
@@ -49,10 +49,10 @@ def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes
     yield from logged(last + 1, high)
     # If past/ cannot be read, the log gives what it has.
     with suppress(OSError):
-        for piece in pieces_before(DiskFiles(peer.directory / FOLDER), stored):
+        for piece in flushes_before(DiskFiles(peer.directory / FOLDER), stored):
             # The other frames of a piece, such as its old rows, hold no entries.
             for payload in (payload for kind, payload in reversed(piece.frames) if kind == Kind.ENTRIES):
-                head_bytes, count = _array_head(payload)
+                head_bytes, count = _parse_cbor_array_head(payload)
                 first = last - count + 1
                 if bisect_right(edges, first) == bisect_right(edges, last):
                     yield first, count, payload[head_bytes:]
@@ -65,7 +65,7 @@ def _encoded(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes
     yield from logged(low, last)  # the log may reach further back than the recent past
 
 
-def _array_head(frame: bytes) -> tuple[int, int]:
+def _parse_cbor_array_head(frame: bytes) -> tuple[int, int]:
     """Return the length of the head of a frame's CBOR array, and its number of entries."""
     if frame[0] < 0x98:  # a count below 24 is part of the first byte
         return 1, frame[0] - 0x80

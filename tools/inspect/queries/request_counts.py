@@ -15,14 +15,15 @@ from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.peer_directory import open_log
 from shardkv.tools.inspect.queries.write_counts import write_kind
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.wire.protocol import Delete, DeleteStep, Put, Transact, decode_command, prefixes
+from shardkv.wire.protocol import Delete, DeleteStep, Put, Transact, decode_command, encoded_prefixes
 
-_PUTS = prefixes(lambda kind: kind.cls is Put)
-_OTHER_WRITES = prefixes(lambda kind: kind.cls in (Delete, Transact))
+_PUTS = encoded_prefixes(lambda kind: kind.cls is Put)
+_OTHER_WRITES = encoded_prefixes(lambda kind: kind.cls in (Delete, Transact))
 
 
-def activity(directory: Path, first: int, last: int, tick_ms: int) -> Iterator[Row]:
-    """Yield the fields of `ask.activity.Tick` for each `tick_ms` in which the entries `first` to `last` have a request.
+def count_requests(directory: Path, first: int, last: int, tick_ms: int) -> Iterator[Row]:
+    """Yield the fields of `write_activity.TimeBucket` for each `tick_ms` in which the entries `first` to `last` have a
+    request.
 
     Entries that cannot be read are left out. Raises `StoreError`.
     """
@@ -40,14 +41,14 @@ def activity(directory: Path, first: int, last: int, tick_ms: int) -> Iterator[R
                         if operation.command.startswith(_PUTS):  # the usual case needs no decoding
                             tick["written"] += 1
                         elif operation.command.startswith(_OTHER_WRITES):
-                            _count(operation, tick, bulk)
+                            _count_operation(operation, tick, bulk)
             if tick["written"] or tick["deleted"]:
                 yield tick | {
                     "bulk": [[*who, len(keys), min(keys).hex(), max(keys).hex()] for who, keys in bulk.items()]
                 }
 
 
-def _count(operation: Operation, tick: Row, bulk: dict[tuple[str, int, str], list[bytes]]) -> None:
+def _count_operation(operation: Operation, tick: Row, bulk: dict[tuple[str, int, str], list[bytes]]) -> None:
     command = decode_command(operation.command)
     assert isinstance(command, Delete | Transact)
     keys = keys_in(command)

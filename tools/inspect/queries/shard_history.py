@@ -1,7 +1,8 @@
 """What a peer's past did to each shard: the states that it went through, and the writes between them.
 
 A *stretch* is a time in which the group held a shard, and each state of the shard is known. It begins with an install, or
-with a stored state. It ends when the shard is deleted, at a gap in the past, or with the log. `judge.lost` compares them.
+with a stored state. It ends when the shard is deleted, at a gap in the past, or with the log. `lost_writes.search`
+compares them.
 """
 
 from __future__ import annotations
@@ -11,17 +12,17 @@ from pathlib import Path
 from zlib import crc32
 
 from shardkv.machine import versioned
-from shardkv.machine.shards import ShardRecord, State, brought_by, scope_of
+from shardkv.machine.shards import ShardRecord, State, arrival_config_num, scope_of
 from shardkv.raftlog.types import Entry
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.disk.entry_json import decoded_operation
-from shardkv.tools.inspect.disk.operation_effects import Applied, apply, shard_for
+from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.readable_entries import digest
 from shardkv.tools.inspect.disk.shard_count import shard_count
-from shardkv.tools.inspect.disk.stored_state import Player, overlaid
+from shardkv.tools.inspect.disk.stored_state import Replayer, open_overlay_replayer
 from shardkv.tools.inspect.disk.token_names import token_name
-from shardkv.tools.inspect.queries.full_replay import Past, Step, operations_of
+from shardkv.tools.inspect.queries.full_replay import FullReplay, ReplayStep, operations_of
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import (
     Command,
@@ -48,10 +49,10 @@ _OBJECT_BYTES = 256
 _WHOLE = (State.SERVING, State.FROZEN)
 
 
-def writes(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
-    """Yield the objects of `_stretches`, many at a time as {batch}. `only` limits them to these shards."""
+def shard_history(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
+    """Yield the objects of `_history_segments`, many at a time as {batch}. `only` limits them to these shards."""
     batch, size = [], 0
-    for row in _stretches(directory, shards, None if only is None else set(only)):
+    for row in _history_segments(directory, shards, None if only is None else set(only)):
         batch.append(row)
         size += _OBJECT_BYTES * (1 + len(row.get("hints", ()))) + sum(
             len(one[2] or "") + _OBJECT_BYTES for one in row.get("rows", ())
@@ -62,7 +63,7 @@ def writes(directory: Path, shards: int | None, only: list[int] | None = None) -
     yield {"batch": batch}
 
 
-def _stretches(directory: Path, shards: int | None, only: set[int] | None) -> Iterator[Row]:
+def _history_segments(directory: Path, shards: int | None, only: set[int] | None) -> Iterator[Row]:
     """Yield the stretches of a shard group's peer, with its whole log applied. An object with `shard` is one of:
 
     * {begin, installed}: a stretch begins at this point. A point is [index, changes, hash, removed].
@@ -70,46 +71,55 @@ def _stretches(directory: Path, shards: int | None, only: set[int] | None) -> It
     * {point, rows, time_ms, by}: an operation has led to this point, and written these keys. A deleted one has the value
       null, and the version that it had. A key that has expired was not written.
     * {spared}: an operation has asked to delete these keys, and has not done it.
-    * {end}: the stretch ends. It has the fields of `ask.ledger.End`.
+    * {end}: the stretch ends. It has the fields of `database.SegmentEnd`.
 
-    An entry gives {index, digest} instead. If the state before it is gone, it also has `time_ms`, `_hints` and `_left`.
+    An entry gives {index, digest} instead. If the state before it is gone, it also has `time_ms`, `_possible_writes`
+    and `_possibly_deleted_shards`.
 
-    The last one is {damage}: the limits of `Past`, if damage is among them. Raises `StoreError`.
+    The last one is {damage}: the limits of `FullReplay`, if damage is among them. Raises `StoreError`.
     """
     with open_peer(directory) as peer:
-        past = Past(peer, shard_count(peer, shards))
-        stretches = _Stretches(directory, only)
+        past = FullReplay(peer, shard_count(peer, shards))
+        stretches = _OpenSegments(directory, only)
         for step in past.walk():
-            if isinstance(step, Player):
-                yield from stretches.go_on_from(step)
-            elif not isinstance(step, Step):
+            if isinstance(step, Replayer):
+                yield from stretches.resume_from(step)
+            elif not isinstance(step, ReplayStep):
                 yield from stretches.end_all("gap")
             elif step.player is None:
                 yield from stretches.end_all("gap")
-                hints = list(_hints(step.entry, step.later.machine.shard_count(step.later.state), directory))
-                yield _entry(step.entry) | {"time_ms": step.entry.time_ms, "hints": hints, "left": _left(step.entry)}
+                hints = list(_possible_writes(step.entry, step.later.machine.shard_count(step.later.state), directory))
+                yield _entry_row(step.entry) | {
+                    "time_ms": step.entry.time_ms,
+                    "hints": hints,
+                    "left": _possibly_deleted_shards(step.entry),
+                }
             else:
-                yield _entry(step.entry)
-                yield from stretches.played(step.player, step.entry)
+                yield _entry_row(step.entry)
+                yield from stretches.replay_entry(step.player, step.entry)
         yield from stretches.end_all("held")
         yield {"damage": past.limits if past.damaged else []}
 
 
-def counts(directory: Path, shards: int) -> Row:
+def shard_change_counts(directory: Path, shards: int) -> Row:
     """Return {changes}: [shard, its count of changes] for each shard that a recovery could take from here.
 
     Raises `StoreError`.
     """
-    with open_peer(directory) as peer, peer.view(shards) as view, overlaid(view, to_the_end=True) as player:
+    with (
+        open_peer(directory) as peer,
+        peer.view(shards) as view,
+        open_overlay_replayer(view, to_the_end=True) as player,
+    ):
         records = enumerate(view.machine.records(player.view, slice(None)))
         return {"changes": [[shard, record.changes] for shard, record in records if record.state in _WHOLE]}
 
 
-def _entry(entry: Entry) -> Row:
+def _entry_row(entry: Entry) -> Row:
     return {"index": entry.id.index, "digest": digest(entry).hex()}
 
 
-def _hints(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]:
+def _possible_writes(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]:
     """Yield what an entry may have done, as [shard, key, num, operation, value, author].
 
     It may have written a key, or begun to serve a shard under the change `num`. `operation` is the same for its repeats.
@@ -120,18 +130,18 @@ def _hints(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]
             yield [command.shard, None, command.num, None, None, None]
         elif isinstance(command, KeyCommand):
             name = f"{operation.client}#{operation.seq}" if operation.client else None
-            for key, value in _may_write(command).items():
+            for key, value in _possibly_written_values(command).items():
                 crc = None if value is None else crc32(value)
                 yield [shard_for(command, shards), key.hex(), None, name, crc, token_name(operation.token, directory)]
 
 
-def _left(entry: Entry) -> list[list[object]]:
+def _possibly_deleted_shards(entry: Entry) -> list[list[object]]:
     """Return the shards that an entry may have deleted, as [shard, num, whether it was revoked]."""
     commands = (one.command for one in operations_of(entry))
     return [[one.shard, one.num, isinstance(one, Revoke)] for one in commands if isinstance(one, DeleteShard | Revoke)]
 
 
-def _may_write(command: KeyCommand) -> dict[bytes, bytes | None]:
+def _possibly_written_values(command: KeyCommand) -> dict[bytes, bytes | None]:
     if not isinstance(command, Transact):
         return {command.key: command.value if isinstance(command, Put) and command.version is None else None}
     steps = [step for step in (*command.steps, *command.otherwise) if not isinstance(step, GetStep | ExpiryStep)]
@@ -143,21 +153,21 @@ def _may_write(command: KeyCommand) -> dict[bytes, bytes | None]:
     )
 
 
-def _to_delete(command: Command | TransactionStep | None) -> set[str]:
+def _possibly_deleted_keys(command: Command | TransactionStep | None) -> set[str]:
     """Return the keys that a command may delete, in hex."""
     if isinstance(command, Transact):  # its steps may be transactions too
-        return {key for step in (*command.steps, *command.otherwise) for key in _to_delete(step)}
+        return {key for step in (*command.steps, *command.otherwise) for key in _possibly_deleted_keys(step)}
     return {command.key.hex()} if isinstance(command, Delete | DeleteStep) else set()
 
 
-class _Stretches:
+class _OpenSegments:
     """The stretches that have begun and not ended, each with the last record of its shard."""
 
     def __init__(self, directory: Path, only: set[int] | None) -> None:
         self._directory, self._only = directory, only
         self._open: dict[int, ShardRecord] = {}
 
-    def go_on_from(self, player: Player) -> Iterator[Row]:
+    def resume_from(self, player: Replayer) -> Iterator[Row]:
         """Continue the stretches that have led to the player's state. End the others, and begin new ones there."""
         for shard, record in enumerate(player.machine.records(player.view, slice(None))):
             if shard in self._open and self._open[shard]._replace(incarnation=0) != record._replace(incarnation=0):
@@ -169,15 +179,15 @@ class _Stretches:
         """End all open stretches."""
         return [self._end(shard, how) for shard in list(self._open)]
 
-    def played(self, player: Player, entry: Entry) -> Iterator[Row]:
+    def replay_entry(self, player: Replayer, entry: Entry) -> Iterator[Row]:
         """Apply an entry. A write is what changes a row, so a duplicate or a put whose condition fails is none."""
         count = player.machine.shard_count(player.view)
-        for operation in player.go_to(entry):
+        for operation in player.begin_entry(entry):
             command = decoded_operation(operation).command
             # None stands for a command to the whole group, such as EXPIRE, or one that cannot be decoded.
             its_shard = None if command is None else shard_for(command, count)
             if its_shard is not None and self._only is not None and its_shard not in self._only:
-                player.do(operation)  # all shards share the budget of an EXPIRE
+                player.apply_operation(operation)  # all shards share the budget of an EXPIRE
                 continue
             applied = apply(player, operation, command, rows_only=True)
             if its_shard is not None and its_shard >= count:  # the cluster has no such shard
@@ -189,7 +199,7 @@ class _Stretches:
                 # A shard in any other state is still arriving, or is gone.
                 is_whole = record.state in _WHOLE
                 # A shard that another change has brought is another copy, with a stretch of its own.
-                if old is None or not is_whole or brought_by(record) != brought_by(old):
+                if old is None or not is_whole or arrival_config_num(record) != arrival_config_num(old):
                     if old is not None:
                         yield self._end(shard, "revoked" if isinstance(command, Revoke) else "deleted")
                     if is_whole:
@@ -199,24 +209,24 @@ class _Stretches:
                     rows = []
                     # The count of changes and the hash of the rows identify a point. If both stay, no row has changed.
                     if (record.changes, record.hash) != (old.changes, old.hash):
-                        rows = _written(applied, record.time_ms)
+                        rows = _written_rows(applied, record.time_ms)
                         by = token_name(operation.token, self._directory)
-                        point = _point(player, record)
+                        point = _checkpoint_row(player, record)
                         yield {"shard": shard, "point": point, "rows": rows, "time_ms": entry.time_ms, "by": by}
                     # A delete may have found no key only because its put was lost. `inspect lost` then cannot say that the
                     # key should exist.
-                    if spared := _to_delete(command) - {row[0] for row in rows}:
+                    if spared := _possibly_deleted_keys(command) - {row[0] for row in rows}:
                         yield {"shard": shard, "spared": sorted(spared)}
-        player.settle()
+        player.flush()
 
-    def _begin(self, player: Player, shard: int, record: ShardRecord, *, installed: bool) -> Iterator[Row]:
+    def _begin(self, player: Replayer, shard: int, record: ShardRecord, *, installed: bool) -> Iterator[Row]:
         if self._only is not None and shard not in self._only:
             return
         self._open[shard] = record
-        yield {"shard": shard, "begin": _point(player, record), "installed": installed}
+        yield {"shard": shard, "begin": _checkpoint_row(player, record), "installed": installed}
         scope, page, size = scope_of(shard, record), [], 0
         for key, payload in versioned.rows_from(player.view, scope, scope, prefix_stop(scope)):
-            page.append(_row(key, versioned.decode_row(scope, key, payload)))
+            page.append(_key_row(key, versioned.decode_row(scope, key, payload)))
             size += len(key) + len(payload)
             if size > PAGE_BYTES:
                 yield {"shard": shard, "rows": page}
@@ -226,23 +236,23 @@ class _Stretches:
     def _end(self, shard: int, how: str) -> Row:
         record = self._open.pop(shard)
         frozen = record.state is State.FROZEN
-        end = how, frozen, record.num, brought_by(record), record.floor, record.time_ms, record.ahead_ms
+        end = how, frozen, record.num, arrival_config_num(record), record.floor, record.time_ms, record.ahead_ms
         return {"shard": shard, "end": end}
 
 
-def _point(player: Player, record: ShardRecord) -> list[object]:
+def _checkpoint_row(player: Replayer, record: ShardRecord) -> list[object]:
     return [player.at.index, record.changes, record.digest.hex(), record.removed]
 
 
-def _row(key: bytes, row: versioned.StoredRow) -> list[object]:
+def _key_row(key: bytes, row: versioned.StoredRow) -> list[object]:
     return [key.hex(), row.version, row.value.hex(), row.expires_ms]
 
 
-def _written(applied: Applied, time_ms: int) -> list[list[object]]:
+def _written_rows(applied: AppliedOperation, time_ms: int) -> list[list[object]]:
     found = []
     for key, old, new in applied.rows():
         if new is not None and new != old:
-            found.append(_row(key, new))
+            found.append(_key_row(key, new))
         # A row that is gone because its time was over has expired. No client has deleted it.
         elif new is None and old is not None and not 0 < old.expires_ms <= time_ms:
             found.append([key.hex(), old.version, None, 0])

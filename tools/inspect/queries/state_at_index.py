@@ -4,7 +4,7 @@ The log can be applied to one of these states:
 
 * an empty one, if the log still has its first entry;
 * that of an export, which the user names or the peer has kept;
-* the stored state of the peer, for the entries after it. For compacted ones, `Past` finds a state.
+* the stored state of the peer, for the entries after it. For compacted ones, `FullReplay` finds a state.
 
 With the first two, the state is built in a temporary directory from nothing but the entries. If it is then equal to
 the stored state, that one is right. The two are compared at the index of the stored state: their hashes, and row by
@@ -33,41 +33,41 @@ from shardkv.raftlog.types import Entry
 from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import prefix_stop
-from shardkv.tools.inspect.disk.peer_directory import NotThere, OpenPeer, open_peer
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, open_peer
 from shardkv.tools.inspect.disk.readable_entries import readable_entries
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import (
     HELD,
-    Moment,
-    Player,
-    joins,
+    Replayer,
+    StateView,
     key_text,
-    meant_row,
-    need_shards,
-    overlaid,
-    rows,
+    log_continues_state,
+    open_overlay_replayer,
+    require_shard_count,
+    resolve_key_row,
+    scan_rows,
 )
 from shardkv.tools.inspect.disk.token_names import without_verifiers
 from shardkv.tools.inspect.queries.full_replay import (
-    Past,
-    Reach,
-    Step,
-    check_reaches,
-    imported,
-    own_state,
-    reach,
-    reach_in,
+    FullReplay,
+    PeerExtent,
+    ReplayStep,
+    check_export_meets_log,
+    extent_in_view,
+    import_export_file,
+    open_scratch_state,
+    read_extent,
 )
 from shardkv.tools.inspect.queries.peer_info import configuration_at
 from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE
-from shardkv.tools.inspect.text.formatting import Row, position, shown
+from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
 
 DIFFERENCES_MAX = 10
 """How many differences between two states are shown."""
 
 
 @dataclass(frozen=True)
-class Target:
+class ReplayTarget:
     """What to replay. `to` is an index, or "applied" or "commit" for the positions on disk. Other peers have shown
     that the entries up to `committed` are committed."""
 
@@ -79,11 +79,11 @@ class Target:
 
 
 @dataclass(frozen=True)
-class _Reached:
+class _ReplayedState:
     """A player at the wanted index. `first` is the index that it started from, `text` says what from."""
 
-    here: Reach
-    player: Player
+    here: PeerExtent
+    player: Replayer
     text: str
     first: int
 
@@ -102,47 +102,48 @@ def replay(
 ) -> Iterator[Row]:
     """Yield the state at an index.
 
-    First comes a summary, then the `key` if one is given, then the rows that begin with `prefix`. Both are in hex. `Target`
-    explains the first four options and `committed`.
+    First comes a summary, then the `key` if one is given, then the rows that begin with `prefix`. Both are in hex.
+    `ReplayTarget` explains the first four options and `committed`.
     """
-    target = Target(to, None if export is None else Path(export), shards, uncommitted, committed)
-    with open_peer(directory) as peer, replayed(peer, target) as (then, summary):
+    target = ReplayTarget(to, None if export is None else Path(export), shards, uncommitted, committed)
+    with open_peer(directory) as peer, open_replayed_state(peer, target) as (then, summary):
         yield summary
         if key is not None:
-            yield meant_row(then, bytes.fromhex(key), in_hex)
+            yield resolve_key_row(then, bytes.fromhex(key), in_hex)
         if prefix is not None:
-            yield from rows(then, prefix, limit=limit, in_hex=in_hex)
+            yield from scan_rows(then, prefix, limit=limit, in_hex=in_hex)
 
 
 @contextmanager
-def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
+def open_replayed_state(peer: OpenPeer, target: ReplayTarget) -> Iterator[tuple[StateView, Row]]:
     """Yield the state at the wanted index, and its summary.
 
-    Raises `NotThere` if the index cannot be reached, or is not committed and `uncommitted` is false.
+    Raises `NothingToRead` if the index cannot be reached, or is not committed and `uncommitted` is false.
     """
-    here = reach(peer)
+    here = read_extent(peer)
     target = replace(target, shards=shard_count(peer, target.shards))
-    index = _index(target, here)
+    index = _resolve_index(target, here)
     # While a snapshot is replacing the log, the old entries up to its index may differ from those that led to it.
     is_replaced = here.replaced and index <= here.stored.index
-    # The log must have all entries from 1 to `index`. `_index` lets that of the stored state pass even beyond its end.
+    # The log must have all entries from 1 to `index`. `_resolve_index` lets that of the stored state pass even beyond
+    # its end.
     log_suffices = here.base.index == 0 and index <= here.last and not is_replaced
     if target.export is None and not log_suffices:
         target = replace(target, export=_export_to_check_with(peer, here, index))
     from_stored = target.export is None and not log_suffices
     # A replay from an empty state or an export comes first, because only that can check the stored state.
     if not from_stored:
-        source = _from_start
+        source = _replay_from_start
     elif index < here.stored.index:
-        source = _from_past
+        source = _replay_from_history
     else:
-        source = _from_stored
+        source = _replay_from_stored
     with source(peer, target) as reached:
         player = reached.player
         here = reached.here  # a running peer may have gone on meanwhile
         # The controllers (group 0) always have one shard.
         shards_known = target.shards is not None or peer.stamp.gid == 0
-        then = Moment(
+        then = StateView(
             peer.name,
             peer.is_controller,
             player.at,
@@ -156,10 +157,10 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
         summary = _summary(then, reached, max(here.committed, target.committed))
         if peer.is_controller:
             summary["config"] = configuration_at(then, target.shards)
-        yield then, {**summary, **_comparison(peer, here, player, from_stored)}
+        yield then, {**summary, **_compare_with_stored(peer, here, player, from_stored)}
 
 
-def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | None:
+def _export_to_check_with(peer: OpenPeer, here: PeerExtent, index: int) -> Path | None:
     """Return the newest kept export from which the log leads to `index`, if that is the index of the stored state.
 
     Without it, the stored state would just be compared with itself.
@@ -175,117 +176,119 @@ def _export_to_check_with(peer: OpenPeer, here: Reach, index: int) -> Path | Non
 
 
 @contextmanager
-def _from_past(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+def _replay_from_history(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
     """Reach a state before the stored one, from the kept past or the kept exports."""
-    here = reach(peer)
-    to = _index(target, here)
+    here = read_extent(peer)
+    to = _resolve_index(target, here)
     earliest = None
     # The wanted state is the one before entry `to` + 1, so the walk may begin at the last state that leads there.
-    past = Past(peer, target.shards, since=to + 1)
+    past = FullReplay(peer, target.shards, since=to + 1)
     with closing(past.walk()) as steps:
         for step in steps:
-            # The walk yields entries (`Step`) with the state before them, gaps, and a bare `Player` for each state from
-            # which it goes on.
-            player = step.player if isinstance(step, Step) else step
-            if not isinstance(player, Player):  # a gap, or an entry without a known state
+            # The walk yields entries (`ReplayStep`) with the state before them, gaps, and a bare `Replayer` for each
+            # state from which it goes on.
+            player = step.player if isinstance(step, ReplayStep) else step
+            if not isinstance(player, Replayer):  # a gap, or an entry without a known state
                 continue
             if earliest is None:
                 earliest = player.at.index
             # The walk has jumped to a later state, so the wanted one is not known.
             if player.at.index > to:
                 break
-            if isinstance(step, Step) and player.at.index < to:
-                player.play(step.entry)
+            if isinstance(step, ReplayStep) and player.at.index < to:
+                player.apply_entry(step.entry)
             if player.at.index == to:
                 # `start` may read "an empty state, then EXPORT". Only the first state is named.
-                yield _Reached(here, player, past.start.partition(", then ")[0], earliest)
+                yield _ReplayedState(here, player, past.start.partition(", then ")[0], earliest)
                 return
     # Damage is a fault of the disk. History that was merely compacted is not.
     if past.damaged:
         raise CorruptLog(f"index {to} cannot be reached: {'; '.join(past.limits)}")
     why = f"the log begins after {here.base.index}, the earliest state is as of {earliest}"
-    raise NotThere(f"index {to} cannot be reached: {why}; give --export a file as of {to} or before")
+    raise NothingToRead(f"index {to} cannot be reached: {why}; give --export a file as of {to} or before")
 
 
-def _index(target: Target, here: Reach) -> int:
-    """Return the wanted index. Raises `NotThere` if the log does not have it, or it is not committed and must be."""
+def _resolve_index(target: ReplayTarget, here: PeerExtent) -> int:
+    """Return the wanted index. Raises `NothingToRead` if the log does not have it, or it is not committed and must be."""
     committed = max(here.committed, target.committed)
     known = {"applied": here.stored.index, "commit": committed}
     to = known[target.to] if target.to in known else int(target.to)
     # The stored state needs no entries, and may be ahead of the log while a snapshot is being installed.
     if to > here.last and to != here.stored.index:
-        raise NotThere(f"index {to} is not in the log: it ends at {here.last}")
+        raise NothingToRead(f"index {to} is not in the log: it ends at {here.last}")
     if to > committed and not target.uncommitted:
-        raise NotThere(f"index {to} is not known to be committed, only those up to {committed} are: give --uncommitted")
+        raise NothingToRead(
+            f"index {to} is not known to be committed, only those up to {committed} are: give --uncommitted"
+        )
     return to
 
 
 @contextmanager
-def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+def _replay_from_start(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
     """Reach the wanted index from the target's export, or else from an empty state."""
-    here = reach(peer)
-    to = _index(target, here)
+    here = read_extent(peer)
+    to = _resolve_index(target, here)
     logs = [(peer.log, to)]  # each with the last index to take from it
     folder = None
     text = "an empty state"
     with ExitStack() as stack:
         if target.export is not None:
             folder = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-"))) / "start"
-            there = imported(peer, target.export, folder)
+            there = import_export_file(peer, target.export, folder)
             text = f"{target.export}, as of index {there.stored.index}"
             if there.stored.index < here.base.index:  # the entries between them are in the export's log
-                check_reaches(target.export, there, here)
+                check_export_meets_log(target.export, there, here)
                 log = stack.enter_context(closing(LmdbEngine.open_readonly(folder / "log", LOG_TABLES)))
                 logs.insert(0, (log, min(to, here.base.index)))
                 joint = next(readable_entries(log, here.base.index, here.base.index), None)
-                # Another term at the base means another history. If the entry is unreadable, `_play_through` reports it
+                # Another term at the base means another history. If the entry is unreadable, `_apply_log_through` reports it
                 # when it gets there.
                 if isinstance(joint, Entry) and joint.id != here.base:
                     raise CorruptLog(
-                        f"the log continues {position(here.base)}, but {text} leads to {position(joint.id)}"
+                        f"the log continues {format_position(here.base)}, but {text} leads to {format_position(joint.id)}"
                     )
             else:
                 with peer.log.read() as txn:
-                    joins(txn, there.stored)  # raises if the log contradicts the export
-        player = stack.enter_context(own_state(peer, target.shards, folder))
+                    log_continues_state(txn, there.stored)  # raises if the log contradicts the export
+        player = stack.enter_context(open_scratch_state(peer, target.shards, folder))
         first = player.at.index
         # The export is later than the wanted index, and a replay only goes forwards.
         if first > to:
-            raise NotThere(f"index {to} cannot be reached from {text}")
+            raise NothingToRead(f"index {to} cannot be reached from {text}")
         for log, last in logs:
-            _play_through(peer, target.shards, player, log, last)
-        yield _Reached(here, player, text, first)
+            _apply_log_through(peer, target.shards, player, log, last)
+        yield _ReplayedState(here, player, text, first)
 
 
-def _play_through(peer: OpenPeer, shards: int | None, player: Player, log: LmdbEngine, last: int) -> None:
-    """Apply `log` up to `last`. Raise `CorruptLog` at a gap, or `NotThere` if the running peer has just caused it."""
+def _apply_log_through(peer: OpenPeer, shards: int | None, player: Replayer, log: LmdbEngine, last: int) -> None:
+    """Apply `log` up to `last`. Raise `CorruptLog` at a gap, or `NothingToRead` if the running peer has just caused it."""
     for entry in readable_entries(log, player.at.index + 1, last):
         if not isinstance(entry, Entry):
             break
-        need_shards(peer, shards, entry)
-        player.play(entry)
+        require_shard_count(peer, shards, entry)
+        player.apply_entry(entry)
     if (lacking := player.at.index + 1) <= last:
-        if log is peer.log and reach(peer).base.index >= lacking:
-            raise NotThere(f"the peer has compacted entry {lacking} just now: try again")
+        if log is peer.log and read_extent(peer).base.index >= lacking:
+            raise NothingToRead(f"the peer has compacted entry {lacking} just now: try again")
         raise CorruptLog(f"log/entries, record {lacking} is missing or damaged")
 
 
 @contextmanager
-def _from_stored(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
+def _replay_from_stored(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
     """Reach the wanted index from the stored state and the log after it, both as of one moment."""
     with peer.view(target.shards) as view:
         assert view.log is not None
-        here = reach_in(view)
-        to, stored = _index(target, here), here.stored
+        here = extent_in_view(view)
+        to, stored = _resolve_index(target, here), here.stored
         if to < stored.index:
-            raise NotThere(f"the peer has stored a state after entry {to} just now: try again")
-        with overlaid(view) as player:
+            raise NothingToRead(f"the peer has stored a state after entry {to} just now: try again")
+        with open_overlay_replayer(view) as player:
             for entry in player.catch_up(view.log, to):
-                need_shards(peer, target.shards, entry)
-            yield _Reached(here, player, f"{STORED_STATE}, as of index {stored.index}", stored.index)
+                require_shard_count(peer, target.shards, entry)
+            yield _ReplayedState(here, player, f"{STORED_STATE}, as of index {stored.index}", stored.index)
 
 
-def _summary(then: Moment, reached: _Reached, committed: int) -> Row:
+def _summary(then: StateView, reached: _ReplayedState, committed: int) -> Row:
     table = then.machine.shard_table(then.txn) if then.shards_known else []
     at = reached.player.at
     return {
@@ -305,7 +308,7 @@ def _summary(then: Moment, reached: _Reached, committed: int) -> Row:
 # --- compare with the stored state -----------------------------------------------------------------------------------
 
 
-def _comparison(peer: OpenPeer, here: Reach, player: Player, from_stored: bool) -> Row:
+def _compare_with_stored(peer: OpenPeer, here: PeerExtent, player: Replayer, from_stored: bool) -> Row:
     """Compare the replayed state with the stored one, if both have the same index.
 
     If the replay has started from that state, only its hash is compared.
@@ -315,7 +318,9 @@ def _comparison(peer: OpenPeer, here: Reach, player: Player, from_stored: bool) 
     if player.at.index != here.stored.index:
         return {**row, "findings": findings}
     if player.at != here.stored:
-        findings.append(f"applied is {position(here.stored)}, but the log has {position(player.at)} there")
+        findings.append(
+            f"applied is {format_position(here.stored)}, but the log has {format_position(player.at)} there"
+        )
     found = player.machine.state_hash(player.view)
     if here.stored_hash:  # there is none before the first state is written
         row["compared"] = "hash"
@@ -341,16 +346,16 @@ def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -
         if a.state not in HELD or b.state not in HELD:
             continue
         scopes = scope_of(shard, a), scope_of(shard, b)
-        for key, ours, theirs in _unequal(versioned.ROWS, (replayed, stored), scopes):
+        for key, ours, theirs in _differing_rows(versioned.ROWS, (replayed, stored), scopes):
             texts = [_row_text(scope, key, row) for scope, row in zip(scopes, (ours, theirs), strict=True)]
             yield f"shard {shard}, key {key_text(key, False)}: stored is {texts[1]}, the log gives {texts[0]}"
-        for key, _, _ in _unequal(sessions.SESSIONS, (replayed, stored), scopes):
+        for key, _, _ in _differing_rows(sessions.SESSIONS, (replayed, stored), scopes):
             # The scope alone is the key of the counters.
             what = f"session of client {key.hex()}" if key else "count of the sessions"
             yield f"shard {shard}: the log gives another {what}"
 
 
-def _unequal(
+def _differing_rows(
     table: str, views: tuple[ReadTxn, ReadTxn], scopes: tuple[bytes, bytes]
 ) -> Iterator[tuple[bytes, bytes | None, bytes | None]]:
     """Yield (key without its scope, its payload in each view) where they differ, in order of the keys."""
@@ -380,4 +385,4 @@ def _row_text(scope: bytes, key: bytes, payload: bytes | None) -> str:
     if payload is None:
         return "nothing"
     row = versioned.decode_row(scope, key, payload)
-    return f"version {row.version}, {shown(without_verifiers(row.value))}"
+    return f"version {row.version}, {format_bytes(without_verifiers(row.value))}"

@@ -11,23 +11,23 @@ from typing import IO
 
 from shardkv.ctrler.config_store import CURRENT, NEXT, TOKENS, unpack_change, unpack_config, unpack_past
 from shardkv.machine import versioned
-from shardkv.machine.shards import State, brought_by, recorded, scope_of
+from shardkv.machine.shards import State, arrival_config_num, recorded_shards, scope_of
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_boot, read_clock, read_entries, read_time
 from shardkv.raftlog.types import RESTORED_AT, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
-from shardkv.tools.backup.floor import number_for
+from shardkv.tools.backup.floor import min_config_number
 from shardkv.tools.inspect.disk.entry_events import PAST, events_of
-from shardkv.tools.inspect.disk.peer_directory import NotThere, open_log, open_peer
+from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_log, open_peer
 from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.disk.shard_count import shard_count
-from shardkv.tools.inspect.disk.stored_state import Player, overlaid, record_in
-from shardkv.tools.inspect.disk.undo_window import Window, open_window
+from shardkv.tools.inspect.disk.stored_state import Replayer, controller_record, open_overlay_replayer
+from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_window
 from shardkv.tools.inspect.messages.json_lines import Move
 from shardkv.tools.inspect.messages.row_spool import write_rows
-from shardkv.tools.inspect.messages.time_query import Controllers, DiskEnd, GroupAt, KeyRange, ShardAt
-from shardkv.tools.inspect.queries.full_replay import reach_in
+from shardkv.tools.inspect.messages.time_query import ControllersAt, DiskEnd, GroupAt, KeyRange, ShardAt
+from shardkv.tools.inspect.queries.full_replay import extent_in_view
 from shardkv.tools.inspect.text.formatting import Row
 
 
@@ -38,10 +38,10 @@ def disk_end(directory: Path) -> Row:
         nums: dict[int, int] = {}
         written_ms = stored = changes = 0
         with suppress(StoreError, CodecError), peer.view() as view:
-            for shard in recorded(view.state) if gid else ():
+            for shard in recorded_shards(view.state) if gid else ():
                 record = view.machine.record(view.state, shard)
                 nums[shard], changes = record.num, max(changes, record.changes)
-            written_ms, stored = read_time(view.meta), reach_in(view).stored.index
+            written_ms, stored = read_time(view.meta), extent_in_view(view).stored.index
         with peer.log.read() as log:
             for entry in read_entries(log, max(stored, shape.first.index) + 1):
                 written_ms = max(written_ms, entry.time_ms)
@@ -50,15 +50,15 @@ def disk_end(directory: Path) -> Row:
                         nums[move.shard] = max(move.num, nums.get(move.shard, 0))
             clock = read_clock(log, read_boot(log))
         alive_ms = max(written_ms, clock.time_ms if clock else 0)
-        highest = max([number_for(changes), *nums.values()])
+        highest = max([min_config_number(changes), *nums.values()])
         end = DiskEnd(peer.stamp.cluster.hex(), gid, shape, written_ms, alive_ms, shard_count(peer), highest)
         return asdict(end) | {"nums": list(nums.items())}
 
 
-def controllers(directory: Path, at_ms: int | None) -> Row:
-    """Return the fields of `Controllers`. The state has the history of configurations, so this needs no window."""
-    with open_peer(directory) as peer, peer.view() as view, overlaid(view, to_the_end=True) as player:
-        value = partial(record_in, view.machine, player.view)
+def controllers_at(directory: Path, at_ms: int | None) -> Row:
+    """Return the fields of `ControllersAt`. The state has the history of configurations, so this needs no window."""
+    with open_peer(directory) as peer, peer.view() as view, open_overlay_replayer(view, to_the_end=True) as player:
+        value = partial(controller_record, view.machine, player.view)
         # The cluster has no configuration yet, so all fields keep their defaults.
         if (current := value(CURRENT)) is None:
             return {}
@@ -75,7 +75,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
                 in_force = past.config
                 break
         return asdict(
-            Controllers(
+            ControllersAt(
                 num=in_force.num if in_force else 0,
                 owners=in_force.shards if in_force else (),
                 shard_count=len(latest.shards),
@@ -89,7 +89,7 @@ def controllers(directory: Path, at_ms: int | None) -> Row:
         )
 
 
-def handovers(directory: Path, shards: int, last: int) -> Iterator[Row]:
+def shard_handovers(directory: Path, shards: int, last: int) -> Iterator[Row]:
     """Yield each freeze and install in the window up to index `last`, as a `Move`. Some may have had no effect."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         for entry in window.entries(window.first.index + 1, last):
@@ -114,30 +114,30 @@ def group_at(
     """
     wanted = KeyRange(bytes.fromhex(keys[0]), None if keys[1] is None else bytes.fromhex(keys[1]), keys[2])
     with open_peer(directory) as peer, open_window(peer, shards) as window:
-        found = _position(window, at_ms, committed, with_undecided) if index is None else GroupAt(index)
+        found = _position_at_time(window, at_ms, committed, with_undecided) if index is None else GroupAt(index)
         if found.earliest_ms is not None:
             return asdict(found)
         try:
-            with window.player_at(found.index) as player, Path(file).open("ab") as out:
-                here = sorted({*recorded(player.view)} & {*wanted.shards(shards)})
-                copies = [_copy(player, ShardAt(shard, peer.stamp.gid), at_ms, wanted, out) for shard in here]
+            with window.replayer_at(found.index) as player, Path(file).open("ab") as out:
+                here = sorted({*recorded_shards(player.view)} & {*wanted.shards(shards)})
+                copies = [_dump_shard(player, ShardAt(shard, peer.stamp.gid), at_ms, wanted, out) for shard in here]
         except OSError as error:
-            raise NotThere(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
+            raise NothingToRead(f"the temporary file cannot be written ({error.strerror}): set TMPDIR") from error
         return asdict(found) | {"shards": copies}
 
 
-def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
+def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undecided: bool) -> GroupAt:
     """Find the last entry up to `at_ms`. If the window begins later, return only its earliest time."""
-    reach = reach_in(window.view)
+    reach = extent_in_view(window.view)
     # The caller knows from other peers what is committed, but this disk may know more.
     committed = max(committed, reach.committed)
     # While a snapshot is being installed, the stored state may be ahead of the log.
     last = max(reach.last, reach.stored.index)
-    start = window.start_at(at_ms)
+    start = window.checkpoint_for_time(at_ms)
     index = start.at.index
     undecided = 0
-    # If no state is old enough, `start_at` gives the earliest one. Time 0 means unknown, and index 0 is the empty state,
-    # which is never too late.
+    # If no state is old enough, `checkpoint_for_time` gives the earliest one. Time 0 means unknown, and index 0 is the
+    # empty state, which is never too late.
     may_start_too_late = index and not 0 < start.time_ms <= at_ms
     if may_start_too_late:
         if window.first.index:
@@ -160,7 +160,7 @@ def _position(window: Window, at_ms: int, committed: int, with_undecided: bool) 
     return GroupAt(index, passed=False, undecided=undecided)
 
 
-def _copy(player: Player, copy: ShardAt, at_ms: int, wanted: KeyRange, out: IO[bytes]) -> ShardAt:
+def _dump_shard(player: Replayer, copy: ShardAt, at_ms: int, wanted: KeyRange, out: IO[bytes]) -> ShardAt:
     record, start = player.machine.record(player.view, copy.shard), out.tell()
     if record.state in (State.SERVING, State.FROZEN) and wanted.has(wanted.start):
         scope = scope_of(copy.shard, record)
@@ -172,7 +172,7 @@ def _copy(player: Player, copy: ShardAt, at_ms: int, wanted: KeyRange, out: IO[b
     return copy._replace(
         state=record.state,
         num=record.num,
-        arrived=brought_by(record),
+        arrived=arrival_config_num(record),
         target=record.gid,
         rows=record.rows,
         size=record.size,

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import cache, partial
 from pathlib import Path
 
-from shardkv.machine.shards import brought_by
+from shardkv.machine.shards import arrival_config_num
 from shardkv.machine.versioned import decode_row
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import check_level
@@ -21,18 +21,18 @@ from shardkv.tools.inspect.disk.lazy_replay import SkippingReplay
 from shardkv.tools.inspect.disk.operation_effects import apply
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.spilling_window import open_spilling_window
-from shardkv.tools.inspect.disk.stored_state import Player, need_shards
+from shardkv.tools.inspect.disk.stored_state import Replayer, require_shard_count
 from shardkv.tools.inspect.disk.token_names import token_name
-from shardkv.tools.inspect.disk.undo_window import Window
-from shardkv.tools.inspect.messages.progress import reports_at
-from shardkv.tools.inspect.queries.full_replay import operations_of, reach_in
+from shardkv.tools.inspect.disk.undo_window import UndoWindow
+from shardkv.tools.inspect.messages.progress import progress_reports
+from shardkv.tools.inspect.queries.full_replay import extent_in_view, operations_of
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.wire.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, prefixes
+from shardkv.wire.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, encoded_prefixes
 
 PAGE_ROWS = 1000
 """An object of the answer ends after about this many rows."""
 
-(_TRANSACTION,) = prefixes(lambda kind: kind.cls is Transact)
+(_TRANSACTION,) = encoded_prefixes(lambda kind: kind.cls is Transact)
 
 
 def write_counts(
@@ -49,8 +49,8 @@ def write_counts(
 ) -> Iterator[Row]:
     """Count by a replay the keys with `prefix` that each operation after the index `after`, up to `last`, has changed.
 
-    Yield {rows}, each row with the fields of `ask.runs.Write` except the group. Last comes {start, start_ms, end}: the
-    index and the time (None if unknown) after which the count began, and the index at which it ended.
+    Yield {rows}, each row with the fields of `write_runs.LoggedWrite` except the group. Last comes {start, start_ms,
+    end}: the index and the time (None if unknown) after which the count began, and the index at which it ended.
 
     With `key`, each row also says what happened to that key. `prefix` and `key` are in hex. If `shards` is None, their
     number is found on the disk. `names` has the names of tokens by their ids. `around`, a first and a last time in ms, asks
@@ -65,7 +65,7 @@ def write_counts(
     watched = None if key is None else bytes.fromhex(key)
     author = cache(partial(token_name, directory=directory, earlier=names))
     with open_peer(directory) as peer, open_spilling_window(peer, shards) as window, ExitStack() as stack:
-        start = max(after, _start(window, after, around))
+        start = max(after, _replay_start_index(window, after, around))
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
         # The time matters only if the window begins later than the caller has asked for, and a quick look does not claim to
         # be complete. If the first state has no time, that of the next entry stands in.
@@ -80,24 +80,24 @@ def write_counts(
                 break
             end = entry.index
             if progress:
-                yield from reports_at(end - start, last - start)
+                yield from progress_reports(end - start, last - start)
             # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key, and a quick
             # look begins only at a delete or a transaction.
-            if not term and (wanted not in entry.data or (around and not _may_be_mass(entry))):
+            if not term and (wanted not in entry.data or (around and not _may_be_mass_write(entry))):
                 continue
             term = term or entry.term
             # Both raise if this entry cannot be replayed.
-            need_shards(peer, shards, entry)
+            require_shard_count(peer, shards, entry)
             check_level(entry)
             # The caller must know of elections, because the pause that one causes does not end a load. A term's first entry
             # has no time, so the next one that has a time marks it.
             if entry.time_ms and term < entry.term:
                 term = entry.term
                 rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
-            # The other entries change no wanted key. `replay.before` makes up for them when it needs a later state.
+            # The other entries change no wanted key. `replay.state_before` makes up for them when it needs a later state.
             if wanted in entry.data:
                 replay = replay or stack.enter_context(_replay_from(window, entry.index, last))
-                rows += _counted(replay.before(entry.index), entry, wanted, watched, author, values_of)
+                rows += _count_entry(replay.state_before(entry.index), entry, wanted, watched, author, values_of)
             if len(rows) >= (PAGE_ROWS if values_of is None else 1):  # values may be large
                 yield {"rows": rows}
                 rows = []
@@ -106,13 +106,13 @@ def write_counts(
         yield {"start": start, "start_ms": start_ms, "end": last if around else end}
 
 
-def batches(directory: Path, after: int, since_ms: int, until_ms: int) -> Iterator[Row]:
+def put_batch_times(directory: Path, after: int, since_ms: int, until_ms: int) -> Iterator[Row]:
     """Yield {client, time_ms} for the batches of puts between two times and after an index, without a replay.
 
     Raise `StoreError` if an entry cannot be read.
     """
     with open_peer(directory) as peer, open_spilling_window(peer, None) as window:
-        for entry in window.entries(_start(window, after, None) + 1, reach_in(window.view).last):
+        for entry in window.entries(_replay_start_index(window, after, None) + 1, extent_in_view(window.view).last):
             if since_ms <= entry.time_ms <= until_ms and _TRANSACTION in entry.data:
                 for operation, command, _ in operations_of(entry):
                     if isinstance(command, Transact) and write_kind(command)[0] == "load":
@@ -120,14 +120,14 @@ def batches(directory: Path, after: int, since_ms: int, until_ms: int) -> Iterat
 
 
 @contextmanager
-def _replay_from(window: Window, first: int, last: int) -> Iterator[SkippingReplay]:
+def _replay_from(window: UndoWindow, first: int, last: int) -> Iterator[SkippingReplay]:
     entries = partial(window.entries, last=last)
-    with window.player_at(first - 1) as player, closing(SkippingReplay(player, window, entries)) as replay:
+    with window.replayer_at(first - 1) as player, closing(SkippingReplay(player, window, entries)) as replay:
         yield replay
 
 
-def _counted(
-    player: Player,
+def _count_entry(
+    player: Replayer,
     entry: Entry,
     prefix: bytes,
     watched: bytes | None,
@@ -135,43 +135,50 @@ def _counted(
     values_of: list[int] | None,
 ) -> Iterator[list[object]]:
     """Apply an entry, and yield a row for each operation that has changed keys with the prefix."""
-    for number, operation in enumerate(player.go_to(entry)):
-        if found := _apply(player, operation, number, prefix, watched, values_of):
+    for number, operation in enumerate(player.begin_entry(entry)):
+        if found := _apply_and_count(player, operation, number, prefix, watched, values_of):
             yield [entry.time_ms, *found[:2], operation.client, author(operation.token), *found[2:]]
     player.machine.settle(player.view)  # the sessions can wait, because they belong to this player alone
 
 
-def _start(window: Window, after: int, around: tuple[int, int] | None) -> int:
+def _replay_start_index(window: UndoWindow, after: int, around: tuple[int, int] | None) -> int:
     """Return the index of the state from which the replay can begin.
 
     That is a state from no later than the first time in `around`, if that is given and there is such a state. Otherwise it
     is the index `after`, if that is not 0 and the history reaches back so far, or else the index of the earliest state.
     History older than necessary is not read.
     """
-    # If no state is old enough, `start_at` and `start_for` give the earliest one. Time 0 means unknown.
-    if around and 0 < (found := window.start_at(around[0])).time_ms <= around[0]:
+    # If no state is old enough, `checkpoint_for_time` and `checkpoint_for_index` give the earliest one. Time 0 means unknown.
+    if around and 0 < (found := window.checkpoint_for_time(around[0])).time_ms <= around[0]:
         return found.at.index
-    # For 0, `start_for` would read all of the recent past. `first` does not if the log is complete.
-    return after if after and window.start_for(after).index <= after else window.first.index
+    # For 0, `checkpoint_for_index` would read all of the recent past. `first` does not if the log is complete.
+    return after if after and window.checkpoint_for_index(after).index <= after else window.first.index
 
 
-def _may_be_mass(entry: Entry) -> bool:
+def _may_be_mass_write(entry: Entry) -> bool:
     return any(isinstance(one.command, Delete | Transact) for one in operations_of(entry))
 
 
-def _apply(
-    player: Player, operation: Operation, number: int, prefix: bytes, watched: bytes | None, values_of: list[int] | None
+def _apply_and_count(
+    player: Replayer,
+    operation: Operation,
+    number: int,
+    prefix: bytes,
+    watched: bytes | None,
+    values_of: list[int] | None,
 ) -> list[object] | None:
     """Apply an operation, and describe what it did to the keys with `prefix`. Return None if it changed none.
 
-    Otherwise return these fields of `ask.runs.Write`: the kind of operation, whether it is a batch, the numbers of keys
-    named, created, overwritten and removed, the lowest and the highest changed key in hex, and what it did to the key
-    `watched`.
+    Otherwise return these fields of `write_runs.LoggedWrite`: the kind of operation, whether it is a batch, the numbers
+    of keys named, created, overwritten and removed, the lowest and the highest changed key in hex, and what it did to
+    the key `watched`.
     """
     command = decoded_operation(operation).command
     # Only clients' commands on wanted keys count. The others are applied too, because later outcomes depend on them.
-    if not isinstance(command, KeyCommand) or not (keys := [key for key in _keys(command) if key.startswith(prefix)]):
-        player.do(operation)
+    if not isinstance(command, KeyCommand) or not (
+        keys := [key for key in _writable_keys(command) if key.startswith(prefix)]
+    ):
+        player.apply_operation(operation)
         return None
     applied = apply(player, operation, command, rows_only=True)
     shard, scope = applied.shard, applied.scope
@@ -204,11 +211,11 @@ def _apply(
                 version, value, ends_ms = decode_row(scope, key, old)
                 olds[key] = [version, value.hex(), ends_ms and ends_ms - record.ahead_ms]
         changes = [[key.hex(), olds.get(key), key not in gone] for key in changed]
-        row += [shard, brought_by(record), player.at.index, number, changes]
+        row += [shard, arrival_config_num(record), player.at.index, number, changes]
     return row
 
 
-def _keys(command: KeyCommand) -> Iterable[bytes]:
+def _writable_keys(command: KeyCommand) -> Iterable[bytes]:
     """Return the keys that `command` may write, each once. Those that a flat transaction only checks do not count."""
     if isinstance(command, Transact) and not command.otherwise and Transact not in map(type, command.steps):
         return {step.key for step in command.steps}

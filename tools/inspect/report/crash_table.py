@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from shardkv.tools.cluster.files.claim import REPLACED
 from shardkv.tools.common.page import Grid
-from shardkv.tools.inspect.text.formatting import clock
+from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
 
@@ -25,14 +25,17 @@ class Crashes:
         for event in found:
             self._runs[event.peer, event.boot].append(event)
 
-    def story(self, crash: Event) -> list[str]:
+    def describe_crash(self, crash: Event) -> list[str]:
         """Return when a crash was, the peer's last role, and its recovery."""
         run, later = (self._runs[crash.peer, (crash.boot or 0) + step] for step in (0, 1))
-        recovery = list(_recovery(later))
+        recovery = list(_describe_recovery(later))
         new_disk = self._runs[crash.peer.removesuffix(REPLACED), 1]
         if crash.peer.endswith(REPLACED) and new_disk and not later:
-            recovery += [f"{new_disk[0].peer} is the same peer on a new disk:", *_recovery(new_disk)]
-        return ["\n".join(lines) for lines in (_when(crash), _role(crash, run, self._elections), recovery)]
+            recovery += [f"{new_disk[0].peer} is the same peer on a new disk:", *_describe_recovery(new_disk)]
+        return [
+            "\n".join(lines)
+            for lines in (_describe_time(crash), _describe_last_role(crash, run, self._elections), recovery)
+        ]
 
 
 def crash_table(found: Sequence[Event]) -> Grid:
@@ -43,24 +46,24 @@ def crash_table(found: Sequence[Event]) -> Grid:
         title += f": the last {CRASHES_MAX} of {len(crashes.events)}"
     grid = Grid(title, ["peer", "crashed or was killed (UTC)", "its last known role", "its recovery"], 4, tab="Crashes")
     for crash in crashes.events[-CRASHES_MAX:]:
-        grid.add(crash.peer, *crashes.story(crash))
+        grid.add(crash.peer, *crashes.describe_crash(crash))
     return grid
 
 
 def time_of_day(time_ms: int) -> str:
     """Format a wall time without its date."""
-    return clock(time_ms).rpartition(" ")[2]
+    return format_time(time_ms).rpartition(" ")[2]
 
 
-def _when(crash: Event) -> Iterator[str]:
-    yield f"{'after' if crash.is_interval else 'at'} {clock(crash.time_ms)}"
+def _describe_time(crash: Event) -> Iterator[str]:
+    yield f"{'after' if crash.is_interval else 'at'} {format_time(crash.time_ms)}"
     if crash.likely_until_ms:
         yield f"probably by {time_of_day(crash.likely_until_ms)}, when it was missed"
     elif crash.is_interval:
         yield "no disk says how long after"
 
 
-def _role(crash: Event, run: Sequence[Event], found: Sequence[Event]) -> Iterator[str]:
+def _describe_last_role(crash: Event, run: Sequence[Event], found: Sequence[Event]) -> Iterator[str]:
     changes = [event.kind for event in run if event.kind in ("leader", *ENDS_LEADERSHIP) and event is not crash]
     if changes[-1:] != ["leader"]:
         yield "follower" if changes[-1:] == ["follow"] else "not the leader"
@@ -68,12 +71,12 @@ def _role(crash: Event, run: Sequence[Event], found: Sequence[Event]) -> Iterato
     yield f"leader of term {crash.term}"
     later = (one for one in found if (one.kind, one.gid) == ("leader", crash.gid) and one.term > crash.term)
     if successor := next(later, None):
-        yield f"{successor.peer} leads term {successor.term} from {time_of_day(successor.place())}"
+        yield f"{successor.peer} leads term {successor.term} from {time_of_day(successor.sort_time())}"
     else:
         yield "no later election is recorded"
 
 
-def _recovery(run: Sequence[Event]) -> Iterator[str]:
+def _describe_recovery(run: Sequence[Event]) -> Iterator[str]:
     """Tell the run after a crash, until the peer has caught up or leads."""
     for event in run:
         is_done = event.kind in ("caught-up", "recovered", "leader")

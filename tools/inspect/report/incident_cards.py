@@ -10,12 +10,12 @@ from pathlib import Path
 from shardkv.shell import command
 from shardkv.tools.common.page import Axis, Card, group_name
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.cluster.discovery import scope_of
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.write_run_names import UNDO_FILE
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.report.crash_table import Crashes, time_of_day
-from shardkv.tools.inspect.text.formatting import clock, counted, named, span
+from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, format_time, pluralize
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
 
@@ -42,7 +42,7 @@ _ALONE = "stepped down, because it was cut off or its followers were down"
 
 
 @dataclass(frozen=True)
-class Cards:
+class CardBuilder:
     """A maker of cards for the chart with this `axis`. `fork_times` has, by group, the first and the last time of the
     committed entries at a fork. `paths` stand for the cluster in commands."""
 
@@ -52,7 +52,7 @@ class Cards:
     fork_times: Mapping[int, tuple[int, int]]
     paths: Sequence[Path]
 
-    def _between(self, since_ms: int | None, until_ms: int | None) -> tuple[float, float]:
+    def _chart_span(self, since_ms: int | None, until_ms: int | None) -> tuple[float, float]:
         """Return two places on the chart. An unknown time is at its edge."""
         zero_ms, end = self.axis.zero_ms, self.axis.end
         since, until = (min(max((ms - zero_ms) / 1000, 0.0), end) for ms in (since_ms or 0, until_ms or inf))
@@ -62,20 +62,20 @@ class Cards:
 
     def incident(self, one: Incident) -> Card:
         """Describe an incident."""
-        since_ms, until_ms = (one.since_ms, one.until_ms) if one.since_ms else self._dated_by_entries(one)
+        since_ms, until_ms = (one.since_ms, one.until_ms) if one.since_ms else self._date_from_entries(one)
         when, label = "no disk says when", _LABELS[one.kind]
         if since_ms:
-            when = _second(since_ms)
+            when = _format_second(since_ms)
         elif one.earliest_ms:
-            when = f"after {_second(one.earliest_ms)}"
+            when = f"after {_format_second(one.earliest_ms)}"
         else:
             label += ", time unknown"
         is_bounded = one.kind == "outage" or not since_ms
         details = [
             ("What to do", "" if one.undo else one.advice),
             ("Likely cause", one.cause),
-            *_times(one),
-            ("Shards", self._shards(one)),
+            *_time_fields(one),
+            ("Shards", self._affected_shards(one)),
             *(("Evidence", text) for text in one.evidence),
             ("Finding", one.text if one.kind == "fault" else ""),
             ("Peers", ", ".join(one.peers)),
@@ -85,21 +85,21 @@ class Cards:
             f"Writes may be lost. Likely cause: {one.cause}." if one.finding == "forked" else one.text,
             when + " · no end is recorded" * one.ongoing,
             _TONES.get(one.kind, "bad"),
-            self._between(since_ms, until_ms) if since_ms else None,
-            self._between(one.earliest_ms, one.latest_ms) if is_bounded else None,
+            self._chart_span(since_ms, until_ms) if since_ms else None,
+            self._chart_span(one.earliest_ms, one.latest_ms) if is_bounded else None,
             label,
             [group_name(gid) for gid in one.groups],
             one.peers,
-            FORK_TAB if self._fork_of(one) else "",
+            FORK_TAB if self._fork_time_range(one) else "",
             [(word, text) for word, text in details if text],
-            list(self._commands(one)),
+            list(self._suggested_commands(one)),
             one.doubt,
         )
 
-    def _fork_of(self, one: Incident) -> tuple[int, int] | None:
+    def _fork_time_range(self, one: Incident) -> tuple[int, int] | None:
         return self.fork_times.get(one.groups[0]) if one.finding == "forked" and one.groups else None
 
-    def _dated_by_entries(self, one: Incident) -> tuple[int | None, int | None]:
+    def _date_from_entries(self, one: Incident) -> tuple[int | None, int | None]:
         """Find the time of an incident that the verdict's own reading does not date."""
         if one.finding == "died":
             ends = [event for event in self.events if event.peer in one.peers and event.kind in ("crash", "error")]
@@ -107,57 +107,59 @@ class Cards:
                 return ends[-1].time_ms, ends[-1].time_ms
         if one.kind == "not-served" and self.configs and not self.configs[-1].finished:
             return self.configs[-1].posted_ms, None
-        return self._fork_of(one) or (None, None)
+        return self._fork_time_range(one) or (None, None)
 
-    def _shards(self, one: Incident) -> str:
+    def _affected_shards(self, one: Incident) -> str:
         time_ms = one.since_ms or one.latest_ms or inf
         in_force = [config for config in self.configs if config.in_force_ms and config.in_force_ms <= time_ms]
         if one.kind not in ("outage", "no-space") or not in_force or not one.groups[0]:
             return ""
         shards = [shard for shard, gid in enumerate(in_force[-1].shards) if gid in one.groups]
-        return f"{len(shards)} of {len(in_force[-1].shards)}: {named('shard', shards)}"
+        return f"{len(shards)} of {len(in_force[-1].shards)}: {format_numbered('shard', shards)}"
 
-    def _commands(self, one: Incident) -> Iterator[tuple[str, str]]:
+    def _suggested_commands(self, one: Incident) -> Iterator[tuple[str, str]]:
         if one.undo:
             yield "To undo it, save the old values", one.undo
             # Without --dir, the load would go to whichever cluster is the default.
-            home = next((folder.path for folder in scope_of(self.paths).folders if folder.cluster), "DIR")
+            home = next((folder.path for folder in discover_peers(self.paths).folders if folder.cluster), "DIR")
             yield "Then load them into the running cluster", command("shardkv load", UNDO_FILE, dir=home)
         elif one.earliest_ms:
-            since, until = iso(one.earliest_ms), iso(one.latest_ms) if one.latest_ms else None
+            since, until = format_iso_time(one.earliest_ms), format_iso_time(one.latest_ms) if one.latest_ms else None
             group = one.groups[0] if len(one.groups) == 1 else None
             yield "Its events", command("shardkv inspect timeline", *self.paths, group=group, since=since, until=until)
 
     # --- the lesser cards --------------------------------------------------------------------------------------------
 
-    def lists(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
+    def other_card_sections(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
         """Return the cards that are no incidents, under their headings."""
-        steps = list(self._steps())
-        failures = [*self._crashes(incidents), *self._lost_leaders(incidents)]
+        steps = list(self._test_step_cards())
+        failures = [*self._crash_cards(incidents), *self._deposed_leader_cards(incidents)]
         found: dict[str, Sequence[Card]] = {}
-        for noun, cards in (("step", steps), ("lesser failure", failures), ("change", list(self._changes()))):
+        for noun, cards in (("step", steps), ("lesser failure", failures), ("change", list(self._change_cards()))):
             last = f": the last {LISTED_MAX}" if len(cards) > LISTED_MAX else ""
-            found[counted(len(cards), noun) + last] = sorted(cards, key=lambda card: card.during or ())[-LISTED_MAX:]
+            found[pluralize(len(cards), noun) + last] = sorted(cards, key=lambda card: card.during or ())[-LISTED_MAX:]
         return found
 
-    def _event(self, event: Event, title: str) -> Card:
+    def _event_card(self, event: Event, title: str) -> Card:
         return Card(
             title,
-            when=_second(event.place()),
-            during=self._between(event.place(), event.until_ms or event.likely_until_ms or event.place()),
+            when=_format_second(event.sort_time()),
+            during=self._chart_span(event.sort_time(), event.until_ms or event.likely_until_ms or event.sort_time()),
             groups=[group_name(event.gid)],
             lanes=[event.peer],
-            details=[("Time, UTC", clock(event.time_ms)), ("Event", event.text)],
+            details=[("Time, UTC", format_time(event.time_ms)), ("Event", event.text)],
         )
 
-    def _steps(self) -> Iterator[Card]:
+    def _test_step_cards(self) -> Iterator[Card]:
         """Yield the steps of a test. Each was told when it was done."""
         before_ms = None
         for number, event in enumerate((event for event in self.events if event.kind == "client"), 1):
-            during, before_ms = self._between(before_ms, event.time_ms), event.time_ms
-            yield Card(event.text, when=f"{number}.", during=during, details=[("Done, UTC", clock(event.time_ms))])
+            during, before_ms = self._chart_span(before_ms, event.time_ms), event.time_ms
+            yield Card(
+                event.text, when=f"{number}.", during=during, details=[("Done, UTC", format_time(event.time_ms))]
+            )
 
-    def _crashes(self, incidents: Sequence[Incident]) -> Iterator[Card]:
+    def _crash_cards(self, incidents: Sequence[Incident]) -> Iterator[Card]:
         crashes = Crashes(self.events)
         damaged = {name for one in incidents if one.finding == "damaged" for name in one.peers}
         for event in crashes.events:
@@ -165,11 +167,13 @@ class Cards:
             is_unread = event.peer in damaged and not event.until_ms and not event.likely_until_ms
             if not any((is_unread or event.peer in one.peers) and _overlaps(event, one) for one in incidents):
                 back = "" if event.until_ms or not event.is_interval else ", and its disk was not started again"
-                card = self._event(event, f"{event.peer} crashed or was killed{back}")
-                card = card._replace(when=_second(event.likely_until_ms or event.until_ms or event.time_ms))
-                yield card._replace(details=list(zip(("When", "Role", "Recovery"), crashes.story(event), strict=True)))
+                card = self._event_card(event, f"{event.peer} crashed or was killed{back}")
+                card = card._replace(when=_format_second(event.likely_until_ms or event.until_ms or event.time_ms))
+                yield card._replace(
+                    details=list(zip(("When", "Role", "Recovery"), crashes.describe_crash(event), strict=True))
+                )
 
-    def _lost_leaders(self, incidents: Sequence[Incident]) -> Iterator[Card]:
+    def _deposed_leader_cards(self, incidents: Sequence[Incident]) -> Iterator[Card]:
         """Explain the leaders that lost their group while their process lived."""
         fates: dict[tuple[str, int], tuple[Event, str]] = {}
         for event in self.events:
@@ -182,17 +186,17 @@ class Cards:
             elif event.kind == "stop" and key in fates and fates[key][1] == _ALONE:
                 del fates[key]  # the whole group was being stopped
         for event, what in fates.values():
-            yield self._event(event, f"{event.peer}, the leader of term {event.term}, {what}.")
+            yield self._event_card(event, f"{event.peer}, the leader of term {event.term}, {what}.")
 
-    def _changes(self) -> Iterator[Card]:
+    def _change_cards(self) -> Iterator[Card]:
         for event in self.events:
             if event.kind in ("config", "cancel"):
-                yield self._event(event, event.text)._replace(groups=())
+                yield self._event_card(event, event.text)._replace(groups=())
             elif event.kind == "members" and event.index != 1:  # every log begins with its members
-                yield self._event(event, f"group {event.gid}: {event.text}")
+                yield self._event_card(event, f"group {event.gid}: {event.text}")
 
 
-def _second(time_ms: int) -> str:
+def _format_second(time_ms: int) -> str:
     return time_of_day(time_ms).partition(".")[0]
 
 
@@ -203,14 +207,19 @@ def _overlaps(event: Event, one: Incident) -> bool:
     return event.time_ms <= (one.until_ms or one.latest_ms or inf) and (one.since_ms or one.earliest_ms or 0) <= end_ms
 
 
-def _times(one: Incident) -> Iterator[tuple[str, str]]:
+def _time_fields(one: Incident) -> Iterator[tuple[str, str]]:
     if one.kind == "outage" and one.since_ms and one.until_ms:
-        most = f", at most {span(one.latest_ms - one.earliest_ms)}" if one.latest_ms and one.earliest_ms else ""
-        yield "Lasted", f"{'probably' if one.doubt else 'at least'} {span(one.until_ms - one.since_ms)}{most}"
+        most = (
+            f", at most {format_duration(one.latest_ms - one.earliest_ms)}" if one.latest_ms and one.earliest_ms else ""
+        )
+        yield (
+            "Lasted",
+            f"{'probably' if one.doubt else 'at least'} {format_duration(one.until_ms - one.since_ms)}{most}",
+        )
     if one.keys:
         yield "Keys", f"{one.keys:,}. {one.text}"
     if one.since_ms:
         end = f" to {time_of_day(one.until_ms)}" if one.until_ms and one.until_ms > one.since_ms else ""
-        yield "Time, UTC", clock(one.since_ms) + end
+        yield "Time, UTC", format_time(one.since_ms) + end
     elif one.earliest_ms:
-        yield "Time, UTC", f"after {clock(one.earliest_ms)}"
+        yield "Time, UTC", f"after {format_time(one.earliest_ms)}"

@@ -16,12 +16,12 @@ from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED
 from shardkv.tools.common.page import Widget, group_name
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.cluster.group_history import renewals_after
+from shardkv.tools.inspect.cluster.group_history import count_later_renewals
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.json_lines import Members
+from shardkv.tools.inspect.messages.json_lines import MembersChanged
 from shardkv.tools.inspect.report.log_excerpt import Excerpt
-from shardkv.tools.inspect.text.formatting import Row, ranges, safe
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_ranges
 from shardkv.tools.inspect.timeline.merge_events import Event
 
 STORY = {
@@ -53,13 +53,13 @@ def log_browser(
         f"{left_out:,} older entries are not listed or searched. `{command('shardkv inspect log', *paths)}` has all."
     )
     rest = {
-        "limits": [*map(safe, dict.fromkeys(excerpt.limits)), NOT_BY_KEY],
+        "limits": [*map(escape_unprintable, dict.fromkeys(excerpt.limits)), NOT_BY_KEY],
         "partial": partial if left_out > 0 else "",
         "names": {gid: group_name(gid) for gid in {0, *(trace.gid for trace in traces)}},
-        "disks": [_disk(trace, traces) for trace in logs],
-        "events": [*_story(events), *_marks(incidents)],
+        "disks": [_encode_disk(trace, traces) for trace in logs],
+        "events": [*_encode_events(events), *_incident_markers(incidents)],
         # A configuration whose entry is not known to be committed may never have counted.
-        "configs": [_config(config) for config in configs if config.committed],
+        "configs": [_encode_config(config) for config in configs if config.committed],
     }
     packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(excerpt.entries)}]]".encode())).decode()
     style, markup, script = (Path(__file__).with_suffix(end).read_text("utf-8") for end in (".css", ".html", ".js"))
@@ -67,7 +67,7 @@ def log_browser(
     return Widget("Log", f'<style>{style}</style>{markup}{data}<script type="module">{script}</script>')
 
 
-def _story(events: Sequence[Event]) -> Iterator[list[object]]:
+def _encode_events(events: Sequence[Event]) -> Iterator[list[object]]:
     """Encode the events as the page's script reads them. What several peers did at once is one row."""
     peers: dict[tuple[int, int, int, str, str], list[str]] = defaultdict(list)
     for event in events:
@@ -79,10 +79,10 @@ def _story(events: Sequence[Event]) -> Iterator[list[object]]:
             peers[event.time_ms, event.gid, event.term, STORY[event.kind], text].append(event.peer)
     for (*fields, text), names in peers.items():
         who = names[0] if len(names) == 1 else f"each of {', '.join(sorted(names))}"
-        yield [*fields, safe(f"{who} {text}")]
+        yield [*fields, escape_unprintable(f"{who} {text}")]
 
 
-def _marks(incidents: Sequence[Incident]) -> Iterator[list[object]]:
+def _incident_markers(incidents: Sequence[Incident]) -> Iterator[list[object]]:
     """Yield a row like that of an event for the beginning of each incident, and for the end of a long one."""
     for rank, one in enumerate(incidents, 1):
         if one.since_ms and one.groups:
@@ -91,7 +91,7 @@ def _marks(incidents: Sequence[Incident]) -> Iterator[list[object]]:
                 yield [one.until_ms, one.groups[0], 0, "incident", f"End of incident {rank}"]
 
 
-def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
+def _encode_disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
     """Describe a disk for the script.
 
     Disks with the same `log` can have the same entries. `members` are [from which index, voters].
@@ -99,22 +99,24 @@ def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
     head = trace.head
     changes = [
         (head.base.index, head.voters),
-        *((one.index, one.voters) for one in trace.told if isinstance(one, Members)),
+        *((one.index, one.voters) for one in trace.told if isinstance(one, MembersChanged)),
     ]
     return {
         "name": trace.name,
         # Only the directory's name shows that a peer was removed.
-        "label": safe(Path(head.directory).name) if head.directory.endswith(REMOVED) else trace.name,
-        "log": f"{head.gid}/{renewals_after(head, (other.head for other in traces))}",
+        "label": escape_unprintable(Path(head.directory).name) if head.directory.endswith(REMOVED) else trace.name,
+        "log": f"{head.gid}/{count_later_renewals(head, (other.head for other in traces))}",
         "base": head.base.index,
         "last": head.last.index,
         # A log that was never compacted has no voters at its base.
-        "members": [[index, ranges(peer for peer, _ in voters)] for index, voters in sorted(changes) if voters],
+        "members": [[index, format_ranges(peer for peer, _ in voters)] for index, voters in sorted(changes) if voters],
     }
 
 
-def _config(config: Configuration) -> Row:
-    owners = {gid: ranges(shard for shard, its in enumerate(config.shards) if its == gid) for gid in set(config.shards)}
+def _encode_config(config: Configuration) -> Row:
+    owners = {
+        gid: format_ranges(shard for shard, its in enumerate(config.shards) if its == gid) for gid in set(config.shards)
+    }
     return {
         "num": config.num,
         "posted": config.posted_ms,

@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from heapq import merge
 from operator import attrgetter, itemgetter
 
-from shardkv.tools.inspect.checks.doubts import DisksAtHand
+from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.group_history import Fork
 from shardkv.tools.inspect.cluster.merged_log import ALL_ENTRIES, ClusterLog
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.history.write_activity import TICK_MS, Activity
-from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, ranges
+from shardkv.tools.inspect.history.write_activity import TICK_MS, WriteActivity
+from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, format_ranges
 
 NEWEST = 10_000
 """The page has at least so many of the newest operations. A transaction counts once for each of its keys."""
@@ -45,9 +45,13 @@ class Excerpt:
 
 
 def read_excerpt(
-    traces: Sequence[PeerTrace], disks: DisksAtHand, activity: Activity, incidents: Sequence[Incident], hidden: Row
+    traces: Sequence[PeerTrace],
+    disks: AvailableDisks,
+    activity: WriteActivity,
+    incidents: Sequence[Incident],
+    hidden: Row,
 ) -> Excerpt:
-    """Read the entries. `hidden` are the options of `listing.log` that redact values, if any."""
+    """Read the entries. `hidden` are the options of `dump_log.dump_log` that redact values, if any."""
     found = Excerpt()
     # The last index is 0 if a peer has never had an entry, like a single configuration server.
     names = {trace.place: trace.name for trace in traces if trace.head.last.index}
@@ -57,16 +61,18 @@ def read_excerpt(
     # Only the shard groups divide the budget. The controllers, group 0, get one more share, or all if they are alone.
     chars = CHARS_MAX // (len({trace.gid for trace in traces} - {0}) or 1)
     log = ClusterLog(list(names), None, names, found.limits.append, disks)
-    rows = _newest(log.entries("page", options | {"tail": _tail(activity)}, _encoded), chars)
+    rows = _newest_entries(log.entries("page", options | {"tail": _tail_lengths(activity)}, _encode_entry), chars)
     found.forks = {gid: list(history.forks(hidden)) for gid, history in log.histories.items()}
     firsts = {row["gid"]: row["index"] for row in reversed(rows)}
     older: list[Row] = []
     faults = [(gid, fork.at) for gid, forks in found.forks.items() for fork in forks]
     faults += ((trace.gid, trace.gaps[0]["index"]) for trace in traces if trace.gaps)
-    for gid, first, last in _windows(_wanted(incidents, activity, faults), firsts):
+    for gid, first, last in _merge_ranges(_ranges_around_incidents(incidents, activity, faults), firsts):
         window = ClusterLog(list(names), gid, names, found.limits.append, disks)
-        older += _newest(window.entries("page", options | {"first": first, "last": last}, _encoded), chars // 8)
-    found.limits += _omissions(log.totals, rows, older)
+        older += _newest_entries(
+            window.entries("page", options | {"first": first, "last": last}, _encode_entry), chars // 8
+        )
+    found.limits += _omission_notes(log.totals, rows, older)
     values = "are redacted: equal hashes mean equal values" if hidden else f"are cut after {PAGE_VALUE_BYTES:,} bytes"
     found.limits += [*log.limits, f"values {values}"]
     rows = older + rows
@@ -78,7 +84,7 @@ def read_excerpt(
     return found
 
 
-def _tail(activity: Activity) -> int:
+def _tail_lengths(activity: WriteActivity) -> int:
     """Return how many operations of each group include the cluster's `NEWEST`."""
     groups = (
         [(tick.time_ms, gid, tick.written + tick.deleted) for tick in ticks[-NEWEST:]]
@@ -92,8 +98,8 @@ def _tail(activity: Activity) -> int:
     return NEWEST
 
 
-def _wanted(
-    incidents: Sequence[Incident], activity: Activity, faults: Iterable[tuple[int, int]]
+def _ranges_around_incidents(
+    incidents: Sequence[Incident], activity: WriteActivity, faults: Iterable[tuple[int, int]]
 ) -> Iterator[tuple[int, int, int]]:
     """Yield (group, first index, last index) around each (group, index) in `faults`, and both ends of each incident."""
     yield from ((gid, index - AROUND, index + AROUND) for gid, index in faults)
@@ -105,7 +111,7 @@ def _wanted(
                 yield gid, (ticks[at - 1].last if at else 0) - AROUND, ticks[min(at, len(ticks) - 1)].last + AROUND
 
 
-def _windows(wanted: Iterable[tuple[int, int, int]], firsts: dict[int, int]) -> list[tuple[int, int, int]]:
+def _merge_ranges(wanted: Iterable[tuple[int, int, int]], firsts: dict[int, int]) -> list[tuple[int, int, int]]:
     """Cut off what is listed anyway, from each group's index in `firsts` on, and join the ranges that touch."""
     cut = ((gid, max(first, 1), min(last, firsts.get(gid, 0) - 1)) for gid, first, last in wanted)
     joined: list[tuple[int, int, int]] = []
@@ -117,24 +123,24 @@ def _windows(wanted: Iterable[tuple[int, int, int]], firsts: dict[int, int]) -> 
     return joined
 
 
-def _omissions(totals: Counter[int], newest: Sequence[Row], older: Sequence[Row]) -> Iterator[str]:
+def _omission_notes(totals: Counter[int], newest: Sequence[Row], older: Sequence[Row]) -> Iterator[str]:
     counts = Counter(row["gid"] for row in newest)
     for gid, total in sorted(totals.items()):
         indexes = [row["index"] for row in older if row["gid"] == gid]
         if total > counts[gid] + len(indexes):
-            around = f", and around incidents the entries {ranges(set(indexes))}" if indexes else ""
+            around = f", and around incidents the entries {format_ranges(set(indexes))}" if indexes else ""
             yield f"group {gid}: this page has the newest {counts[gid]:,} of {total:,} entries{around}"
 
 
-def _encoded(row: Row) -> Row:
+def _encode_entry(row: Row) -> Row:
     """Encode an entry as the page's script reads it. `side` names its peers if it dates one side of a fork."""
     fields = (row[name] for name in ("gid", "index", "term", "time_ms", "fate", "forked", "peers"))
-    text = json.dumps([*fields, list(_operations(row))], separators=(",", ":"))
+    text = json.dumps([*fields, list(_encode_operations(row))], separators=(",", ":"))
     side = row["peers"] if row["forked"] and row["time_ms"] and row["fate"] != "no" else ()
     return {"gid": row["gid"], "index": row["index"], "time_ms": row["time_ms"], "side": side, "text": text}
 
 
-def _newest(rows: Iterable[Row], chars: int) -> list[Row]:
+def _newest_entries(rows: Iterable[Row], chars: int) -> list[Row]:
     """Return the newest entries, with at most `chars` characters for each group."""
     kept: dict[int, deque[tuple[int, Row]]] = defaultdict(deque)
     sizes: Counter[int] = Counter()
@@ -147,7 +153,7 @@ def _newest(rows: Iterable[Row], chars: int) -> list[Row]:
     return [row for _, row in merge(*kept.values(), key=itemgetter(0))]
 
 
-def _operations(row: Row) -> Iterator[list[object]]:
+def _encode_operations(row: Row) -> Iterator[list[object]]:
     """Yield [text, author, session, shard, outcome, keys, values] for each operation.
 
     The outcome is null if it is not known.
@@ -158,11 +164,11 @@ def _operations(row: Row) -> Iterator[list[object]]:
     for one in row.get("operations", ()):
         text = one["text"] if len(one["text"]) <= TEXT_MAX else f"{one['text'][:TEXT_MAX]}..."
         session, outcome = f"{one['client']}#{one['seq']}" if "client" in one else "", one.get("outcome") or {}
-        keys = one["keys"] if "keys" in one else _keys_of_an_old_peer(one)
+        keys = one["keys"] if "keys" in one else _keys_from_legacy_row(one)
         yield [text, one.get("by", ""), session, one.get("shard"), outcome.get("text"), keys, outcome.get("values")]
 
 
-def _keys_of_an_old_peer(part: Row) -> list[str]:
+def _keys_from_legacy_row(part: Row) -> list[str]:
     """Collect an operation's keys from the form jsonl, in which a running peer of 0.6.0 answers."""
     inner = (one for name in ("checks", "steps", "otherwise") for one in part.get(name, ()))
-    return [part["key"]] if "key" in part else sorted({key for one in inner for key in _keys_of_an_old_peer(one)})
+    return [part["key"]] if "key" in part else sorted({key for one in inner for key in _keys_from_legacy_row(one)})

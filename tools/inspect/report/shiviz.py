@@ -22,9 +22,9 @@ from shardkv.places import peer_name
 from shardkv.tools.common.failure import NEGATIVE, fail
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.messages.json_lines import ConfigRecord, Members, Move
-from shardkv.tools.inspect.text.formatting import clock
-from shardkv.tools.inspect.timeline.crash_times import Evidence
+from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MembersChanged, Move
+from shardkv.tools.inspect.text.formatting import format_time
+from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
 from shardkv.tools.inspect.timeline.journal_events import journal_events
 from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
 
@@ -45,35 +45,35 @@ class HostEvent:
     clock: dict[str, int] = field(default_factory=dict)
 
 
-def shiviz(groups: Collection[GroupHistory]) -> Iterator[str]:
-    """Yield the lines of the file. Raises `Failure` as `ordered`."""
+def shiviz_lines(groups: Collection[GroupHistory]) -> Iterator[str]:
+    """Yield the lines of the file. Raises `Failure` as `order_with_vector_clocks`."""
     yield PARSER
     yield ""
-    for node in ordered(graph(groups)):
+    for node in order_with_vector_clocks(causal_graph(groups)):
         yield f"{node.host} {json.dumps(node.clock, sort_keys=True)}"
         yield node.text
 
 
-def graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
+def causal_graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
     """Return all events with their edges, by host."""
-    hosts = {name: _own(trace, group) for group in groups for name, trace in group.traces.items()}
+    hosts = {name: _peer_events(trace, group) for group in groups for name, trace in group.traces.items()}
     for group in groups:
-        _elections(list(group.traces.values()), hosts)
-    _moves(groups, hosts)  # before `_entries`, whose events end a leadership
+        _add_election_edges(list(group.traces.values()), hosts)
+    _add_shard_moves(groups, hosts)  # before `_add_entry_events`, whose events end a leadership
     for group in groups:
-        _entries(group, hosts)
+        _add_entry_events(group, hosts)
     for nodes in hosts.values():
         for before, node in pairwise(nodes):
             node.after.append(before)
     return [node for nodes in hosts.values() for node in nodes]
 
 
-def _own(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
-    found = journal_events(trace, Evidence(list(group.traces.values())))
-    return [HostEvent(trace.name, f"{clock(e.time_ms)} {e.text}", e.kind, e.term, e.other) for e in found]
+def _peer_events(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
+    found = journal_events(trace, CrashEvidence(list(group.traces.values())))
+    return [HostEvent(trace.name, f"{format_time(e.time_ms)} {e.text}", e.kind, e.term, e.other) for e in found]
 
 
-def _elections(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
+def _add_election_edges(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
     """Add the edges of a group's elections: from candidate to vote, from vote to leader, and from leader to follower."""
     first: dict[tuple[str, str, int], HostEvent] = {}
     for trace in group:
@@ -126,20 +126,20 @@ def _needed_votes(
 
 def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> list[list[int]]:
     """Return the voters, as [peer, incarnation], that the peer of `trace` knew when it stood for election in `term`."""
-    changes: list[Members] = []
+    changes: list[MembersChanged] = []
     for other in group:
         for event in other.told:
             # What this peer has compacted may still be in another log.
             was_in_its_log = other is trace or event.index <= trace.head.base.index
             # Entries of this term and later ones came after the election.
-            if was_in_its_log and isinstance(event, Members) and event.term < term:
+            if was_in_its_log and isinstance(event, MembersChanged) and event.term < term:
                 changes.append(event)
     changes.sort(key=lambda change: change.index)
     # Without a change, take the voters as of the log's base, or else those of the stored state.
     return changes[-1].voters if changes else trace.head.voters or trace.head.membership
 
 
-def _append(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
+def _append_to_term(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
     """Insert an event at the end of its leader's term. False if the journal does not have this leadership."""
     nodes = hosts.get(host, [])
     at = next((i for i, n in enumerate(nodes) if n.kind == "leader" and n.term == term), None)
@@ -152,7 +152,7 @@ def _append(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostE
     return True
 
 
-def _entries(group: GroupHistory, hosts: dict[str, list[HostEvent]]) -> None:
+def _add_entry_events(group: GroupHistory, hosts: dict[str, list[HostEvent]]) -> None:
     gid, leaders = group.gid, group.leaders
     holds: dict[int, list[tuple[PeerTrace, HostEvent, int, int]]] = {}
     for trace in group.traces.values():
@@ -167,13 +167,13 @@ def _entries(group: GroupHistory, hosts: dict[str, list[HostEvent]]) -> None:
         host = peer_name(gid, leaders[term])
         first, last = min(h[2] for h in held), max(h[3] for h in held)
         appended = HostEvent(host, f"has appended the entries {first}..{last} of term {term}", "append", term)
-        if _append(hosts, host, term, appended):
+        if _append_to_term(hosts, host, term, appended):
             for _, node, _, _ in held:
                 if node.host != host:
                     node.after.append(appended)
 
 
-def _moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) -> None:
+def _add_shard_moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) -> None:
     """Add the steps of configuration changes at the leaders that appended them, and the edges between the steps."""
     by_step = _insert_steps(groups, hosts)
     for (step, shard, num), node in by_step.items():
@@ -199,7 +199,7 @@ def _insert_steps(
         if group.gaps(damaged=False):  # then a repeat of a step could pass for its first entry
             continue
         leaders = group.leaders
-        for event, committed in group.told:
+        for event, committed in group.entry_events:
             # An uncommitted step may never have happened, and one without a known leader has no host.
             if not isinstance(event, Move | ConfigRecord) or committed != "yes" or event.term not in leaders:
                 continue
@@ -207,9 +207,11 @@ def _insert_steps(
             key = step, group.gid, shard, event.num
             host = peer_name(group.gid, leaders[event.term])
             where = f"shard {shard}, configuration {event.num}" if group.gid else f"{event.num}"
-            node = HostEvent(host, f"{clock(event.time_ms)} entry {event.index}: {step} {where}", "entry", event.term)
+            node = HostEvent(
+                host, f"{format_time(event.time_ms)} entry {event.index}: {step} {where}", "entry", event.term
+            )
             # Steps such as "chunk" have no edges. A repeat may come after later steps, so only the first entry counts.
-            if step in _EARLIER and key not in steps and _append(hosts, host, event.term, node):
+            if step in _EARLIER and key not in steps and _append_to_term(hosts, host, event.term, node):
                 steps[key] = node
     return {(step, shard, num): node for (step, _, shard, num), node in steps.items()}
 
@@ -225,7 +227,7 @@ _EARLIER: dict[str, tuple[str, ...]] = {
 """Which steps of a change come before a step: those of the same shard, or of the configuration."""
 
 
-def ordered(nodes: Sequence[HostEvent]) -> list[HostEvent]:
+def order_with_vector_clocks(nodes: Sequence[HostEvent]) -> list[HostEvent]:
     """Return the events in an order that keeps all edges, with their vector clocks.
 
     Raises `Failure` if there is none: then the journals and logs contradict each other.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from shardkv.tools.inspect.text.formatting import Row, clock, counted, span
+from shardkv.tools.inspect.text.formatting import Row, format_duration, format_time, pluralize
 
 _TABLES = (  # the key in the summary, the title, what is counted, and what ranks the rows
     ("kinds", "kind", "operations", "bytes"),
@@ -16,8 +16,8 @@ _TABLES = (  # the key in the summary, the title, what is counted, and what rank
 
 def stats_lines(summary: Row) -> Iterator[str]:
     """Yield the lines of a `LogStats.summary` with its `limits`."""
-    entries = counted(summary["entries"], "entry", "entries")
-    yield f"-- {counted(summary['operations'], 'operation')} in {entries} of {summary['bytes']:,} bytes"
+    entries = pluralize(summary["entries"], "entry", "entries")
+    yield f"-- {pluralize(summary['operations'], 'operation')} in {entries} of {summary['bytes']:,} bytes"
     if not summary["entries"]:
         return
     yield "-- refused and repeated operations count too"
@@ -25,33 +25,36 @@ def stats_lines(summary: Row) -> Iterator[str]:
         yield f"-- not known to be committed: {summary['uncommitted']:,} of the entries"
     if summary["forked"]:
         yield f"-- the logs fork, and all sides count: {summary['forked']:,} of the entries"
-    yield from _rates(summary)
+    yield from _rate_lines(summary)
     for name, *words in _TABLES:
         if summary[name]["rows"]:
-            yield from _table(summary[name], *words)
+            yield from _table_lines(summary[name], *words)
     yield ""
     yield f"{'operations':>11} {'bytes':>14}  largest entries"
     for entry in summary["largest"]:
-        when = f", {clock(entry['time_ms'])} UTC" if entry["time_ms"] else ""
-        yield _line(entry, f"group {entry['gid']}, index {entry['index']}{when}")
+        when = f", {format_time(entry['time_ms'])} UTC" if entry["time_ms"] else ""
+        yield _format_row(entry, f"group {entry['gid']}, index {entry['index']}{when}")
 
 
-def _rates(summary: Row) -> Iterator[str]:
+def _rate_lines(summary: Row) -> Iterator[str]:
     if peak := summary["peak"]:
-        yield f"-- peak rate: {counted(peak['writes'], 'write')} in the second from {clock(peak['from_ms'])} UTC"
+        yield f"-- peak rate: {pluralize(peak['writes'], 'write')} in the second from {format_time(peak['from_ms'])} UTC"
     if gap := summary["longest_gap"]:
-        yield f"-- longest gap between writes: {span(gap['to_ms'] - gap['from_ms'])}, from {clock(gap['from_ms'])} UTC"
+        yield (
+            f"-- longest gap between writes: {format_duration(gap['to_ms'] - gap['from_ms'])}, "
+            f"from {format_time(gap['from_ms'])} UTC"
+        )
         if summary["limits"]:
             yield "-- entries that were not read may raise that peak, or lie in that gap"
 
 
-def _table(table: Row, title: str, unit: str, weight: str) -> Iterator[str]:
+def _table_lines(table: Row, title: str, unit: str, weight: str) -> Iterator[str]:
     yield ""
     yield f"{unit:>11} {'bytes':>14}  {title}" + (f" (the top {len(table['rows'])})" if table["more"] else "")
-    yield from (_line(row, row["name"]) for row in table["rows"])
+    yield from (_format_row(row, row["name"]) for row in table["rows"])
     if table["error"]:
         yield f"-- an estimate: each one, listed or not, may have up to {table['error']:,} more {weight}"
 
 
-def _line(row: Row, name: str) -> str:
+def _format_row(row: Row, name: str) -> str:
     return f"{row['operations']:>11,} {row['bytes']:>14,}  {name}"

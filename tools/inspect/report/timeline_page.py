@@ -16,27 +16,34 @@ from shardkv.tools.common.page import (
     Axis,
     Block,
     Grid,
-    Kind,
     Lane,
     Lanes,
     Page,
     Rates,
     Span,
+    SpanKind,
     Widget,
     group_name,
-    roles,
+    role_spans,
 )
-from shardkv.tools.inspect.cluster.group_history import Fork, GroupHistory, groups_of
+from shardkv.tools.inspect.cluster.group_history import Fork, GroupHistory, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.history.write_activity import TICK_MS, Activity
+from shardkv.tools.inspect.history.write_activity import TICK_MS, WriteActivity
 from shardkv.tools.inspect.incidents.correlated_stops import IN_TURN_MS
-from shardkv.tools.inspect.messages.commit_proof import Commitment
+from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.json_lines import Members
+from shardkv.tools.inspect.messages.json_lines import MembersChanged
 from shardkv.tools.inspect.report.crash_table import crash_table
 from shardkv.tools.inspect.report.incident_cards import FORK_TAB
-from shardkv.tools.inspect.text.formatting import clock, counted, named, ranges, safe, span
-from shardkv.tools.inspect.timeline.event import Event, end_of
+from shardkv.tools.inspect.text.formatting import (
+    escape_unprintable,
+    format_duration,
+    format_numbered,
+    format_ranges,
+    format_time,
+    pluralize,
+)
+from shardkv.tools.inspect.timeline.event import Event, last_event_time
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
 
 CONFIGS_MAX = 50
@@ -53,38 +60,42 @@ ROLE_AFTER = {
 }
 """What a peer is after an event."""
 SIGNS = (
-    Kind("start", "starts", "sign", sign="►", minor=True),
-    Kind("stop", "stops in good order", "sign", sign="■", minor=True),
-    Kind("crash", "found gone", "sign", BAD, "✕"),
-    Kind("error", "cannot start, or ends with an error", "sign", BAD, "!", minor=True),
-    Kind("pause", "a leader is paused", "sign", BAD, "‖", minor=True),
-    Kind("no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘", minor=True),
-    Kind("truncation", "drops entries that its leader has overruled", "sign", sign="✂", minor=True),
-    Kind("members", "the members of the group change", "sign", sign="◆", minor=True),
+    SpanKind("start", "starts", "sign", sign="►", minor=True),
+    SpanKind("stop", "stops in good order", "sign", sign="■", minor=True),
+    SpanKind("crash", "found gone", "sign", BAD, "✕"),
+    SpanKind("error", "cannot start, or ends with an error", "sign", BAD, "!", minor=True),
+    SpanKind("pause", "a leader is paused", "sign", BAD, "‖", minor=True),
+    SpanKind(
+        "no-majority", "a leader steps down: it is cut off, or its followers are down", "sign", BAD, "⊘", minor=True
+    ),
+    SpanKind("truncation", "drops entries that its leader has overruled", "sign", sign="✂", minor=True),
+    SpanKind("members", "the members of the group change", "sign", sign="◆", minor=True),
 )
 KINDS = (
-    Kind("config", "a configuration is in force", "faint", QUIET, told=True, minor=True),
-    Kind("move", "shards move to their new groups", "half", 3, told=True, minor=True),
+    SpanKind("config", "a configuration is in force", "faint", QUIET, told=True, minor=True),
+    SpanKind("move", "shards move to their new groups", "half", 3, told=True, minor=True),
     *ROLES,
     *SIGNS,
-    Kind("deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True, minor=True),
-    Kind("down", "down, or cut off", "dotted", BAD, told=True),
-    Kind("unknown", "no disk says if it ran", "dashed", QUIET, told=True),
-    Kind("silent", "keeps no journal", "dashed", QUIET, minor=True),
-    Kind("gone", "has no directory that can be read", "faint", BAD, minor=True),
-    Kind("removed", "is no member any more", "faint", QUIET, minor=True),
-    Kind("client", "a step of the test", "faint", 4, told=True, minor=True),
+    SpanKind(
+        "deposed", "another peer leads, and this one has not learned it yet", "half", QUIET, told=True, minor=True
+    ),
+    SpanKind("down", "down, or cut off", "dotted", BAD, told=True),
+    SpanKind("unknown", "no disk says if it ran", "dashed", QUIET, told=True),
+    SpanKind("silent", "keeps no journal", "dashed", QUIET, minor=True),
+    SpanKind("gone", "has no directory that can be read", "faint", BAD, minor=True),
+    SpanKind("removed", "is no member any more", "faint", QUIET, minor=True),
+    SpanKind("client", "a step of the test", "faint", 4, told=True, minor=True),
 )
 SIDES = (3, 4, 6, 7)
 """The colours of the sides of a fork."""
 FATES = {"yes": "committed", "no": "never committed", "unknown": "not known to be committed"}
 LOG_KINDS = (
-    Kind("entries", "entries of one term, in its colour", colour=2),
-    Kind("compacted", "compacted entries", colour=QUIET),
-    Kind("side", "entries of one side of a fork, in its colour", colour=SIDES[0]),
-    Kind("fork", "the logs fork here", "sign", sign="▼"),
-    Kind("applied", "their effects are in the state on disk", "under"),
-    Kind("commit", "the peer's disk says: committed up to here", "line"),
+    SpanKind("entries", "entries of one term, in its colour", colour=2),
+    SpanKind("compacted", "compacted entries", colour=QUIET),
+    SpanKind("side", "entries of one side of a fork, in its colour", colour=SIDES[0]),
+    SpanKind("fork", "the logs fork here", "sign", sign="▼"),
+    SpanKind("applied", "their effects are in the state on disk", "under"),
+    SpanKind("commit", "the peer's disk says: committed up to here", "line"),
 )
 
 
@@ -95,7 +106,7 @@ def page(
     browser: Widget | None = None,
     old: Sequence[PeerTrace] = (),
     forks: Mapping[int, Sequence[Fork]] | None = None,
-    activity: Activity | None = None,
+    activity: WriteActivity | None = None,
 ) -> Page:
     """Build the page, without a verdict.
 
@@ -105,56 +116,58 @@ def page(
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
     axis = time_axis(found, traces)
-    begin, end = _extent(found, traces)
-    text = f"{_crashes(found, traces)} {len(shown)} events in {span(end - begin)}."
+    begin, end = _time_range(found, traces)
+    text = f"{_crash_summary(found, traces)} {len(shown)} events in {format_duration(end - begin)}."
     if len(shown) < len(found):
         text += f" Without a time: {len(found) - len(shown)} more."
-    lanes = list(_changes(configs, begin, axis.end))
+    lanes = list(_config_lanes(configs, begin, axis.end))
     if steps := [event for event in shown if event.kind == "client"]:
-        lanes.append(_steps(steps, begin))
-    lanes += _peers(traces, configs, list(_drawn(found)), begin, axis.end)
-    rates = _rates(activity, begin) if activity and any(activity.ticks.values()) else None
-    blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, _uncounted(activity), True, rates, folds=True)]
+        lanes.append(_draw_test_steps(steps, begin))
+    lanes += _peer_lanes(traces, configs, list(_charted_events(found)), begin, axis.end)
+    rates = _write_rates(activity, begin) if activity and any(activity.ticks.values()) else None
+    blocks: list[Block] = [
+        Lanes("Peers over time", lanes, KINDS, axis, _uncounted_writes_note(activity), True, rates, folds=True)
+    ]
     if browser is not None:
         blocks.append(browser)
-    groups = groups_of(traces)
+    groups = group_histories(traces)
     for gid, its_forks in sorted((forks or {}).items()):
-        blocks += (_side_by_side(groups[gid], fork) for fork in its_forks)
-    blocks.append(_events([event for event in found if event.kind != "client"], begin))
+        blocks += (_fork_table(groups[gid], fork) for fork in its_forks)
+    blocks.append(_event_table([event for event in found if event.kind != "client"], begin))
     if (crashes := crash_table(found)).rows:
         blocks.append(crashes)
     if configs:
-        blocks.append(_shards(configs))
-    blocks.append(_logs(groups, forks or {}))
+        blocks.append(_draw_shard_owners(configs))
+    blocks.append(_draw_logs(groups, forks or {}))
     return Page(_title(traces, begin, end), blocks, text)
 
 
 def _title(traces: Sequence[PeerTrace], begin: int, end: int) -> str:
-    first, last = (clock(time_ms).partition(".")[0] for time_ms in (begin, end))
+    first, last = (format_time(time_ms).partition(".")[0] for time_ms in (begin, end))
     when = f"{first} to {last.removeprefix(first.partition(' ')[0]).strip()} UTC · " if begin else ""
-    disks = f"{counted(len(traces), 'disk')} of {counted(len({trace.gid for trace in traces}), 'group')}"
+    disks = f"{pluralize(len(traces), 'disk')} of {pluralize(len({trace.gid for trace in traces}), 'group')}"
     running = sum(trace.head.running for trace in traces) or "none"
     return f"Cluster {traces[0].head.cluster[:8]} · {when}{disks}, {running} running"
 
 
-def _extent(found: Sequence[Event], traces: Sequence[PeerTrace]) -> tuple[int, int]:
+def _time_range(found: Sequence[Event], traces: Sequence[PeerTrace]) -> tuple[int, int]:
     """Return the first and the last time of an event or an entry."""
     shown = [event for event in found if event.time_ms]
     runs = [run for trace in traces for run in (*trace.kept, *trace.runs) if run["from_ms"]]
     begin = min([*(event.time_ms for event in shown), *(run["from_ms"] for run in runs)], default=0)
-    return begin, max([end_of(shown), *(run["to_ms"] for run in runs)])
+    return begin, max([last_event_time(shown), *(run["to_ms"] for run in runs)])
 
 
 def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace]) -> Axis:
     """Return the chart's axis, with room for the last crash that no start follows."""
-    begin, end = _extent(found, traces)
+    begin, end = _time_range(found, traces)
     open_ms = max((event.time_ms for event in found if event.is_interval and event.until_ms is None), default=0)
     is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
     edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
     return Axis(0.0, max(edge - begin, 1) / 1000, unit="s", zero_ms=begin)
 
 
-def _rates(activity: Activity, begin: int) -> Rates:
+def _write_rates(activity: WriteActivity, begin: int) -> Rates:
     step_ms = TICK_MS
     while sum(len({tick.time_ms // step_ms for tick in ticks}) for ticks in activity.ticks.values()) > COUNTS_MAX:
         step_ms *= 10
@@ -168,43 +181,45 @@ def _rates(activity: Activity, begin: int) -> Rates:
     return Rates((zero_ms - begin) / 1000, step_ms / 1000, counts)
 
 
-def _uncounted(activity: Activity | None) -> str:
+def _uncounted_writes_note(activity: WriteActivity | None) -> str:
     """Say where an empty chart does not mean that nothing was written."""
     if activity is None:
         return ""
-    sentences = [f"{safe(limit[0].upper() + limit[1:])}." for limit in activity.limits]
+    sentences = [f"{escape_unprintable(limit[0].upper() + limit[1:])}." for limit in activity.limits]
     if gids := activity.compacted:
-        sentences.append(f"The writes of {named('group', gids)} before the first bar are compacted, and not known.")
+        sentences.append(
+            f"The writes of {format_numbered('group', gids)} before the first bar are compacted, and not known."
+        )
     return " ".join(sentences)
 
 
-def _drawn(events: Sequence[Event]) -> Iterator[Event]:
+def _charted_events(events: Sequence[Event]) -> Iterator[Event]:
     """Yield the events that have a place in the chart. An entry goes to the lane of the disk that has led its term."""
     elections = {(event.gid, event.term): event for event in events if event.kind == "leader"}
     for event in events:
         # If the term's election is unknown, the event keeps its own peer.
         election = elections.get((event.gid, event.term), event)
-        # Only events from a journal have a `boot`. An election's entry has no time, so it is drawn at `place()`: the time
+        # Only events from a journal have a `boot`. An election's entry has no time, so it is drawn at `sort_time()`: the time
         # by which it is sorted, or 0 if there is none.
-        if event.kind == "leader" and not event.boot and event.place():
+        if event.kind == "leader" and not event.boot and event.sort_time():
             # No journal has this election, only an entry. The leadership lasted at most until the next one.
             successors = (
-                later.place() for (gid, term), later in elections.items() if gid == event.gid and term > event.term
+                later.sort_time() for (gid, term), later in elections.items() if gid == event.gid and term > event.term
             )
-            yield replace(event, time_ms=event.place(), until_ms=min(successors, default=None))
+            yield replace(event, time_ms=event.sort_time(), until_ms=min(successors, default=None))
         elif event.time_ms:
             # A change of members is an entry, which names only a peer. That peer may have led from an old disk.
             yield replace(event, peer=election.peer) if event.kind == "members" else event
 
 
-def _crashes(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
+def _crash_summary(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
     crashed = [event.peer for event in found if event.kind == "crash"]
-    elections = counted(sum(event.kind == "leader" for event in found), "election")
-    who = f" on {len(set(crashed))} of {counted(len(traces), 'peer')}" if crashed else ""
-    return f"The disks record {counted(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
+    elections = pluralize(sum(event.kind == "leader" for event in found), "election")
+    who = f" on {len(set(crashed))} of {pluralize(len(traces), 'peer')}" if crashed else ""
+    return f"The disks record {pluralize(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
 
 
-def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
+def _config_lanes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
     """Yield a lane that shows which configuration was in force, and on top of that when shards moved."""
 
     def at(time_ms: int | None) -> float:
@@ -221,7 +236,7 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
     for config in configs:
         # A bar needs a known beginning. A cancelled change gets one even if no shard has moved.
         if config.posted_ms and (config.moves or config.cancelled):
-            took = f" (in {span(config.in_force_ms - config.posted_ms)})" if config.in_force_ms else ""
+            took = f" (in {format_duration(config.in_force_ms - config.posted_ms)})" if config.in_force_ms else ""
             text = f"{config.num} is posted: {len(config.moves)} shards move{took}"
             if config.cancelled:
                 text += ", cancelled"
@@ -232,7 +247,7 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
         yield Lane("configuration", spans)
 
 
-def _peers(
+def _peer_lanes(
     traces: Sequence[PeerTrace], configs: Sequence[Configuration], shown: Sequence[Event], begin: int, end: float
 ) -> Iterator[Lane]:
     """Yield a lane for each disk, and for each peer that is known only to the others."""
@@ -250,14 +265,14 @@ def _peers(
             is_member = members.get(peer_name(gid, trace.head.peer), True)
             # The old disk of a removed peer already says so in its name.
             name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
-            yield Lane(name, _life(events[trace.name], begin, end), group_name(gid))
-        yield from _without_disk(gid, group, members, end)
+            yield Lane(name, _lifetime_spans(events[trace.name], begin, end), group_name(gid))
+        yield from _unread_peer_lanes(gid, group, members, end)
 
 
-def _without_disk(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float) -> Iterator[Lane]:
+def _unread_peer_lanes(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float) -> Iterator[Lane]:
     """Yield a lane for each present or former member whose disk was not read."""
     # An old disk is named after its directory. That of a removed peer stands for it, that of a replaced one does not.
-    with_disk = {trace.name for trace in group} | _removed_ones(group, members)
+    with_disk = {trace.name for trace in group} | _removed_peer_names(group, members)
     for name in sorted(members.keys() - with_disk):
         kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
         yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_name(gid))
@@ -267,19 +282,19 @@ def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
     """Return each peer that a log of the group names, and whether it is a member at the end of the newest one."""
     found: dict[str, bool] = {}
     for trace in sorted(group, key=lambda trace: trace.head.last):
-        told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, Members))
+        told = ((one.index, [*one.voters, *one.learners]) for one in trace.told if isinstance(one, MembersChanged))
         # A log that was never compacted has no voters at its base, which must not count as the removal of all.
         for members in filter(None, dict(sorted([(trace.head.base.index, trace.head.voters), *told])).values()):
             found = dict.fromkeys(found, False) | {peer_name(trace.gid, peer): True for peer, _ in members}
     return found
 
 
-def _removed_ones(group: Sequence[PeerTrace], members: Mapping[str, bool]) -> set[str]:
+def _removed_peer_names(group: Sequence[PeerTrace], members: Mapping[str, bool]) -> set[str]:
     """Return the names of the removed peers whose old disk has a lane."""
     return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head.peer), True)}
 
 
-def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
+def _lifetime_spans(events: Sequence[Event], begin: int, end: float) -> list[Span]:
     """Return the spans of one disk's lane."""
 
     def at(time_ms: int | None) -> float:
@@ -322,10 +337,10 @@ def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
     # An empty lane would look like a peer that never ran.
     if not role_changes:
         bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
-    return [*roles(role_changes, end, begin), *bars, *marks]
+    return [*role_spans(role_changes, end, begin), *bars, *marks]
 
 
-def _steps(steps: Sequence[Event], begin: int) -> Lane:
+def _draw_test_steps(steps: Sequence[Event], begin: int) -> Lane:
     """Draw the steps of a test, as its clients told them. Each was told when it was done."""
     spans, before = [], 0.0
     for number, event in enumerate(steps, 1):
@@ -335,7 +350,7 @@ def _steps(steps: Sequence[Event], begin: int) -> Lane:
     return Lane("step", spans)
 
 
-def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
+def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
     """Draw each log beside the longest one of its group."""
     lanes = []
     for trace in (trace for group in groups.values() for trace in group.traces.values()):
@@ -348,7 +363,7 @@ def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]
             first, last, term = run["first"], run["last"], run["term"]
             text = f"has {first} to {last} of term {term}"
             spans.append(Span("entries", (first - 1) / most, last / most, text, f"term {term}", term))
-        spans += _forked(trace, forks.get(trace.gid, ()), most, groups[trace.gid].commitment())
+        spans += _mark_forks(trace, forks.get(trace.gid, ()), most, groups[trace.gid].commitment())
         spans.append(Span("applied", 0, applied / most, f"has the effects of 1 to {applied} on disk"))
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
         heading = f"{group_name(trace.gid)}, {most:,} entries"
@@ -356,27 +371,27 @@ def _logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]
     return Lanes("Logs on disk", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there.", tab="Peers")
 
 
-def _forked(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commitment) -> Iterator[Span]:
+def _mark_forks(trace: PeerTrace, forks: Sequence[Fork], most: int, known: CommitProof) -> Iterator[Span]:
     """Mark the forks in one log. It keeps the colours of its terms if all other sides are tails that never counted."""
     for fork in forks:
         for number, side in enumerate(fork.sides):
             if trace.name in side.names:
-                at, end, name = (fork.at - 1) / most, trace.head.last.index / most, _side_name(number)
+                at, end, name = (fork.at - 1) / most, trace.head.last.index / most, _fork_side_name(number)
                 text = f"is on {name} of the fork at entry {fork.at}"
-                if any(known.of((other.term, fork.at)) != "no" for other in fork.sides if other is not side):
+                if any(known.commit_status((other.term, fork.at)) != "no" for other in fork.sides if other is not side):
                     yield Span("side", at, end, text, name, SIDES[number % len(SIDES)])
                 yield Span("fork", at, None, f"parts from other logs at entry {fork.at}")
 
 
-def _side_name(number: int) -> str:
+def _fork_side_name(number: int) -> str:
     return f"side {number + 1}"
 
 
-def _side_by_side(group: GroupHistory, fork: Fork) -> Grid:
+def _fork_table(group: GroupHistory, fork: Fork) -> Grid:
     """Tabulate the entries of each side, from a little before the fork."""
     known = group.commitment()
     heads = [
-        f"{_side_name(number)}: {', '.join(side.names)} ({FATES[known.of((side.term, fork.at))]})"
+        f"{_fork_side_name(number)}: {', '.join(side.names)} ({FATES[known.commit_status((side.term, fork.at))]})"
         for number, side in enumerate(fork.sides)
     ]
     title = f"The logs of group {group.gid} fork at entry {fork.at}"
@@ -389,7 +404,7 @@ def _side_by_side(group: GroupHistory, fork: Fork) -> Grid:
     return grid
 
 
-def _shards(configs: Sequence[Configuration]) -> Lanes:
+def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
     """Draw the owners of the shards, in a lane for each configuration."""
     lanes = []
     for config in configs[-CONFIGS_MAX:]:
@@ -397,22 +412,22 @@ def _shards(configs: Sequence[Configuration]) -> Lanes:
         for gid, run in groupby(range(len(config.shards)), key=config.shards.__getitem__):
             shards = list(run)
             owner = f"group {gid}" if gid else "no group"
-            text = f"gives the shards {ranges(shards)} to {owner}"
+            text = f"gives the shards {format_ranges(shards)} to {owner}"
             spans.append(Span(str(gid), shards[0], shards[-1] + 1, text, owner))
         posted = "" if config.finished else " (posted)"
         lanes.append(Lane(f"configuration {config.num}{posted}", spans))
     groups = sorted({gid for config in configs for gid in config.shards})
-    kinds = [Kind(str(gid), f"group {gid}" if gid else "no group", colour=gid or QUIET) for gid in groups]
+    kinds = [SpanKind(str(gid), f"group {gid}" if gid else "no group", colour=gid or QUIET) for gid in groups]
     text = f"The last {CONFIGS_MAX} of {len(configs)} configurations." if len(configs) > CONFIGS_MAX else ""
     return Lanes(
         "Which group owns which shard", lanes, kinds, Axis(0, len(configs[-1].shards), unit="shard"), text, tab="Shards"
     )
 
 
-def _events(shown: Sequence[Event], begin: int) -> Grid:
+def _event_table(shown: Sequence[Event], begin: int) -> Grid:
     grid = Grid("Events", ["time (UTC)", "peer", "event", "term", "what happened"], 5)
     for event in shown:
-        cells = (clock(event.time_ms), event.peer, event.kind, str(event.term or ""), event.text)
+        cells = (format_time(event.time_ms), event.peer, event.kind, str(event.term or ""), event.text)
         grid.add(
             *cells,
             at=max((event.time_ms or event.order_ms) - begin, 0) / 1000,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from textwrap import wrap
 
-from shardkv.tools.inspect.text.formatting import clock, safe
+from shardkv.tools.inspect.text.formatting import escape_unprintable, format_time
 from shardkv.tools.inspect.timeline.merge_events import Event
 
 NAME_MAX = 20
@@ -20,11 +20,11 @@ def timeline_lines(found: Sequence[Event], width: int) -> Iterator[str]:
     yield f"{heading}event"
     today = ""
     for event in found:
-        day, _, time = clock(event.time_ms).partition(" ")
+        day, _, time = format_time(event.time_ms).partition(" ")
         if time and day != today:
             today = day
             yield f"-- {day}"
         text = event.text.replace(f" at {today} ", " at ")
-        line = safe(f"{time or '-':<12} {event.peer:<{names}} {event.term or '-':>4}  {text}")
+        line = escape_unprintable(f"{time or '-':<12} {event.peer:<{names}} {event.term or '-':>4}  {text}")
         indent = " " * len(heading)
         yield from wrap(line, max(width, len(indent) + TEXT_MIN), subsequent_indent=indent, break_on_hyphens=False)

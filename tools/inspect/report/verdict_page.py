@@ -8,32 +8,32 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.tools.common.page import Grid, Note, Page
-from shardkv.tools.inspect.checks.doubts import DisksAtHand, remarks
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Verdict
-from shardkv.tools.inspect.checks.incident import Incident, ranked
+from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.cluster.collect_facts import Progress
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.cluster.group_history import groups_of
-from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_traces, readable_traces
-from shardkv.tools.inspect.history.write_activity import activity_of
-from shardkv.tools.inspect.incidents.unusual_writes import mass_incidents
-from shardkv.tools.inspect.report.incident_cards import Cards
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.group_history import group_histories
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces, readable_traces
+from shardkv.tools.inspect.history.write_activity import read_activity
+from shardkv.tools.inspect.incidents.unusual_writes import mass_write_incidents
+from shardkv.tools.inspect.report.incident_cards import CardBuilder
 from shardkv.tools.inspect.report.log_browser import log_browser
 from shardkv.tools.inspect.report.log_excerpt import read_excerpt
 from shardkv.tools.inspect.report.timeline_page import page, time_axis
 from shardkv.tools.inspect.report.verdict_text import (
     COLUMNS,
     HEADS,
-    cells,
-    details,
-    heading,
+    describe_coverage,
+    finding_details,
+    finding_title,
     headline,
-    title,
-    unseen_outages,
-    what_was_seen,
+    peer_table_row,
+    short_headline,
+    unseen_outage_warning,
 )
-from shardkv.tools.inspect.text.formatting import safe
-from shardkv.tools.inspect.timeline.merge_events import Event, configurations, events
+from shardkv.tools.inspect.text.formatting import escape_unprintable
+from shardkv.tools.inspect.timeline.merge_events import Event, configurations, timeline_events
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
@@ -54,17 +54,19 @@ class Report:
     say where some may have been missed."""
 
     def __init__(self, verdict: Verdict, traces: Sequence[PeerTrace]) -> None:
-        self._traces, self._groups = traces, groups_of(traces)
+        self._traces, self._groups = traces, group_histories(traces)
         others = [Path(peer.place) for peer in verdict.peers if all(Path(peer.place) != one.place for one in traces)]
-        self._old = old_traces((one for one in readable_traces(others) if one.head.cluster == verdict.cluster), traces)
-        self._disks = DisksAtHand(scope_of(trace.place for trace in (*traces, *self._old)))
-        self._paths = _paths([trace.place for trace in traces])
-        self._activity = activity_of(self._groups)
+        self._old = old_disk_traces(
+            (one for one in readable_traces(others) if one.head.cluster == verdict.cluster), traces
+        )
+        self._disks = AvailableDisks(discover_peers(trace.place for trace in (*traces, *self._old)))
+        self._paths = _command_paths([trace.place for trace in traces])
+        self._activity = read_activity(self._groups)
         # The undo command takes one directory, which must have the peers of all groups.
         directory = self._paths[0] if len(self._paths) == 1 else Path("DIR")
-        mass, limits = mass_incidents(self._disks, self._groups, self._activity, directory)
+        mass, limits = mass_write_incidents(self._disks, self._groups, self._activity, directory)
         self.limits = [*self._activity.limits, *limits]
-        self.verdict = replace(verdict, incidents=ranked([*verdict.incidents, *mass]))
+        self.verdict = replace(verdict, incidents=rank_incidents([*verdict.incidents, *mass]))
 
     def page(self, *, redact: bool = False, amend: Callable[[list[Event]], list[Event]] = list) -> Page:
         """Build the page. `amend` adds what a test knows to the events. `redact` replaces each value by a salted hash."""
@@ -72,22 +74,22 @@ class Report:
         whole = self._timeline(redact, amend) if self._traces else Page("What happened", [])
         peers = Grid("Peers", COLUMNS, 2)
         for peer in verdict.peers:
-            peers.add(*cells(peer, verdict), bad=peer.name in verdict.suspects)
+            peers.add(*peer_table_row(peer, verdict), bad=peer.name in verdict.suspects)
         notes = [
-            Note(HEADS[one.severity], title(one, verdict), list(details(one)), one.severity == "fault")
+            Note(HEADS[one.severity], finding_title(one, verdict), list(finding_details(one)), one.severity == "fault")
             for one in verdict.findings
         ]
-        words, bad = heading(verdict)
+        words, bad = short_headline(verdict)
         return replace(
             whole,
             subject="Disks:",
             verdict=words,
             bad=bad,
-            text=f"{headline(verdict)}\n{what_was_seen(replace(verdict, gaps=()))} {whole.text}",
+            text=f"{headline(verdict)}\n{describe_coverage(replace(verdict, gaps=()))} {whole.text}",
             doubts=[
                 *whole.doubts,
-                *unseen_outages(verdict),
-                *map(safe, self.limits),
+                *unseen_outage_warning(verdict),
+                *map(escape_unprintable, self.limits),
                 *(f"In {gap}." for gap in verdict.gaps),
             ],
             notes=notes,
@@ -99,22 +101,25 @@ class Report:
         hidden = {"salt": os.urandom(16).hex(), "keep_keys": True} if redact else {}
         every = [*traces, *old]
         configs = configurations(self._groups)
-        found = amend(events(traces, old))
-        doubts = [safe(text) for text in remarks(disks.of_cluster() if len(every) > 1 else disks.of_given())]
+        found = amend(timeline_events(traces, old))
+        doubts = [
+            escape_unprintable(text)
+            for text in format_doubts(disks.cluster_doubts() if len(every) > 1 else disks.given_peer_doubts())
+        ]
         excerpt = read_excerpt(every, disks, self._activity, verdict.incidents, hidden)
         excerpt.limits += doubts
         browser = log_browser(excerpt, every, configs, found, verdict.incidents, self._paths)
-        cards = Cards(time_axis(found, every), found, configs, excerpt.fork_times, self._paths)
+        cards = CardBuilder(time_axis(found, every), found, configs, excerpt.fork_times, self._paths)
         return replace(
             page(traces, found, configs, browser, old, excerpt.forks, self._activity),
-            headline=_top_line(verdict.incidents),
+            headline=_incident_headline(verdict.incidents),
             incidents=[cards.incident(one) for one in verdict.incidents],
-            lists=cards.lists(verdict.incidents),
+            lists=cards.other_card_sections(verdict.incidents),
             doubts=doubts,
         )
 
 
-def _top_line(incidents: Sequence[Incident]) -> str:
+def _incident_headline(incidents: Sequence[Incident]) -> str:
     """Name the worst incident, and the worst of another kind."""
     if not incidents:
         return "No incident was found on these disks."
@@ -127,7 +132,7 @@ def _top_line(incidents: Sequence[Incident]) -> str:
     return " ".join(f"{one.title}." for one in named) + f" And {more} more." * (more > 1)
 
 
-def _paths(places: Sequence[Path]) -> list[Path]:
+def _command_paths(places: Sequence[Path]) -> list[Path]:
     """Return the shortest arguments that stand for these places in a command."""
     if len(places) > 1 and all(place.is_dir() for place in places):
         for depth in (0, 1):  # a cluster's directory has the peers, or a folder for each machine

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from pathlib import Path
 
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, SeenPeer, Verdict, listed
-from shardkv.tools.inspect.text.formatting import clock, counted, position
+from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, InspectedPeer, Verdict, join_words
+from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
 
 COLUMNS = ("peer", "state", "term", "last entry", "committed")
 NAMED_MAX = 4
@@ -22,7 +22,7 @@ _RESERVATIONS = {
 def headline(verdict: Verdict) -> str:
     """Word the result in one line: the faults, then what has no service, what is unfinished, and what was given up."""
     kinds = {finding.kind for finding in verdict.findings}
-    sentences = [_result(verdict, kinds)]
+    sentences = [_format_result(verdict, kinds)]
     # "unfinished" is a step of an operator's procedure, and a fault once it is due. An "unfinished-change" of the
     # configuration is normally finished by the controllers themselves.
     if any(finding.kind == "unfinished" and finding.severity == "fault" for finding in verdict.findings):
@@ -34,12 +34,12 @@ def headline(verdict: Verdict) -> str:
     return " ".join([*sentences, *(f"{text[0].upper()}{text[1:]}." for text in reservations)])
 
 
-def _result(verdict: Verdict, kinds: Container[str]) -> str:
+def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
     """Word the result, claiming no more than was checked. `kinds` are those of the findings."""
     if verdict.result == "faulty":
-        faults = counted(sum(finding.severity == "fault" for finding in verdict.findings), "fault")
+        faults = pluralize(sum(finding.severity == "fault" for finding in verdict.findings), "fault")
         # A fault may point to no particular directory.
-        return f"{faults}. Look at {listed(verdict.suspects)}." if verdict.suspects else f"{faults}."
+        return f"{faults}. Look at {join_words(verdict.suspects)}." if verdict.suspects else f"{faults}."
     if verdict.result == "partial":
         # A place that could not be read has no group.
         any_read = any(peer.gid is not None for peer in verdict.peers)
@@ -55,7 +55,7 @@ def _result(verdict: Verdict, kinds: Container[str]) -> str:
     return "Fine: everything was seen and checked, and the disks show no loss."
 
 
-def heading(verdict: Verdict) -> tuple[str, bool | None]:
+def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
     """Return the `headline` in a few words, and whether that is bad news (None if it is neither good nor bad)."""
     kinds = {found.kind for found in verdict.findings}
     words = {"fine": [], "partial": ["partly checked"], "faulty": ["faulty"]}[verdict.result]
@@ -65,7 +65,7 @@ def heading(verdict: Verdict) -> tuple[str, bool | None]:
     return ("; ".join(words).capitalize(), verdict.result == "faulty" or None) if words else ("Fine", False)
 
 
-def what_was_seen(verdict: Verdict) -> str:
+def describe_coverage(verdict: Verdict) -> str:
     """Say which places were read, and which of their entries were not compared."""
     # A place that could not be read has no group.
     read = [peer for peer in verdict.peers if peer.gid is not None]
@@ -73,10 +73,10 @@ def what_was_seen(verdict: Verdict) -> str:
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
         return f"Read the folder {read[0].place}."
     groups = sorted({peer.gid for peer in verdict.peers if peer.gid is not None})
-    text = f"Read {counted(len(read), 'peer')}"
+    text = f"Read {pluralize(len(read), 'peer')}"
     if groups:  # none if nothing could be read
         noun = "groups" if len(groups) > 1 else "group"
-        text += f" of {noun} {listed(groups)}"
+        text += f" of {noun} {join_words(groups)}"
     if verdict.cluster:
         text += f", cluster {verdict.cluster[:8]}"
     if verdict.configuration is not None:  # only a controller's disk tells it
@@ -84,16 +84,16 @@ def what_was_seen(verdict: Verdict) -> str:
     return f"{text}." + "".join(f" In {gap}." for gap in verdict.gaps)
 
 
-def cells(peer: SeenPeer, verdict: Verdict) -> tuple[str, ...]:
+def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
     """Return a peer's row under `COLUMNS`."""
     state = {None: "not usable", True: "running", False: "stopped"}[peer.running]
     if peer.name in verdict.suspects:
         state += ", suspect"
-    numbers = (peer.term, peer.last and position(peer.last), peer.committed)
+    numbers = (peer.term, peer.last and format_position(peer.last), peer.committed)
     return peer.name, state, *("-" if number is None else str(number) for number in numbers)
 
 
-def title(found: Finding, verdict: Verdict) -> str:
+def finding_title(found: Finding, verdict: Verdict) -> str:
     """Return the finding with its place."""
     names = {peer.place: peer.name for peer in verdict.peers}
     # A missing directory may not be among the peers, but its name is the peer's.
@@ -102,7 +102,7 @@ def title(found: Finding, verdict: Verdict) -> str:
     return found.text if found.text.startswith(found.place) or found.place == TOGETHER else f"{place}: {found.text}"
 
 
-def details(found: Finding) -> Iterator[tuple[str, str]]:
+def finding_details(found: Finding) -> Iterator[tuple[str, str]]:
     """Yield a finding's evidence, cause and advice, each as (label, text)."""
     yield from (("evidence", text) for text in found.evidence)
     if found.cause:
@@ -111,20 +111,20 @@ def details(found: Finding) -> Iterator[tuple[str, str]]:
         yield "what to do", found.advice
 
 
-def _crashes(counts: dict[str, int]) -> str:
+def _format_crash_counts(counts: dict[str, int]) -> str:
     """Say how many crashes the journals record. The peers are named if they are few."""
-    named = f": {listed(f'{count} of {name}' for name, count in counts.items())}" if counts else ""
+    named = f": {join_words(f'{count} of {name}' for name, count in counts.items())}" if counts else ""
     who = named if len(counts) <= NAMED_MAX else f" on {len(counts)} peers"
-    return f"The journals record {counted(sum(counts.values()), 'crash', 'crashes')}{who}."
+    return f"The journals record {pluralize(sum(counts.values()), 'crash', 'crashes')}{who}."
 
 
 def _incident_lines(verdict: Verdict) -> Iterator[str]:
     for one in verdict.incidents[:INCIDENTS_MAX]:
         when = ""
         if one.since_ms:
-            when = f", from {clock(one.since_ms)}"
+            when = f", from {format_time(one.since_ms)}"
         elif one.earliest_ms:
-            when = f", {'the last one ' * (one.kind == 'ended-together')}after {clock(one.earliest_ms)}"
+            when = f", {'the last one ' * (one.kind == 'ended-together')}after {format_time(one.earliest_ms)}"
         yield f"incident  {one.title}{when}"
         if one.undo:
             yield f"  {'to undo it:':<14}`{one.undo}`"
@@ -132,38 +132,38 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
         yield f"incident  and {more} more, which --json and --html list"
 
 
-def unseen_outages(verdict: Verdict) -> list[str]:
+def unseen_outage_warning(verdict: Verdict) -> list[str]:
     """Warn if peers run: without a majority they save nothing, so their disks look like idle ones."""
     is_running = any(peer.running and peer.last for peer in verdict.peers)
     return ["An outage that still goes on may not be on the disks yet: see `shardkv status`."] if is_running else []
 
 
-def lines(verdict: Verdict, further: str | None = None) -> Iterator[str]:
+def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]:
     """Yield the whole verdict, for a terminal. `further` is the command that looks for mass writes, if this one has not."""
     yield headline(verdict)
     yield from _incident_lines(verdict)
-    yield from unseen_outages(verdict)
+    yield from unseen_outage_warning(verdict)
     if further:
         yield f"Not looked for: mass deletes and overwriting loads. `{further}` finds them."
     needs_space = True
     for finding in verdict.findings:
-        its_details = list(details(finding))
+        its_details = list(finding_details(finding))
         if needs_space or its_details:  # only findings of a single line stand together
             yield ""
-        yield f"{HEADS[finding.severity]}  {title(finding, verdict)}"
+        yield f"{HEADS[finding.severity]}  {finding_title(finding, verdict)}"
         yield from (f"  {word + ':':<14}{text}" for word, text in its_details)
         needs_space = bool(its_details)
     yield ""
-    yield what_was_seen(verdict)
+    yield describe_coverage(verdict)
     # None means that no journal was read. "0 crashes" would then claim too much.
     if any(peer.crashes is not None for peer in verdict.peers):
-        yield _crashes({peer.name: peer.crashes for peer in verdict.peers if peer.crashes})
+        yield _format_crash_counts({peer.name: peer.crashes for peer in verdict.peers if peer.crashes})
     if any(peer.last for peer in verdict.peers):  # without a log, the table would have no numbers
         yield from _peer_table(verdict)
 
 
 def _peer_table(verdict: Verdict) -> Iterator[str]:
-    rows = [COLUMNS, *(cells(peer, verdict) for peer in verdict.peers)]
+    rows = [COLUMNS, *(peer_table_row(peer, verdict) for peer in verdict.peers)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

@@ -6,30 +6,30 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from shardkv.config import ShardConfig
-from shardkv.tools.inspect.text.formatting import named, safe
+from shardkv.tools.inspect.text.formatting import escape_unprintable, format_numbered
 
 
-def owner_lines(config: ShardConfig) -> Iterator[str]:
+def shard_owner_lines(config: ShardConfig) -> Iterator[str]:
     """Yield which shards each group has. The servers in a configuration are left out: they are those at the group's join."""
     for gid in sorted(config.groups):
         shards = config.shards_of(gid)
-        yield f"group {gid} has {named('shard', shards) if shards else 'no shard'}"
+        yield f"group {gid} has {format_numbered('shard', shards) if shards else 'no shard'}"
 
 
-def record_words(key: str, fields: object) -> str:
+def format_record(key: str, fields: object) -> str:
     """Describe a record from its decoded `fields`. Return "" unless it holds a configuration or a group's addresses."""
     with suppress(ValueError, TypeError):
         match key.partition("/")[0], fields:
             case "current" | "config", [_, str(config), *_]:
-                return _configuration(config)
+                return _format_configuration(config)
             case "next", [_, str(config), _, _, _, list(installs), cancelled, *_]:
-                steps = f"; {named('shard', installs)} may be installed" if installs else ""
-                return f"the {'cancelled' if cancelled else 'latest'} change, to {_configuration(config)}{steps}"
+                steps = f"; {format_numbered('shard', installs)} may be installed" if installs else ""
+                return f"the {'cancelled' if cancelled else 'latest'} change, to {_format_configuration(config)}{steps}"
             case "addresses", [_, dict(addresses), *_]:
-                return safe(", ".join(f"{name} at {address}" for name, address in addresses.items()))
+                return escape_unprintable(", ".join(f"{name} at {address}" for name, address in addresses.items()))
     return ""
 
 
-def _configuration(text: str) -> str:
+def _format_configuration(text: str) -> str:
     config = ShardConfig.from_json(text)
-    return f"configuration {config.num}: {'; '.join(owner_lines(config)) or 'no groups'}"
+    return f"configuration {config.num}: {'; '.join(shard_owner_lines(config)) or 'no groups'}"

@@ -11,7 +11,7 @@ OPERATOR = "the operator"
 _TOKEN = "token "
 
 
-def token_words(id_hex: str, name: str | None = None) -> str:
+def format_token_author(id_hex: str, name: str | None = None) -> str:
     """Return the `by` of an operation that was sent with a token."""
     return f"{_TOKEN}{name}" if name else f"a {_TOKEN}with the id {id_hex}"
 

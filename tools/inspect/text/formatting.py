@@ -19,20 +19,20 @@ CLIENT_DIGITS = 16
 """How many hex digits a client's number has."""
 
 
-def clock(time_ms: int | None) -> str:
+def format_time(time_ms: int | None) -> str:
     """Format a wall time in UTC, to the millisecond; "-" if it is not known."""
-    return f"{_second(time_ms // 1000)}.{time_ms % 1000:03}" if time_ms else "-"
+    return f"{_format_second(time_ms // 1000)}.{time_ms % 1000:03}" if time_ms else "-"
 
 
 @lru_cache(maxsize=1024)
-def _second(second: int) -> str:
+def _format_second(second: int) -> str:
     try:
         return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%d %H:%M:%S")
     except (ValueError, OverflowError, OSError):
         return f"{second} s"
 
 
-def span(ms: int | None) -> str:
+def format_duration(ms: int | None) -> str:
     """Format a duration: "41 ms", "3.2 s", "24.0 h"; "?" if it is not known."""
     if ms is None:
         return "?"
@@ -41,7 +41,7 @@ def span(ms: int | None) -> str:
     return f"{ms} ms" if abs(ms) < 1000 else f"{ms / 1000:.1f} s"
 
 
-def ranges(numbers: Iterable[int]) -> str:
+def format_ranges(numbers: Iterable[int]) -> str:
     """List numbers in order, with consecutive ones joined: "0-3, 7"."""
     found: list[list[int]] = []
     for number in sorted(numbers):
@@ -52,12 +52,12 @@ def ranges(numbers: Iterable[int]) -> str:
     return ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in found)
 
 
-def position(at: tuple[int, int]) -> str:
+def format_position(at: tuple[int, int]) -> str:
     """Format a position in a log, as term:index."""
     return f"{at[0]}:{at[1]}"
 
 
-def shown(data: bytes, longest: int = 64) -> str:
+def format_bytes(data: bytes, longest: int = 64) -> str:
     """Show bytes as text if they are printable UTF-8, else in hex with 0x. Cut them after `longest` bytes."""
     head = data[:longest]
     try:
@@ -69,35 +69,35 @@ def shown(data: bytes, longest: int = 64) -> str:
     return text if len(data) <= longest else f"{text}... ({len(data)} bytes)"
 
 
-def has_no_log(directory: str, cluster: bytes) -> str:
+def no_log_message(directory: str, cluster: bytes) -> str:
     """Say why a store never had a log. A folder belongs to no cluster."""
     what = "belongs to a kvsrv" if any(cluster) else "is a folder of `shardkv.open`"
     return f"{directory} {what}, which has no log"
 
 
 def is_text(data: bytes) -> bool:
-    """Return whether `shown` shows these bytes as text."""
-    return shown(data, len(data)).encode() == data
+    """Return whether `format_bytes` shows these bytes as text."""
+    return format_bytes(data, len(data)).encode() == data
 
 
-def safe(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape unprintable characters, so that a terminal obeys nothing in a text from a disk."""
     if text.isprintable():
         return text
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
 
 
-def counted(number: int, one: str, several: str = "") -> str:
+def pluralize(number: int, one: str, several: str = "") -> str:
     """Format a number with its noun: "1 shard", "2 shards"."""
     return f"{number} {one if number == 1 else several or one + 's'}"
 
 
-def named(noun: str, numbers: Iterable[int]) -> str:
+def format_numbered(noun: str, numbers: Iterable[int]) -> str:
     """Name numbered things: "shard 1", "shards 1 and 3", "shards 0-3, 7 and 9", "no shard"."""
     found = sorted(numbers)
     if len(found) < 2:
         return f"{noun} {found[0]}" if found else f"no {noun}"
-    parts = [str(number) for number in found] if len(found) == 2 else ranges(found).split(", ")
+    parts = [str(number) for number in found] if len(found) == 2 else format_ranges(found).split(", ")
     return f"{noun}s {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else f"{noun}s {parts[0]}"
 
 
@@ -105,21 +105,24 @@ _BARE = re.compile(r"[\w@%+:./{}#-]+")
 _ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "'": "\\'"})
 
 
-def quoted(data: bytes, longest: int = 64) -> str:
-    """Show a key or a value among other words: as `shown`, but in a shell's quotes unless it is a single word.
+def quote_bytes(data: bytes, longest: int = 64) -> str:
+    """Show a key or a value among other words: as `format_bytes`, but in a shell's quotes unless it is a single word.
 
     Text that looks like binary data in hex is in quotes too, and text with line breaks or tabs is escaped, as in $'...'.
     """
-    text = shown(data, longest)
+    text = format_bytes(data, longest)
     if text.startswith("0x") and (lines := _text_with_breaks(data, longest)):
         return "$'" + lines.translate(_ESCAPES) + "'"
     # A value that was cut has a space, and finding that is much faster than the pattern.
-    bare = " " not in text and _BARE.fullmatch(text) and not (data.startswith(b"0x") and key_meant(data) != data)
+    bare = (
+        " " not in text and _BARE.fullmatch(text) and not (data.startswith(b"0x") and parse_displayed_key(data) != data)
+    )
     return text if bare else "'" + text.replace("'", "'\\''") + "'"
 
 
 def _text_with_breaks(data: bytes, longest: int) -> str:
-    """Return the data as text, cut as by `shown`, if only line breaks and tabs make it unprintable. Otherwise return ""."""
+    """Return the data as text, cut as by `format_bytes`, if only line breaks and tabs make it unprintable. Otherwise
+    return ""."""
     with suppress(UnicodeDecodeError):
         text, _ = utf_8_decode(data[:longest], "strict", len(data) <= longest)
         if not text.isprintable() and text.translate(_ESCAPES).isprintable():
@@ -127,22 +130,23 @@ def _text_with_breaks(data: bytes, longest: int) -> str:
     return ""
 
 
-def multiline(data: bytes, longest: int) -> str:
-    """Show bytes like `shown`, but keep line breaks and tabs. Text that looks like binary data is in quotes."""
-    text = shown(data, longest)
-    if data.startswith(b"0x") and key_meant(data) != data:
+def format_multiline(data: bytes, longest: int) -> str:
+    """Show bytes like `format_bytes`, but keep line breaks and tabs. Text that looks like binary data is in quotes."""
+    text = format_bytes(data, longest)
+    if data.startswith(b"0x") and parse_displayed_key(data) != data:
         return f"'{text}'"
     return (text.startswith("0x") and _text_with_breaks(data, longest)) or text
 
 
-def legible(text: str, size: int) -> str:
-    """Rewrite what `shown` made of a whole value of `size` bytes, so that text with line breaks is `quoted`, not in hex."""
-    return quoted(bytes.fromhex(text[2:]), size) if text.startswith("0x") and len(text) == 2 + 2 * size else text
+def unhex_multiline_text(text: str, size: int) -> str:
+    """Rewrite what `format_bytes` made of a whole value of `size` bytes, so that text with line breaks is quoted, not
+    in hex."""
+    return quote_bytes(bytes.fromhex(text[2:]), size) if text.startswith("0x") and len(text) == 2 + 2 * size else text
 
 
-def key_meant(typed: bytes) -> bytes:
-    """Return the binary key that `shown` turns into this text, or else the text itself."""
+def parse_displayed_key(typed: bytes) -> bytes:
+    """Return the binary key that `format_bytes` turns into this text, or else the text itself."""
     if re.fullmatch(rb"0x(?:[0-9a-f]{2})+", typed):
         key = bytes.fromhex(typed[2:].decode())
-        return key if shown(key, len(key)).encode() == typed else typed
+        return key if format_bytes(key, len(key)).encode() == typed else typed
     return typed

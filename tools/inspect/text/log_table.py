@@ -1,7 +1,7 @@
 """Entries as a table for people: one operation a line, with a line for the date wherever the day changes.
 
-The process that reads makes the lines (`Table`). A tab in them separates the words of an operation from what follows
-them. The process that prints replaces it, and makes the lines fit its terminal (`Screen`).
+The process that reads makes the lines (`LogTable`). A tab in them separates the words of an operation from what follows
+them. The process that prints replaces it, and makes the lines fit its terminal (`TerminalFilter`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import sys
 from textwrap import wrap
 
 from shardkv.tools.inspect.text.fixed_phrases import is_token_or_operator
-from shardkv.tools.inspect.text.formatting import Row, clock, safe
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time
 
 HEADER = "  index term time (UTC)   operation"
 CLIENT_SHOWN = 6
@@ -25,7 +25,7 @@ _FATES = {"no": "[never committed]", "unknown": "[not known to be committed]"}
 _DATE = re.compile(r"-- (?<=^-- )(\d{4}-\d\d-\d\d)\n", re.MULTILINE)  # with ^ first, the search is many times slower
 
 
-class Table:
+class LogTable:
     """A formatter of entries that remembers the day of the last one."""
 
     def __init__(self) -> None:
@@ -33,13 +33,13 @@ class Table:
 
     def lines(self, row: Row, mark: str = " ") -> str:
         """Format an object of `inspect log --json` as one or more lines. Each begins with `mark`."""
-        day, _, time = clock(row["time_ms"]).partition(" ")
+        day, _, time = format_time(row["time_ms"]).partition(" ")
         head = f"{mark}{row['index']:>6} {row['term']:>4} {time or '-':<12} "
         if operations := row.get("operations"):
             text = "\n".join([head + operation_text(operation) for operation in operations])
         else:
             text = head + (row.get("text") or f"{row['kind']} {row.get('data', '')}")
-        if note := _note(row):
+        if note := _fork_and_commit_marks(row):
             lines = (line.partition("\t") for line in text.split("\n"))
             text = "\n".join([f"{words}\t{note}  {after}".rstrip() for words, _, after in lines])
         if time and day != self._day:
@@ -48,7 +48,7 @@ class Table:
         return text
 
 
-def cluster_line(form: str, row: Row) -> Row:
+def cluster_log_line(form: str, row: Row) -> Row:
     """Reduce an entry of a cluster's log to {index, term, kind, time_ms, line}. `form` is table, count or a JSON form."""
     line = ""
     if form == "table":
@@ -56,15 +56,15 @@ def cluster_line(form: str, row: Row) -> Row:
             if not is_token_or_operator(operation["by"]):
                 del operation["by"]  # it would be the same on most lines
         # The line before it is not known yet. So each gets its date, and the screen drops the repeated ones.
-        line = Table().lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}")
+        line = LogTable().lines(row, f"{row['gid']:>5}{'!' if row['forked'] else ' '}")
     elif form != "count":
         line = json.dumps(row)
     return {"index": row["index"], "term": row["term"], "kind": row["kind"], "time_ms": row["time_ms"], "line": line}
 
 
-def _note(row: Row) -> str:
+def _fork_and_commit_marks(row: Row) -> str:
     """Return the marks of an entry in a cluster's log: its side of a fork, and whether it may be uncommitted."""
-    side = [safe(f"[fork: on {', '.join(row['peers'])}]")] if row.get("forked") else []
+    side = [escape_unprintable(f"[fork: on {', '.join(row['peers'])}]")] if row.get("forked") else []
     return "  ".join([*side, *filter(None, [_FATES.get(row.get("fate", ""))])])
 
 
@@ -78,7 +78,7 @@ def operation_text(operation: Row) -> str:
         outcome = operation["outcome"]
         after.append(f"-> {'outcome not known' if outcome is None else outcome.get('text', outcome['code'])}")
     if "by" in operation:
-        after.append(safe(f"by {operation['by']}"))
+        after.append(escape_unprintable(f"by {operation['by']}"))
     if operation.get("fate") in _FATES:
         after.append(_FATES[operation["fate"]])
     if "shard" in operation:
@@ -89,10 +89,10 @@ def operation_text(operation: Row) -> str:
     return f"{words}\t{'  '.join(after)}" if after else words
 
 
-class Screen:
+class TerminalFilter:
     """A filter that prepares lines for standard output.
 
-    Only a terminal gets them cut, and not if they must stay `whole`. For `fold`, see `fitted`.
+    Only a terminal gets them cut, and not if they must stay `whole`. For `fold`, see `fit_to_width`.
     """
 
     def __init__(self, *, whole: bool = False, fold: bool = False) -> None:
@@ -101,18 +101,18 @@ class Screen:
         self._day = ""
 
     def text(self, lines: str) -> str:
-        """Prepare lines of a `Table`, without a date that was shown already."""
-        lines = _DATE.sub(self._once, lines)
+        """Prepare lines of a `LogTable`, without a date that was shown already."""
+        lines = _DATE.sub(self._date_if_new, lines)
         if self._width is None:
             return lines.replace("\t", "  ")
-        return "\n".join([fitted(line, self._width, fold=self._fold) for line in lines.split("\n")])
+        return "\n".join([fit_to_width(line, self._width, fold=self._fold) for line in lines.split("\n")])
 
-    def _once(self, date: re.Match[str]) -> str:
+    def _date_if_new(self, date: re.Match[str]) -> str:
         before, self._day = self._day, date[1]
         return "" if before == self._day else date[0]
 
 
-def fitted(line: str, width: int, *, fold: bool = False) -> str:
+def fit_to_width(line: str, width: int, *, fold: bool = False) -> str:
     """Fit a line into one or more of at most `width` columns.
 
     Only the words of an operation are cut. To make room, its shard, its session and the usual author are dropped, unless

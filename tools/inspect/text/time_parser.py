@@ -28,7 +28,7 @@ def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *
     if value == END:
         return None
     try:
-        micros = _micros(value, end_ms)
+        micros = _parse_micros(value, end_ms)
         if bound:
             return round(micros / 1000)
         if 0 < micros // 1000 < LAST_MS:
@@ -38,7 +38,7 @@ def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *
     raise ValueError(f"{value!r:.60} is not a time: give {FORMS}")
 
 
-def _micros(value: str | float | datetime, end_ms: Callable[[], int]) -> int:
+def _parse_micros(value: str | float | datetime, end_ms: Callable[[], int]) -> int:
     if isinstance(value, datetime):
         return ((value if value.tzinfo else value.astimezone()) - _EPOCH) // timedelta(microseconds=1)
     with suppress(ValueError):
@@ -48,11 +48,11 @@ def _micros(value: str | float | datetime, end_ms: Callable[[], int]) -> int:
     if re.fullmatch(r"\d{12,}ms", text):  # a shorter one would look like a duration
         return int(text[:-2]) * 1000
     if ago := _AGO.fullmatch(text):
-        return _micros(datetime.now(UTC) - timedelta(seconds=float(ago[1]) * _UNITS_S[ago[2]]), end_ms)
+        return _parse_micros(datetime.now(UTC) - timedelta(seconds=float(ago[1]) * _UNITS_S[ago[2]]), end_ms)
     zone = UTC if text == (text := text.removesuffix(" local")) else None
     if re.match(r"\d\d:", text):
         of_day = time.fromisoformat(text)
         moment = datetime.combine(datetime.fromtimestamp(end_ms() // 1000, of_day.tzinfo or zone), of_day)
     else:
         moment = datetime.fromisoformat(text)
-    return _micros(moment.replace(tzinfo=moment.tzinfo or zone), end_ms)
+    return _parse_micros(moment.replace(tzinfo=moment.tzinfo or zone), end_ms)

@@ -18,22 +18,22 @@ from typing import NamedTuple
 from shardkv.raftlog.config import ELECTION_MOST_MS, RaftConfig
 from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE, Cause
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.text.formatting import Row, clock
+from shardkv.tools.inspect.text.formatting import Row, format_time
 from shardkv.tools.inspect.timeline.event import Event
-from shardkv.tools.inspect.timeline.event_reasons import numbers_in
+from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
 
 DETECTION_MS = round(1000 * RaftConfig().idle_heartbeat_s) + 2 * ELECTION_MOST_MS
 """A running follower misses its leader within this time, whatever its settings."""
 
 
-class _Missed(NamedTuple):
+class _MissedContact(NamedTuple):
     """When another peer has missed a peer, and in which way."""
 
     time_ms: int
     words: str
 
 
-class Evidence:
+class CrashEvidence:
     """What the `disks` of one group, old ones included, say about each other's lives."""
 
     def __init__(self, disks: Sequence[PeerTrace]) -> None:
@@ -42,7 +42,7 @@ class Evidence:
         """By term: the last time at which its leader is known to have run."""
         self._answers: dict[tuple[int, int], list[tuple[int, int]]] = defaultdict(list)
         """By peer and incarnation: the time of a leader's line, and the sign of life in it."""
-        self._missed: dict[int, list[_Missed]] = defaultdict(list)
+        self._missed: dict[int, list[_MissedContact]] = defaultdict(list)
         self._given_up: dict[int, int] = {}
         """By term: when the first follower has stopped waiting for its leader."""
         self._heartbeats_from = inf
@@ -70,16 +70,16 @@ class Evidence:
             elif name == "pre-candidate" and followed == (line["boot"], term):
                 self._given_up[term] = min(self._given_up.get(term, time_ms), time_ms)
             elif name == UNREACHABLE:
-                self._missed[peer].append(_Missed(time_ms, f"{disk.name} could not reach it"))
+                self._missed[peer].append(_MissedContact(time_ms, f"{disk.name} could not reach it"))
             # `peer` led the term before, and may be the candidate itself. The other causes of an election, a hand-over
             # and a start, do not mean that a leader was missed.
             elif name in (Cause.DEAD_LEADER, Cause.TIMEOUT) and peer != disk.head.peer:
-                self._missed[peer].append(_Missed(time_ms, f"{disk.name} began an election to succeed it"))
-            elif numbers := numbers_in(name, LAST_HEARTBEAT):
+                self._missed[peer].append(_MissedContact(time_ms, f"{disk.name} began an election to succeed it"))
+            elif numbers := parse_line_numbers(name, LAST_HEARTBEAT):
                 # The group's time may be ahead of the wall clocks, but no heartbeat arrives before it is sent.
                 self._led_until[term] = max(self._led_until[term], min(numbers[0], time_ms))
                 self._heartbeats_from = min(self._heartbeats_from, term)
-            elif numbers := numbers_in(name, LAST_ANSWER):
+            elif numbers := parse_line_numbers(name, LAST_ANSWER):
                 # The numbers are the follower's incarnation, and when the heartbeat that it answered was sent.
                 self._answers[peer, numbers[0]].append((time_ms, numbers[1]))
 
@@ -88,14 +88,14 @@ class Evidence:
         last = run[-1]
         end_ms = self._replaced_at(disk) if restart_ms is None else restart_ms
         proved_ms = max(last["time_ms"], min(max(self._signs_of_life(disk, run, end_ms), default=0), end_ms))
-        since_ms = int(max(proved_ms, min(self._followed_until(run), end_ms)))
+        since_ms = int(max(proved_ms, min(self._estimate_last_heartbeat(run), end_ms)))
         missed = min((one for one in self._missed[disk.head.peer] if since_ms <= one.time_ms < end_ms), default=None)
-        when = "after this" if restart_ms is None else f"between this and its next start at {clock(restart_ms)}"
+        when = "after this" if restart_ms is None else f"between this and its next start at {format_time(restart_ms)}"
         text = f"crashed or was killed {when} (start {last['boot']}, no stop is recorded)"
         if since_ms > proved_ms:
             text += "; or earlier, if its followers were paused"
         if missed:
-            text += f"; probably before {missed.words} at {clock(missed.time_ms)}"
+            text += f"; probably before {missed.words} at {format_time(missed.time_ms)}"
         return Event(
             since_ms,
             disk.name,
@@ -116,7 +116,7 @@ class Evidence:
         if run[-1] is disk.journal[-1]:  # for an earlier run, the next start has put this time into the line "alive"
             yield from (entries["to_ms"] for entries in (*disk.kept, *disk.runs))
 
-    def _followed_until(self, run: Sequence[Row]) -> int:
+    def _estimate_last_heartbeat(self, run: Sequence[Row]) -> int:
         """Estimate a leader's last heartbeat for releases before 0.10.0, which have not recorded it."""
         terms = (term for term in _terms_led(run) if term < self._heartbeats_from)
         return max((self._given_up.get(term, 0) - DETECTION_MS for term in terms), default=0)

@@ -33,7 +33,7 @@ class Event:
     is_interval: bool = False
     """No key: the event has lasted from `time_ms` on, or has happened at an unknown time after it."""
 
-    def place(self) -> int:
+    def sort_time(self) -> int:
         """Return the time by which events are sorted."""
         return self.order_ms or self.time_ms
 
@@ -44,7 +44,7 @@ class Event:
         return {key: value for key, value in fields.items() if value is not None}
 
 
-def selected(found: Iterable[Event], since_ms: int | None, until_ms: int | None, gid: int | None) -> list[Event]:
+def filter_events(found: Iterable[Event], since_ms: int | None, until_ms: int | None, gid: int | None) -> list[Event]:
     """Return the events of a group that may lie in a range of time. None stands for no condition."""
 
     def is_in_range(event: Event) -> bool:
@@ -57,6 +57,6 @@ def selected(found: Iterable[Event], since_ms: int | None, until_ms: int | None,
     return [event for event in found if gid in (None, event.gid) and (is_in_range(event) or event.kind == "clock")]
 
 
-def end_of(found: Iterable[Event]) -> int:
+def last_event_time(found: Iterable[Event]) -> int:
     """Return the last time that the events name, or 0."""
-    return max((max(event.place(), event.likely_until_ms or 0) for event in found), default=0)
+    return max((max(event.sort_time(), event.likely_until_ms or 0) for event in found), default=0)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from shardkv.raftlog.journal_lines import ASKED, COMPACTED, COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, Cause
-from shardkv.tools.inspect.text.formatting import Row, span
+from shardkv.tools.inspect.text.formatting import Row, format_duration
 
 _CAUSES = {
     Cause.TIMEOUT.value: ("timeout", "a timeout, peer {peer} sent no heartbeat"),
@@ -35,7 +35,7 @@ class Reason(NamedTuple):
     words: str = ""
 
 
-def numbers_in(name: str, form: str) -> tuple[int, ...]:
+def parse_line_numbers(name: str, form: str) -> tuple[int, ...]:
     """Return the numbers in the name of a journal line, or none unless it has this `form`, with a {} for each."""
     found = re.fullmatch(form.replace("{}", "([0-9]{1,19})"), name)
     return tuple(map(int, found.groups())) if found else ()
@@ -67,7 +67,7 @@ def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
     return Reason()
 
 
-def noted_event(name: str) -> tuple[str, str, int] | None:
+def describe_journal_note(name: str) -> tuple[str, str, int] | None:
     """Describe a journal line about a pause, a compaction, or a request to change the cluster.
 
     Return the event's kind, its text, and how many ms before the line it began, or None for any other line.
@@ -80,7 +80,7 @@ def noted_event(name: str) -> tuple[str, str, int] | None:
     return {
         PAUSED: (
             "pause",
-            f"is paused while it leads: its process does not run for {span(int(digits))} or more",
+            f"is paused while it leads: its process does not run for {format_duration(int(digits))} or more",
             int(digits),
         ),
         COMPACTED: ("compaction", f"compacts its log up to entry {digits}", 0),

@@ -16,16 +16,16 @@ from shardkv.raftlog.journal_lines import (
 )
 from shardkv.raftlog.start_facts import FACTS
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.messages.peer_starts import starts_in
+from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.tools.inspect.timeline.crash_times import Evidence
+from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import (
     EXPLAINING,
     Reason,
+    describe_journal_note,
     election_reasons,
-    noted_event,
-    numbers_in,
+    parse_line_numbers,
     step_down_reason,
 )
 
@@ -46,9 +46,9 @@ _WORDS = {
 }
 
 
-def journal_events(trace: PeerTrace, evidence: Evidence) -> Iterator[Event]:
+def journal_events(trace: PeerTrace, evidence: CrashEvidence) -> Iterator[Event]:
     """Yield the events of a peer's journal in its order, with the crashes. `evidence` is that of its group."""
-    runs = _runs(trace.journal)
+    runs = _split_at_starts(trace.journal)
     for run, later in zip(runs, [*runs[1:], None], strict=False):
         yield from _run_events(trace, run)
         has_ended = later is not None or not trace.head.running
@@ -56,7 +56,7 @@ def journal_events(trace: PeerTrace, evidence: Evidence) -> Iterator[Event]:
             yield evidence.crash(trace, run, later[0]["time_ms"] if later else None)
 
 
-def _runs(journal: Sequence[Row]) -> list[list[Row]]:
+def _split_at_starts(journal: Sequence[Row]) -> list[list[Row]]:
     """Split a journal before each start."""
     runs: list[list[Row]] = []
     for line in journal:
@@ -72,7 +72,7 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
     is_candidate = False
     resumed_ms = -AT_ONCE_MS  # no pause yet
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one counts.
-    superseded = [line for line in run if numbers_in(line["name"], CAUGHT_UP)][:-1]
+    superseded = [line for line in run if parse_line_numbers(line["name"], CAUGHT_UP)][:-1]
     for number, line in enumerate(run):
         name = line["name"]
         before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
@@ -80,20 +80,20 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
             continue
         event = _line_event(trace, line)
         if name == "start":
-            (start,) = starts_in(run)
+            (start,) = starts_in_journal(run)
             event = replace(event, text=f"{event.text}: {start.text}", start=start)
         elif name == "snapshot installed":
-            event = _snapshot(event, before)
+            event = _snapshot_event(event, before)
         elif name in ("candidate", "leader"):
             # Both show why the election began. The journal of an older release does not say.
-            event = _explained(event, elections.get((line["boot"], line["term"]), Reason()))
+            event = _with_reason(event, elections.get((line["boot"], line["term"]), Reason()))
         elif name == "follow" and line["peer"] is None:  # it has become a follower, and knows no leader
             words = "stops asking for votes" if is_candidate else "steps down"
             # A leader that steps down right after a pause has lost its leadership by that pause.
             has_just_resumed = event.time_ms <= resumed_ms + AT_ONCE_MS
             # A full journal drops its oldest lines, so its first run may begin with this one.
             reason = step_down_reason(before[-1] if before else None, was_paused=has_just_resumed)
-            event = _explained(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
+            event = _with_reason(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
         elif event.kind == "pause":
             # The line is written when the pause ends, whereas the event has the time at which it began.
             resumed_ms = line["time_ms"]
@@ -108,7 +108,7 @@ def _belongs_to_another_event(name: str) -> bool:
     # election or a step-down, `FACTS` describe a start, and the rest an installed snapshot.
     if name in ("alive", UNREACHABLE) or name in EXPLAINING or name.startswith(FACTS):
         return True
-    return any(numbers_in(name, form) for form in (LAST_HEARTBEAT, LAST_ANSWER, SNAPSHOT_AT, SNAPSHOT_REPLACES))
+    return any(parse_line_numbers(name, form) for form in (LAST_HEARTBEAT, LAST_ANSWER, SNAPSHOT_AT, SNAPSHOT_REPLACES))
 
 
 def _line_event(trace: PeerTrace, line: Row) -> Event:
@@ -117,14 +117,14 @@ def _line_event(trace: PeerTrace, line: Row) -> Event:
     kind = name if name in _WORDS else "journal"
     text = _WORDS.get(name, "{name} in term {term}").format_map(line)
     event = Event(time_ms, trace.name, trace.gid, kind, line["term"], text, line["peer"], boot=line["boot"])
-    if numbers := numbers_in(name, DROPPED):
+    if numbers := parse_line_numbers(name, DROPPED):
         # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
-        text = f"drops {_entries(*numbers)} from its log: overruled by the leader of term {event.term}"
+        text = f"drops {_format_entry_range(*numbers)} from its log: overruled by the leader of term {event.term}"
         return replace(event, kind="truncation", text=text, index=numbers[0], last_index=numbers[1])
-    if numbers := numbers_in(name, CAUGHT_UP):
+    if numbers := parse_line_numbers(name, CAUGHT_UP):
         text = f"has caught up with peer {event.other}, at entry {numbers[0]}"
         return replace(event, kind="caught-up", text=text, index=numbers[0])
-    if noted := noted_event(name):
+    if noted := describe_journal_note(name):
         kind, text, lasted_ms = noted
         event = replace(event, kind=kind, text=text)
         if lasted_ms:  # only a pause has a length
@@ -132,22 +132,22 @@ def _line_event(trace: PeerTrace, line: Row) -> Event:
     return event
 
 
-def _explained(event: Event, reason: Reason) -> Event:
+def _with_reason(event: Event, reason: Reason) -> Event:
     return replace(event, text=event.text + reason.words, cause=reason.cause)
 
 
-def _snapshot(event: Event, before: Sequence[Row]) -> Event:
+def _snapshot_event(event: Event, before: Sequence[Row]) -> Event:
     """Describe an installed snapshot by the lines `before` it."""
     text, index = "has installed a snapshot of the state, which its leader sent", None
     for line in before:
-        if numbers := numbers_in(line["name"], SNAPSHOT_AT):
+        if numbers := parse_line_numbers(line["name"], SNAPSHOT_AT):
             index = numbers[0]
             text += f", up to entry {index}"
         # This line follows the `SNAPSHOT_AT` of its snapshot. Without that, it may be about an earlier one.
-        elif index and (numbers := numbers_in(line["name"], SNAPSHOT_REPLACES)):
-            text += f"; that replaces its {_entries(*numbers)}, which it did not know to be committed"
+        elif index and (numbers := parse_line_numbers(line["name"], SNAPSHOT_REPLACES)):
+            text += f"; that replaces its {_format_entry_range(*numbers)}, which it did not know to be committed"
     return replace(event, kind="snapshot", text=text, index=index)
 
 
-def _entries(first: int, last: int) -> str:
+def _format_entry_range(first: int, last: int) -> str:
     return f"entry {first}" if first == last else f"entries {first} to {last}"

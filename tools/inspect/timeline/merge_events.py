@@ -7,7 +7,7 @@ wrong. The entries of a group stay in the order of its log. Some have no time, s
 they stand where the log has them, without one.
 
 A crash writes nothing. It is found at the next start if no stop was recorded before, or because the peer does
-not run now. So it has only an interval (`crashes`). If the peer ended with an error, its
+not run now. So it has only an interval (`crash_times`). If the peer ended with an error, its
 own log of events has the time and the reason.
 
 An entry makes an event only if it changed something. A step that a controller repeated is shown once, and a put of
@@ -23,24 +23,24 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise, product
 
-from shardkv.ctrler.refusals import cause_in
+from shardkv.ctrler.refusals import parse_cancel_cause
 from shardkv.places import peer_name
-from shardkv.tools.inspect.cluster.group_history import GroupHistory, groups_of, renewals_after
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_renewals, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.commit_proof import Committed
 from shardkv.tools.inspect.messages.configs import Configuration, ShardMove, configuration_of
 from shardkv.tools.inspect.messages.json_lines import (
     ConfigRecord,
     Elected,
-    Logged,
-    Members,
+    EntryEvent,
+    MembersChanged,
     Move,
     NewEpoch,
     Repaired,
-    typed,
+    from_json,
 )
-from shardkv.tools.inspect.text.formatting import named, ranges, safe, span
-from shardkv.tools.inspect.timeline.crash_times import Evidence
+from shardkv.tools.inspect.text.formatting import escape_unprintable, format_duration, format_numbered, format_ranges
+from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
 from shardkv.tools.inspect.timeline.event import Event as Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
 from shardkv.tools.inspect.timeline.journal_events import AT_ONCE_MS, journal_events
@@ -48,26 +48,28 @@ from shardkv.tools.inspect.timeline.journal_events import AT_ONCE_MS, journal_ev
 # --- events ----------------------------------------------------------------------------------------------------------
 
 
-def events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[Event]:
+def timeline_events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[Event]:
     """Return all events, in order. The entries of `old` disks make no events: they may be of another history."""
-    groups = groups_of(traces)
+    groups = group_histories(traces)
     found: list[Event] = []
-    for group, disks in _histories(groups, old):
+    for group, disks in _disks_by_raft_group(groups, old):
         journals = _merged_journals(disks)
         if group is None:
             found += journals
         else:
             peers = list(group.traces.values())
-            entries = _in_log_order(peers, _log(group, disks, journals), journals)
-            found += [*_with_entries(_with_configurations(group, journals), entries), *_clocks(peers)]
-        found += _deposed(journals)
+            entries = _in_log_order(peers, _entry_events(group, disks, journals), journals)
+            found += [*_add_entry_events(_with_configurations(group, journals), entries), *_clock_skew_events(peers)]
+        found += _deposed_leader_events(journals)
     if 0 in groups:
-        found += _changes(groups, max((event.time_ms for event in found), default=0))
+        found += _unlogged_config_events(groups, max((event.time_ms for event in found), default=0))
     # A crash that is dated by an entry comes after that entry.
-    return sorted(found, key=lambda event: (event.place(), event.kind == "crash" and event.place() != event.until_ms))
+    return sorted(
+        found, key=lambda event: (event.sort_time(), event.kind == "crash" and event.sort_time() != event.until_ms)
+    )
 
 
-def _histories(
+def _disks_by_raft_group(
     groups: Mapping[int, GroupHistory], old: Sequence[PeerTrace]
 ) -> Iterator[tuple[GroupHistory | None, list[PeerTrace]]]:
     """Yield each set of disks whose terms are those of one Raft group, with that group if it is a present one."""
@@ -76,7 +78,7 @@ def _histories(
     for trace in old:
         # Renewed controllers count their terms anew. A removed one has no later disk, but its fellow members have.
         members = [replace(trace.head, peer=peer, incarnation=disk) for peer, disk in trace.head.membership]
-        renewals = max(renewals_after(head, heads) for head in (trace.head, *members))
+        renewals = max(count_later_renewals(head, heads) for head in (trace.head, *members))
         disks.setdefault((trace.gid, renewals), []).append(trace)
     for (gid, renewals), some in disks.items():
         yield None if renewals else groups.get(gid), some
@@ -88,31 +90,31 @@ _ELECTION_STEPS = {"candidate": 1, "vote": 2, "leader": 3, "follow": 4}
 def _merged_journals(disks: Sequence[PeerTrace]) -> list[Event]:
     """Return the events of a group's journals. Each peer's keep their order, and no step of an election comes before its
     cause. That order remains among the events of one millisecond."""
-    evidence = Evidence(disks)
+    evidence = CrashEvidence(disks)
     staged: list[tuple[tuple[int, int], Event]] = []
     for disk in disks:
         own = list(journal_events(disk, evidence))
         for death in disk.deaths:
             text = f"ends with an error: {death.why}" if death.ran else f"cannot start: {death.why}"
-            if not (death.ran and place_crash(own, disk.name, death.time_ms, text)):
+            if not (death.ran and set_crash_time(own, disk.name, death.time_ms, text)):
                 own.append(Event(death.time_ms, disk.name, disk.gid, "error", 0, text))
-        staged += zip(accumulate(map(_stage, own), max), own, strict=True)
+        staged += zip(accumulate(map(_election_stage, own), max), own, strict=True)
     return [event for _, event in sorted(staged, key=lambda one: one[0])]
 
 
-def _stage(event: Event) -> tuple[int, int]:
+def _election_stage(event: Event) -> tuple[int, int]:
     return event.term, _ELECTION_STEPS.get(event.kind, 0)
 
 
-def _with_entries(journals: Sequence[Event], entries: Sequence[Event]) -> list[Event]:
+def _add_entry_events(journals: Sequence[Event], entries: Sequence[Event]) -> list[Event]:
     """Add the events of entries. An election that only an entry shows goes before its followers, and before the crash that
     has kept it out of the leader's journal."""
     found = list(journals)
     for elected in (event for event in entries if event.kind == "leader"):
         for number, event in enumerate(found):
             if (event.kind, event.peer, event.term) == ("crash", elected.peer, elected.term):
-                found[number] = replace(event, order_ms=max(event.place(), elected.place()))
-        later = (number for number, event in enumerate(found) if _stage(event) > _stage(elected))
+                found[number] = replace(event, order_ms=max(event.sort_time(), elected.sort_time()))
+        later = (number for number, event in enumerate(found) if _election_stage(event) > _election_stage(elected))
         found.insert(next(later, len(found)), elected)
     return found + [event for event in entries if event.kind != "leader"]
 
@@ -132,7 +134,7 @@ def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list
     return [with_configuration(event) if event.kind == "caught-up" else event for event in journals]
 
 
-def place_crash(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
+def set_crash_time(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
     """Replace a peer's crash in `found` with its known time and reason. Return False if it has no crash at that time."""
     for number, event in enumerate(found):
         if (event.peer, event.kind) == (peer, "crash") and (event.until_ms is None or time_ms <= event.until_ms):
@@ -147,7 +149,7 @@ ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate",
 """After an event of one of these kinds, its peer does not lead."""
 
 
-def _deposed(group: Sequence[Event]) -> Iterator[Event]:
+def _deposed_leader_events(group: Sequence[Event]) -> Iterator[Event]:
     """Find the leaders of one group that still ran when a successor was elected, and did not notice it. Unexplained, they
     look like second leaders. `group` has each peer's events in the order of its journal."""
     by_peer: dict[str, list[Event]] = {}
@@ -163,7 +165,7 @@ def _deposed(group: Sequence[Event]) -> Iterator[Event]:
         has_successor = old.term != new.term and old.peer != new.peer
         if not has_successor or new.cause == "hand-over":  # a leader that hands over knows its successor
             continue
-        cause, end = _time_unaware(by_peer[old.peer][after:], new)
+        cause, end = _why_leader_was_unaware(by_peer[old.peer][after:], new)
         # A leader that has noticed at once needs no explanation. Without an `end`, it has never noticed.
         if end is None or end.time_ms > new.time_ms + AT_ONCE_MS:
             yield Event(
@@ -186,7 +188,7 @@ _WHY_UNAWARE = {
 }
 
 
-def _time_unaware(since_elected: Iterable[Event], successor: Event) -> tuple[str | None, Event | None]:
+def _why_leader_was_unaware(since_elected: Iterable[Event], successor: Event) -> tuple[str | None, Event | None]:
     """Find in a leader's events why it has missed the election of its successor, and the event that ends this."""
     cause = None
     for event in since_elected:
@@ -203,24 +205,25 @@ def _time_unaware(since_elected: Iterable[Event], successor: Event) -> tuple[str
     return cause, None
 
 
-def _changes(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:
+def _unlogged_config_events(groups: Mapping[int, GroupHistory], end_ms: int) -> Iterator[Event]:
     """Yield what no entry says of the configurations: only the controllers' state has it, or it did not happen."""
-    # `_log` has an event for each of these puts, also for one that is not committed.
+    # `_entry_events` has an event for each of these puts, also for one that is not committed.
     logged_in_force = {put.num for put, _ in _config_writes(groups[0]) if put.record == "current"}
     for config in configurations(groups):
         for time_ms, kind, text in _unlogged_steps(config, logged_in_force, end_ms):
-            yield Event(time_ms, _some_leader(groups[0]), 0, kind, 0, text)
+            yield Event(time_ms, _unknown_leader_name(groups[0]), 0, kind, 0, text)
 
 
 def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: int) -> Iterator[tuple[int, str, str]]:
-    """Yield (time, kind, text) for the steps of a change that `_log` does not show. Undated ones stand at `end_ms`."""
+    """Yield (time, kind, text) for the steps of a change that `_entry_events` does not show. Undated ones stand at
+    `end_ms`."""
     num = config.num
-    # A rebuild, a recovery or a restore has made it, and `_entry` has no event for the record of that.
+    # A rebuild, a recovery or a restore has made it, and `_describe_entry` has no event for the record of that.
     if config.repair:
         yield config.posted_ms or end_ms, config.repair, f"configuration {num}: {config.note}"
     # With the source "log", the entry that posted it is at hand, and is an event already.
     if config.posted_ms and config.source != "log":
-        yield config.posted_ms, "config", f"configuration {num} is posted: {_owners(config.shards)}"
+        yield config.posted_ms, "config", f"configuration {num} is posted: {_format_shard_owners(config.shards)}"
     if config.cancelled and config.cancelled_ms is None:  # only its entry would date a cancellation
         yield config.in_force_ms or end_ms, "cancel", f"change {num} was cancelled before this: {config.cancelled}"
     if config.in_force_ms and num not in logged_in_force:
@@ -230,7 +233,7 @@ def _unlogged_steps(config: Configuration, logged_in_force: set[int], end_ms: in
         yield max(end_ms, config.posted_ms or 0), "unfinished", f"change {num} is not finished"
 
 
-def _some_leader(group: GroupHistory) -> str:
+def _unknown_leader_name(group: GroupHistory) -> str:
     """Name who did something in a group, if no disk names the leader of that time."""
     # A kvsrv is a single server without elections, so it has done everything itself.
     return next((name for name, one in group.traces.items() if one.head.store == "kvsrv"), f"group-{group.gid}")
@@ -244,23 +247,23 @@ LATE_VOTE_MS = 10_000
 """How long after an election a peer may still vote in it."""
 
 
-def _clocks(group: Sequence[PeerTrace]) -> Iterator[Event]:
+def _clock_skew_events(group: Sequence[PeerTrace]) -> Iterator[Event]:
     """Yield events for clocks that went back, and for the greatest difference between each two peers' clocks."""
     for trace in group:
         for before, after in pairwise(trace.journal):
             if after["time_ms"] < before["time_ms"] - STEP_MS:
-                text = f"its clock went back by {span(before['time_ms'] - after['time_ms'])}"
+                text = f"its clock went back by {format_duration(before['time_ms'] - after['time_ms'])}"
                 yield Event(after["time_ms"], trace.name, trace.gid, "clock", after["term"], text)
     worst: dict[tuple[str, str], tuple[int, int, int]] = {}
-    for ahead, behind, by_ms, time_ms, term in _differences(group):
+    for ahead, behind, by_ms, time_ms, term in _clock_differences(group):
         worst[ahead, behind] = max(worst.get((ahead, behind), (STEP_MS, 0, 0)), (by_ms, time_ms, term))
     for (ahead, behind), (by_ms, time_ms, term) in worst.items():
         if by_ms > STEP_MS:
-            text = f"its clock is ahead of {behind}'s, by {span(by_ms)} or more"
+            text = f"its clock is ahead of {behind}'s, by {format_duration(by_ms)} or more"
             yield Event(time_ms, ahead, group[0].gid, "clock", term, text)
 
 
-def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, int, int]]:
+def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, int, int]]:
     """Yield what pairs of events in a certain order prove about clocks.
 
     Each item is (peer whose clock is ahead, peer whose clock is behind, by at least how many ms, when, term).
@@ -289,7 +292,7 @@ def _differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, in
                 yield won[run["term"]][0], behind, run["to_ms"] - led_ms, run["to_ms"], run["term"]
 
 
-def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
+def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
     """Yield the events in a group's entries, each once. They belong to the leader that appended the entry."""
     gid = group.gid
     # In both kinds of event, `other` is the number of the leader.
@@ -297,7 +300,7 @@ def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Eve
     followed = {event.term: event.other for event in journals if event.kind == "follow"}
     # The later sources win: a leader's own journal, and above all the first entry of its term.
     leaders = followed | led | group.leaders
-    promotions = dict(_promotions(group, disks))
+    promotions = dict(_learner_promotions(group, disks))
     shown: set[tuple[str, str]] = set()
     for entry, committed, (kind, text) in _described_entries(group):
         # `Elected` is a leader's first entry. It only stands in for a missing line "leader".
@@ -305,39 +308,39 @@ def _log(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Eve
         if (kind, text) in shown or is_in_a_journal:
             continue
         # A group can return to earlier members. The other texts name their change, term or epoch, so a second is a repeat.
-        if not isinstance(entry, Members):
+        if not isinstance(entry, MembersChanged):
             shown.add((kind, text))
         leader = leaders.get(entry.term)
-        name = _some_leader(group) if leader is None else peer_name(gid, leader)
+        name = _unknown_leader_name(group) if leader is None else peer_name(gid, leader)
         doubt = "" if isinstance(entry, Elected) else _DOUBTS[committed]  # an election is a fact without a commit
         # A promotion's entry has no time, so it stands where its learner had caught up.
         order_ms = promotions.get((entry.term, entry.index), 0)
         yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
 
 
-def _described_entries(group: GroupHistory) -> Iterator[tuple[Logged, Committed, tuple[str, str]]]:
+def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, Committed, tuple[str, str]]]:
     """Yield the entries that make an event, each with its kind and text.
 
     Committed ones come first, so that of a repeated step the one that took effect is shown.
     """
-    entries = [(entry, committed) for entry, committed in group.told if not isinstance(entry, ConfigRecord)]
+    entries = [(entry, committed) for entry, committed in group.entry_events if not isinstance(entry, ConfigRecord)]
     last_next: ConfigRecord | None = None
     for entry, committed in sorted([*entries, *_config_writes(group)], key=lambda pair: pair[1] != "yes"):
         if isinstance(entry, ConfigRecord):
-            description = _change(entry, last_next)
-            # `_change` says what is new since this write, so it must be one that took effect.
+            description = _describe_config_write(entry, last_next)
+            # `_describe_config_write` says what is new since this write, so it must be one that took effect.
             if entry.record == "next" and committed == "yes":
                 last_next = entry
         else:
-            description = _entry(entry)
+            description = _describe_entry(entry)
         if description is not None:
             yield entry, committed, description
 
 
-def _promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tuple[tuple[int, int], int]]:
+def _learner_promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tuple[tuple[int, int], int]]:
     """Yield the term and index of each entry that makes a learner a voter, and when that learner was ready for it."""
     # An entry that can never be committed is no predecessor of the next membership.
-    changes = (told for told, committed in group.told if isinstance(told, Members) and committed != "no")
+    changes = (told for told, committed in group.entry_events if isinstance(told, MembersChanged) and committed != "no")
     for (before, change), disk in product(pairwise(changes), disks):
         member = [disk.head.peer, disk.head.incarnation]
         if member in before.learners and member in change.voters:
@@ -352,7 +355,7 @@ def _in_log_order(group: Sequence[PeerTrace], entries: Iterable[Event], journals
 
     One without a time stands as early as that allows; if no journal has the election, at the first time in its term.
     """
-    first_times = _first_times(group, journals)
+    first_times = _term_start_times(group, journals)
     elected = _election_times(journals)
 
     def earliest_ms(event: Event) -> int:
@@ -363,7 +366,7 @@ def _in_log_order(group: Sequence[PeerTrace], entries: Iterable[Event], journals
     return [replace(event, order_ms=time_ms) for event, time_ms in zip(ordered, times, strict=True)]
 
 
-def _first_times(group: Sequence[PeerTrace], journals: Sequence[Event]) -> dict[int, int]:
+def _term_start_times(group: Sequence[PeerTrace], journals: Sequence[Event]) -> dict[int, int]:
     """Return for each term the first time at which it had an entry or a follower."""
     runs = (run for trace in group for run in (*trace.kept, *trace.runs))
     times = [(run["term"], run["from_ms"]) for run in runs if run["from_ms"]]
@@ -378,7 +381,7 @@ def _election_times(journals: Sequence[Event]) -> dict[int, int]:
     """Return when the leader of each term was elected. Without its own line, the last step before it is followed counts."""
     times: dict[int, int] = {}
     decided: set[int] = set()
-    for event in sorted(journals, key=Event.place):
+    for event in sorted(journals, key=Event.sort_time):
         if event.kind in _ELECTION_STEPS and event.term not in decided:
             if event.kind != "follow":
                 times[event.term] = event.time_ms
@@ -397,7 +400,7 @@ def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, Committe
     before it names that version or a later one.
     """
     named_so_far: dict[tuple[str, int], int] = {}
-    for put, committed in group.told:
+    for put, committed in group.entry_events:
         if isinstance(put, ConfigRecord):
             # Versions are by key. Each old configuration has its own, while `next` and `current` have one each.
             key = put.record, put.num if put.record == "past" else 0
@@ -419,14 +422,14 @@ _STEPS = {
 }
 
 
-def _entry(told: Logged) -> tuple[str, str] | None:
+def _describe_entry(told: EntryEvent) -> tuple[str, str] | None:
     match told:
         case Elected():
             return "leader", f"leads term {told.term}, by its first entry: its journal is missing"
-        case Members():
-            voters, learners = (ranges(peer for peer, _ in some) for some in (told.voters, told.learners))
+        case MembersChanged():
+            voters, learners = (format_ranges(peer for peer, _ in some) for some in (told.voters, told.learners))
             members = f"the voters are the peers {voters}" + (f", learners {learners}" if learners else "")
-            change = f"{safe(told.change)}: " if told.change else ""
+            change = f"{escape_unprintable(told.change)}: " if told.change else ""
             return "members", f"{change}{members}, at level {told.level}"
         case NewEpoch(epoch):
             return "rebuild", f"obeys rebuilt controllers from now on, and no older ones (epoch {epoch})"
@@ -443,13 +446,17 @@ CANCELS = {
 """Why a change is cancelled, by the names of `config_store.Cancel`."""
 
 
-def _change(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
+def _describe_config_write(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
     """Return the kind and text of the event that a write of the controllers makes. `before` is the last write of `next`."""
     num = told.num
     # If this change's earlier writes are compacted, `before` is missing or of another change, and says nothing of it.
     asked, installs = (before.shards, before.installs) if before and before.num == num else ([], [])
     if told.record == "current":
-        without = f", without moving {named('shard', stayed)}" if (stayed := _stayed(asked, told.shards)) else ""
+        without = (
+            f", without moving {format_numbered('shard', stayed)}"
+            if (stayed := _unmoved_shards(asked, told.shards))
+            else ""
+        )
         return "in-force", f"configuration {num} is in force{without}"
     # A record `past` only keeps a configuration for later.
     if told.record != "next":
@@ -458,19 +465,24 @@ def _change(told: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] 
     if told.cancelled:
         return "cancel", f"the change to configuration {num} is cancelled: {CANCELS[told.cancelled]}"
     if told.installs:
-        return "move", f"configuration {num}: {named('shard', {*told.installs} - {*installs})} may now be installed"
-    return "config", f"configuration {num} is posted: {_owners(told.shards)}"
+        return (
+            "move",
+            f"configuration {num}: {format_numbered('shard', {*told.installs} - {*installs})} may now be installed",
+        )
+    return "config", f"configuration {num} is posted: {_format_shard_owners(told.shards)}"
 
 
-def _stayed(asked: Sequence[int], decided: Sequence[int]) -> list[int]:
+def _unmoved_shards(asked: Sequence[int], decided: Sequence[int]) -> list[int]:
     return [shard for shard, (wanted, got) in enumerate(zip(asked, decided, strict=False)) if wanted != got]
 
 
-def _owners(shards: Iterable[int]) -> str:
+def _format_shard_owners(shards: Iterable[int]) -> str:
     owners: dict[int, list[int]] = {}
     for shard, gid in enumerate(shards):
         owners.setdefault(gid, []).append(shard)
-    return "; ".join(f"group {gid} has {ranges(shards)}" for gid, shards in sorted(owners.items())) or "no shards"
+    return (
+        "; ".join(f"group {gid} has {format_ranges(shards)}" for gid, shards in sorted(owners.items())) or "no shards"
+    )
 
 
 def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
@@ -480,9 +492,9 @@ def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
         return []
     controllers = groups[0]
     traces = list(controllers.traces.values())
-    configs = {config.num: config for config in _stored(traces)}
+    configs = {config.num: config for config in _stored_configs(traces)}
     _add_logged_changes(configs, controllers)
-    _add_stored_next(configs, traces)
+    _add_stored_next_config(configs, traces)
     _add_repairs(configs, controllers)
     _add_moves(configs, groups)
     return [configs[num] for num in sorted(configs)]
@@ -495,31 +507,31 @@ def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHis
     for record, committed in sorted(writes, key=lambda write: write[1] != "yes"):
         # `next` posts a change, which is shown even while in doubt. `current` puts it in force, but only if committed.
         if record.record == "next":
-            _posted(record, configs, committed == "yes")
+            _add_posted_config(record, configs, committed == "yes")
         elif record.record == "current" and committed == "yes":
-            _in_force(record, configs.setdefault(record.num, replace(configuration_of(record), source="log")))
+            _add_current_config(record, configs.setdefault(record.num, replace(configuration_of(record), source="log")))
 
 
-def _add_stored_next(configs: dict[int, Configuration], traces: Sequence[PeerTrace]) -> None:
+def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[PeerTrace]) -> None:
     """Fill in what the record `next` in each controller's state says. Its entries may be compacted."""
     for trace in traces:
         for state in trace.current:
             if state.get("next"):  # there is none before the first change
-                change = typed(ConfigRecord, state["next"])
+                change = from_json(ConfigRecord, state["next"])
                 config = configs.setdefault(change.num, configuration_of(change))
-                config.stayed = config.stayed or _stayed(change.shards, config.shards)
+                config.stayed = config.stayed or _unmoved_shards(change.shards, config.shards)
                 config.cancelled = config.cancelled or CANCELS.get(change.cancelled, "")
 
 
 def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
     """Mark the configurations that a rebuild, a recovery or a restore has made."""
-    records = [entry for entry, _ in controllers.told if isinstance(entry, Repaired)]
+    records = [entry for entry, _ in controllers.entry_events if isinstance(entry, Repaired)]
     # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never posted.
     latest = max(records, key=lambda record: (record.term, record.index), default=Repaired([]))
     for kind, num, text in latest.made:
         if num in configs:  # a repair is recorded before its change is posted
             configs[num].repair = kind
-            configs[num].note = safe(text)
+            configs[num].note = escape_unprintable(text)
 
 
 def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupHistory]) -> None:
@@ -550,13 +562,13 @@ def _committed_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int,
     """Return the steps of moves by (group, shard, change) and name. Of a repeated step, the first one counts."""
     steps: dict[tuple[int, int, int], dict[str, Move]] = {}
     for gid, group in groups.items():
-        for entry, committed in group.told:
+        for entry, committed in group.entry_events:
             if isinstance(entry, Move) and committed == "yes":
                 steps.setdefault((gid, entry.shard, entry.num), {}).setdefault(entry.step, entry)
     return steps
 
 
-def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
+def _stored_configs(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
     """Yield the configurations in the controllers' states."""
     in_force = max((state["num"] for trace in traces for state in trace.current), default=0)
     for trace in traces:
@@ -566,11 +578,11 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
             config = replace(configuration_of(record), posted_ms=record.time_ms or None, finished=finished)
             config.in_force_ms = (record.end_ms or None) if finished else None
             # `why` is empty unless the change was cancelled. It names no cause if an operator did that.
-            config.cancelled = cause_in(record.why) or (CANCELS["yes"] if record.why else "")
+            config.cancelled = parse_cancel_cause(record.why) or (CANCELS["yes"] if record.why else "")
             yield config
 
 
-def _posted(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
+def _add_posted_config(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
     """Add a write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
     config = configs.setdefault(record.num, configuration_of(record, committed))
     # `next` is written again to allow installs, and to cancel the change. A repair may allow installs in its post already,
@@ -592,14 +604,14 @@ def _posted(record: ConfigRecord, configs: dict[int, Configuration], committed: 
         config.cancelled = CANCELS[record.cancelled]
         # A change can be cancelled again, to accept a loss. The first time counts.
         config.cancelled_ms = config.cancelled_ms or record.time_ms or None
-    config.stayed = _stayed(record.shards, config.shards)
+    config.stayed = _unmoved_shards(record.shards, config.shards)
 
 
-def _in_force(record: ConfigRecord, known: Configuration) -> None:
+def _add_current_config(record: ConfigRecord, known: Configuration) -> None:
     """Add a committed write of `current`, which ends a change."""
     known.in_force_ms = record.time_ms or known.in_force_ms
     known.finished = True
-    known.stayed = known.stayed or _stayed(known.shards, record.shards)
+    known.stayed = known.stayed or _unmoved_shards(known.shards, record.shards)
     # The cancel may be compacted. And a shard stays without one if its keys would belong to no group.
     if known.stayed and not known.cancelled:
         known.cancelled = "not all shards could move"

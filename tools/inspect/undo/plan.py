@@ -17,15 +17,15 @@ from typing import Literal, NamedTuple
 
 from shardkv.machine.versioned import StoredRow
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
-from shardkv.tools.inspect.checks.doubts import DisksAtHand
-from shardkv.tools.inspect.cluster.discovery import scope_of
-from shardkv.tools.inspect.cluster.reader_client import maybe_each
-from shardkv.tools.inspect.history.recent_writes import write_list
+from shardkv.tools.inspect.checks.doubts import AvailableDisks
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
+from shardkv.tools.inspect.history.recent_writes import list_recent_writes
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.inspect.history.write_runs import PAUSE_MS, RunList
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.progress import Progress
-from shardkv.tools.inspect.messages.time_query import iso
+from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.point_in_time.group_state import SKEW_MS
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.tools.inspect.undo.writes_by_key import KeyWrite, KeyWrites
@@ -33,7 +33,7 @@ from shardkv.tools.inspect.undo.writes_by_key import KeyWrite, KeyWrites
 Outcome = Literal["saved", "changed", "overwritten", "created", "expired", "absent", "unproven"]
 
 
-class Request(NamedTuple):
+class UndoRequest(NamedTuple):
     """What to undo: the named runs' writes to keys with `prefix`, from `since_ms` on. `now_ms` is when it was asked.
 
     With `include_overwritten`, a key that the runs wrote again after another write is saved as that write left it.
@@ -60,20 +60,20 @@ class KeyUndo(NamedTuple):
 
 
 @contextmanager
-def undo_of(directory: Path, request: Request, shards: int | None, progress: Progress) -> Iterator[Undo]:
+def plan_undo(directory: Path, request: UndoRequest, shards: int | None, progress: Progress) -> Iterator[UndoPlan]:
     """Read the disks in a directory, and open the undo. Raises `Failure`."""
     try:
         with closing(KeyWrites(request.names, request.since_ms)) as writes:
-            disks = DisksAtHand(scope_of([directory]))
+            disks = AvailableDisks(discover_peers([directory]))
             # Before the writes, so that running peers show no later end than was read.
-            ends = {gid: [*maybe_each("disk_end", disks.places_of(gid)).values()] for gid in disks.gids if gid}
-            listing = write_list(directory, request.prefix, shards, progress, watcher=writes, disks=disks)
-            yield Undo(request, writes, listing, disks, ends)
+            ends = {gid: [*ask_each_or_empty("disk_end", disks.places_of(gid)).values()] for gid in disks.gids if gid}
+            listing = list_recent_writes(directory, request.prefix, shards, progress, watcher=writes, disks=disks)
+            yield UndoPlan(request, writes, listing, disks, ends)
     except sqlite3.OperationalError as error:
         fail(f"the temporary file cannot be written ({error}): set TMPDIR", UNREACHABLE)
 
 
-class Undo:
+class UndoPlan:
     """The undo of `runs`. Creating it raises `Failure` if there is nothing to undo, or no old value can be proven.
 
     `gaps` say why writes of the runs may be missing from it, and `limits` what else is not known. Other writes were seen
@@ -81,13 +81,18 @@ class Undo:
     """
 
     def __init__(
-        self, request: Request, writes: KeyWrites, listing: RunList, disks: DisksAtHand, ends: Mapping[int, list[Row]]
+        self,
+        request: UndoRequest,
+        writes: KeyWrites,
+        listing: RunList,
+        disks: AvailableDisks,
+        ends: Mapping[int, list[Row]],
     ) -> None:
         self._request, self._writes, self._listing = request, writes, listing
         self._ends = ends
         self._start_ms = max(request.since_ms, min(name.first_ms for name in request.names))
         self._configs = _in_force_since(disks.configurations, self._start_ms)
-        self._doubts = disks.of_writes()
+        self._doubts = disks.write_doubts()
         self._forked = {doubt.gid for doubt in self._doubts if doubt.kind in ("fork", "diverged")}
         # As an owner, 0 is no group.
         self._gids = ({gid for config in self._configs for gid in config.shards} or {*writes.groups}) - {0}
@@ -106,9 +111,9 @@ class Undo:
     def outcomes(self) -> Iterator[KeyUndo]:
         """Yield each key that the runs have changed, in order."""
         for key, writes in self._writes.by_key():
-            yield self._decide(key, writes)
+            yield self._decide_key(key, writes)
 
-    def _decide(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
+    def _decide_key(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
         """Decide about a key by all its writes."""
         start = next(number for number, write in enumerate(writes) if write.chosen)
         if others := [number for number in range(start, len(writes)) if not writes[number].chosen]:
@@ -120,7 +125,7 @@ class Undo:
         first, remains = writes[start], writes[-1].remains
         # The runs may have written the key earlier, in this group or in one that had the shard before.
         earlier_owners = {config.shards[first.shard] for config in self._configs if config.num < first.arrived}
-        if not all(map(self._shows_the_start, {first.gid, *earlier_owners} - {0})):
+        if not all(map(self._covers_first_write, {first.gid, *earlier_owners} - {0})):
             return KeyUndo(key, "unproven")
         if first.old is None:
             return KeyUndo(key, "created" if remains else "absent")
@@ -129,7 +134,7 @@ class Undo:
             return KeyUndo(key, "expired")
         return KeyUndo(key, "saved", old, is_own=start > 0 and writes[start - 1].run in self._named)
 
-    def _shows_the_start(self, gid: int) -> bool:
+    def _covers_first_write(self, gid: int) -> bool:
         """Return whether a group has one history, which is known from before the first write that is to be undone."""
         after_ms = self._writes.known_after_ms.get(gid)
         # 0 is the group's beginning, which is also before the entries of old releases, whose time is 0.
@@ -142,15 +147,18 @@ class Undo:
                 yield f"group {gid} is forked: give the disks of one history"
             elif after_ms is None:
                 yield f"the writes of group {gid} were not read: give the directories of all groups"
-            elif not self._shows_the_start(gid):
-                yield f"group {gid} no longer keeps its writes up to {iso(after_ms)}{self._advice_after(after_ms)}"
+            elif not self._covers_first_write(gid):
+                yield (
+                    f"group {gid} no longer keeps its writes up to "
+                    f"{format_iso_time(after_ms)}{self._advice_after(after_ms)}"
+                )
             elif self._listing.complete_after[gid] is None:
                 yield f"the newest writes of group {gid} were not read"
             elif not self._is_live(gid) and (end_ms := self._seen_until_ms(gid)) < self._needed_until_ms(gid):
                 way = (
                     "give most of its peers" if self._is_minority(gid) else "they may be old copies, unless it was idle"
                 )
-                yield f"the disks of group {gid} end at {iso(end_ms)}, perhaps before the runs do: {way}"
+                yield f"the disks of group {gid} end at {format_iso_time(end_ms)}, perhaps before the runs do: {way}"
 
     def _is_minority(self, gid: int) -> bool:
         return any(doubt.kind == "minority" and doubt.gid == gid for doubt in self._doubts)
@@ -174,7 +182,7 @@ class Undo:
 
     def _advice_after(self, after_ms: int) -> str:
         has_later_writes = any(name.last_ms > after_ms for name in self._request.names)
-        return f": --since {iso(after_ms + 1)} undoes the later ones" if has_later_writes else ""
+        return f": --since {format_iso_time(after_ms + 1)} undoes the later ones" if has_later_writes else ""
 
     def _gaps_of_runs(self) -> Iterator[str]:
         names, since_ms = self._request.names, self._request.since_ms
@@ -198,7 +206,8 @@ class Undo:
                 fail(f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs", USAGE)
         if not self.counts:
             fail(
-                f"--since is after the last write of these runs, at {iso(max(run.last_ms for run in self._named))}",
+                "--since is after the last write of these runs, "
+                f"at {format_iso_time(max(run.last_ms for run in self._named))}",
                 USAGE,
             )
         if self.counts["unproven"] and not self.counts["saved"]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from shardkv.machine.versioned import StoredRow
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.history.write_run_names import RunName
-from shardkv.tools.inspect.history.write_runs import Write, WriteRun
+from shardkv.tools.inspect.history.write_runs import LoggedWrite, WriteRun
 
 _TABLES = """
 PRAGMA journal_mode = OFF;
@@ -43,7 +43,8 @@ class KeyWrite(NamedTuple):
 
 
 class KeyWrites:
-    """A `Watcher` that chooses the writes of some runs from a time on. Raises `sqlite3.OperationalError` without room."""
+    """A `WriteObserver` that chooses the writes of some runs from a time on. Raises `sqlite3.OperationalError` without
+    room."""
 
     def __init__(self, names: Iterable[RunName], since_ms: int) -> None:
         self.runs_of: dict[RunName, set[WriteRun]] = {name: set() for name in names}
@@ -57,12 +58,12 @@ class KeyWrites:
         self._db = sqlite3.connect("")
         self._db.executescript(_TABLES)
 
-    def group_read(self, group: GroupHistory, after_ms: int | None) -> None:
-        """See `Watcher`."""
+    def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+        """See `WriteObserver`."""
         self.groups[group.gid], self.known_after_ms[group.gid] = group, after_ms
 
-    def written(self, run: WriteRun, write: Write) -> None:
-        """See `Watcher`."""
+    def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
+        """See `WriteObserver`."""
         self.last_write_ms[write.gid] = max(write.time_ms, self.last_write_ms.get(write.gid, 0))
         names = [name for name in self.runs_of if name.covers(run, write.time_ms)]
         for name in names:
@@ -72,12 +73,12 @@ class KeyWrites:
         number = self._numbers.setdefault(run, len(self._numbers))
         shared = index, operation, number, chosen, write.time_ms, write.gid, shard, arrived
         rows = [
-            (bytes.fromhex(key), *shared, remains, self._keep(*old) if chosen and old else None)
+            (bytes.fromhex(key), *shared, remains, self._store_old_row(*old) if chosen and old else None)
             for key, old, remains in changes
         ]
         self._db.executemany("INSERT INTO writes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
 
-    def _keep(self, version: int, value: str, expires_ms: int) -> int | None:
+    def _store_old_row(self, version: int, value: str, expires_ms: int) -> int | None:
         row = version, bytes.fromhex(value), expires_ms
         return self._db.execute("INSERT INTO old_rows VALUES (?, ?, ?)", row).lastrowid
 

@@ -11,45 +11,53 @@ from dataclasses import replace
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, lost_to_rebuild, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, lost_groups_for_rebuild, unfinished
 from shardkv.tools.inspect.checks import cluster_findings
-from shardkv.tools.inspect.checks.advice import without_groups
-from shardkv.tools.inspect.checks.cluster_findings import Outage
+from shardkv.tools.inspect.checks.advice import exclude_lost_groups
+from shardkv.tools.inspect.checks.cluster_findings import UnservedReason
 from shardkv.tools.inspect.checks.findings import TOGETHER, Finding
-from shardkv.tools.inspect.checks.member_check import Members, Owned
-from shardkv.tools.inspect.checks.peer_check import only_its_state
-from shardkv.tools.inspect.checks.replica_group import Group
-from shardkv.tools.inspect.checks.shard_check import InForce, frozen, left_frozen
-from shardkv.tools.inspect.cluster.discovery import Scope
-from shardkv.tools.inspect.messages.disk_facts import Disk, Stage
+from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, Owned
+from shardkv.tools.inspect.checks.peer_check import is_only_state_damaged
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.checks.shard_check import CommittedConfig, frozen_shards, shards_left_frozen
+from shardkv.tools.inspect.cluster.discovery import InspectScope
+from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, InspectedDisk
 
 
-def what_is_next(
-    disks: Sequence[Disk], scope: Scope, members: Members, known: InForce | None, earlier: Sequence[Finding]
+def add_next_steps(
+    disks: Sequence[InspectedDisk],
+    scope: InspectScope,
+    members: ClassifiedDisks,
+    known: CommittedConfig | None,
+    earlier: Sequence[Finding],
 ) -> list[Finding]:
     """Return the `earlier` findings, then a fault for each step that is due, and notes for the rest. `disks` include those
     of retired groups."""
-    now = _situation(disks, scope, members, known, earlier)
+    now = _cluster_situation(disks, scope, members, known, earlier)
     steps = [
         Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=step.advice)
         for step in unfinished(now)
     ]
     # Each of them was made from one group, and could not know that others are lost too.
-    revised = [replace(one, advice=without_groups(one.advice, lost_to_rebuild(now))) for one in earlier]
-    return [*revised, *steps, *_not_served(now, members, known), *_old_level(now)]
+    revised = [replace(one, advice=exclude_lost_groups(one.advice, lost_groups_for_rebuild(now))) for one in earlier]
+    return [*revised, *steps, *_unserved_findings(now, members, known), *_old_feature_level(now)]
 
 
-def _situation(
-    disks: Sequence[Disk], scope: Scope, members: Members, known: InForce | None, earlier: Sequence[Finding]
+def _cluster_situation(
+    disks: Sequence[InspectedDisk],
+    scope: InspectScope,
+    members: ClassifiedDisks,
+    known: CommittedConfig | None,
+    earlier: Sequence[Finding],
 ) -> Situation:
     """Describe the cluster by its disks, and add what `cluster.toml` and the controllers say, if they are at hand."""
     # An unreadable disk has no owner. No step can use it, nor a foreign, damaged or replaced one.
     ours = [(disk, disk.owner) for disk in disks if disk.owner and disk.owner.cluster == members.cluster]
     refused = {finding.place for finding in earlier if finding.kind == "replaced"}
     usable = [(disk, owner) for disk, owner in ours if not disk.damage and str(disk.place) not in refused]
-    now = _from_disks(usable, members, earlier)
+    now = _situation_from_disks(usable, members, earlier)
     if known is not None:
-        now = _with_records(now, known.stage, usable)
+        now = _with_controller_records(now, known.stage, usable)
     # Only a folder with a readable `cluster.toml` names its cluster.
     if (folder := next((folder for folder in scope.folders if folder.cluster), None)) is not None:
         now = replace(
@@ -61,13 +69,13 @@ def _situation(
             controllers=folder.controllers,
         )
         # `unstarted` has the controllers' incarnations, unless the file records that they have run.
-        if folder.unstarted and _await_their_start(folder.unstarted, ours, are_down=0 in now.down):
+        if folder.unstarted and _are_unstarted_controllers(folder.unstarted, ours, are_down=0 in now.down):
             now = _with_unstarted_controllers(now, folder.unstarted, usable)
-    return replace(now, levels=_levels(members, {0, *now.members}))
+    return replace(now, levels=_feature_levels(members, {0, *now.members}))
 
 
-def _from_disks(usable: Owned, members: Members, earlier: Sequence[Finding]) -> Situation:
-    blocking = frozenset(_blocking(members))
+def _situation_from_disks(usable: Owned, members: ClassifiedDisks, earlier: Sequence[Finding]) -> Situation:
+    blocking = frozenset(_blocking_recovering_voters(members))
     # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
     without_state = {finding.place for finding in earlier if finding.kind == "no-state"}
     stateless = frozenset(gid for gid, group in members.groups.items() if group.place in without_state)
@@ -76,20 +84,20 @@ def _from_disks(usable: Owned, members: Members, earlier: Sequence[Finding]) -> 
         has_a_past=any(finding.kind == "old-group" and finding.place == "group 0" for finding in earlier),
         members=frozenset(members.groups.keys() - {0}),
         groups=frozenset(members.groups),
-        down=_without_a_majority(members, earlier) | set(map(gid_in, blocking)) | stateless,
+        down=_groups_without_majority(members, earlier) | set(map(gid_in, blocking)) | stateless,
         stateless=stateless,
         blocking=blocking,
-        running=frozenset(owner.name for _, owner in _running(usable)),
+        running=frozenset(owner.name for _, owner in _running_disks(usable)),
         # The other places are addresses of running peers.
         on_disk={owner.name: disk.place for disk, owner in usable if disk.place.is_dir()},
     )
 
 
-def _running(owned: Owned) -> Owned:
+def _running_disks(owned: Owned) -> Owned:
     return [(disk, owner) for disk, owner in owned if disk.facts and disk.facts.running]
 
 
-def _with_records(now: Situation, stage: Stage, usable: Owned) -> Situation:
+def _with_controller_records(now: Situation, stage: ControllerRecords, usable: Owned) -> Situation:
     """Add what the controllers have committed."""
     # Controllers with an outdated configuration count as lost. Those without any are new, and wait for a rebuild.
     are_outdated = now.has_a_past and stage.current != 0
@@ -103,11 +111,11 @@ def _with_records(now: Situation, stage: Stage, usable: Owned) -> Situation:
         retired=stage.retired,
         recoveries=stage.recoveries,
         down=now.down | ({0} if are_outdated else set()),
-        returned={str(disk.place): owner.name for disk, owner in _running(usable) if owner.gid in stage.retired},
+        returned={str(disk.place): owner.name for disk, owner in _running_disks(usable) if owner.gid in stage.retired},
     )
 
 
-def _await_their_start(incarnations: Sequence[int], ours: Owned, *, are_down: bool) -> bool:
+def _are_unstarted_controllers(incarnations: Sequence[int], ours: Owned, *, are_down: bool) -> bool:
     """Tell whether a renewal has made these controllers, and no disk at hand suggests that they have run."""
     from shardkv.ctrler.first_change import is_renewed  # which loads most of a peer
 
@@ -129,7 +137,7 @@ def _with_unstarted_controllers(now: Situation, incarnations: Sequence[int], usa
     return replace(now, unstarted=incarnations, down=now.down | {0}, on_disk=on_disk)
 
 
-def _levels(members: Members, gids: Container[int]) -> dict[int, int]:
+def _feature_levels(members: ClassifiedDisks, gids: Container[int]) -> dict[int, int]:
     """Return the feature levels of these groups, as far as they are known."""
     levels = {}
     for gid, group in members.groups.items():
@@ -139,20 +147,20 @@ def _levels(members: Members, gids: Container[int]) -> dict[int, int]:
     return levels
 
 
-def _without_a_majority(members: Members, earlier: Sequence[Finding]) -> frozenset[int]:
+def _groups_without_majority(members: ClassifiedDisks, earlier: Sequence[Finding]) -> frozenset[int]:
     """Return the groups in which at least half of the voters are known to have lost their logs."""
     groups = members.groups
     lost_voters: Counter[int] = Counter()
     # An unreadable directory without a peer's name cannot be counted for any group.
     for gid, peer in filter(None, map(split_name, _lost_logs(members, earlier))):
-        is_learner = gid in groups and groups[gid].learns(peer)
+        is_learner = gid in groups and groups[gid].is_non_voter(peer)
         if not is_learner:
             lost_voters[gid] += 1
     # A group is not in `groups` if no disk of it could be read. Its size is 0 if none of them names the voters.
     return frozenset(gid for gid, count in lost_voters.items() if gid not in groups or 2 * count >= groups[gid].size)
 
 
-def _lost_logs(members: Members, earlier: Sequence[Finding]) -> set[str]:
+def _lost_logs(members: ClassifiedDisks, earlier: Sequence[Finding]) -> set[str]:
     """Return the names of the peers whose logs are missing or damaged."""
     lost = {name for finding in earlier if finding.kind in ("missing", "damaged") for name in finding.suspects}
     for group in members.groups.values():
@@ -160,22 +168,24 @@ def _lost_logs(members: Members, earlier: Sequence[Finding]) -> set[str]:
             # Each disk of a group has an owner: that test is for the type checker.
             if disk.label in lost and disk.owner:
                 lost.remove(disk.label)  # a suspect is a directory, which need not have its peer's name
-                if not only_its_state(disk):  # with an intact log, the peer has all its promises
+                if not is_only_state_damaged(disk):  # with an intact log, the peer has all its promises
                     lost.add(disk.owner.name)
     return lost
 
 
-def _blocking(members: Members) -> Iterator[str]:
+def _blocking_recovering_voters(members: ClassifiedDisks) -> Iterator[str]:
     """Yield the names of the recovering voters of each group whose other voters are no majority."""
     for group in members.groups.values():
         # They do not vote until a leader has filled them, and without them none is elected. A learner has no vote anyway.
-        recovering = [log for log in group.logs if log.facts.mode == "recovering" and not group.learns(log.shape.peer)]
-        if _has_certain_members(group) and group.leave_no_majority(recovering):
+        recovering = [
+            log for log in group.logs if log.facts.mode == "recovering" and not group.is_non_voter(log.shape.peer)
+        ]
+        if _has_certain_members(group) and group.lacks_majority_without(recovering):
             # Each disk of a group has an owner: the test is for the type checker.
             yield from (log.disk.owner.name for log in recovering if log.disk.owner)
 
 
-def _has_certain_members(group: Group) -> bool:
+def _has_certain_members(group: ReplicaGroup) -> bool:
     """Tell whether the logs of all members are at hand, so that none can know of other voters."""
     newest = group.newest
     # A log that was cut may name much older members, so a lone voter is not believed.
@@ -183,45 +193,47 @@ def _has_certain_members(group: Group) -> bool:
         return False
     # Even a learner may know of a promotion that the others lack. A peer of an older release tells no `last_learners`.
     learners = {peer for peer, _ in newest.facts.last_learners or ()}
-    # `electorates` are the voters before and after an open change of members.
-    return learners.union(*group.electorates) <= {log.shape.peer for log in group.logs}
+    # `voter_sets` are the voters before and after an open change of members.
+    return learners.union(*group.voter_sets) <= {log.shape.peer for log in group.logs}
 
 
-def _not_served(now: Situation, members: Members, known: InForce | None) -> Iterator[Finding]:
+def _unserved_findings(now: Situation, members: ClassifiedDisks, known: CommittedConfig | None) -> Iterator[Finding]:
     """Report what would have no service if all peers were started."""
     if known is not None:  # only the controllers know which group has which shard
-        for outage, shards in _outages(now, members, known).items():
-            yield cluster_findings.not_served(shards, outage)
+        for outage, shards in _unserved_shards(now, members, known).items():
+            yield cluster_findings.unserved_shards(shards, outage)
     # A new client needs the configuration from the controllers, group 0. `members` includes a first change's groups.
     is_unconfigured = now.num == 0 and not now.members
     if 0 in now.down:
-        yield cluster_findings.no_new_clients("majority")
+        yield cluster_findings.controllers_unavailable("majority")
     # Unless a rebuild or a restore is `due`, or there has been a configuration before, the cluster is only new.
     elif is_unconfigured and (now.due or now.has_a_past):
-        yield cluster_findings.no_new_clients("configuration")
+        yield cluster_findings.controllers_unavailable("configuration")
 
 
-def _outages(now: Situation, members: Members, known: InForce) -> dict[Outage, list[int]]:
+def _unserved_shards(
+    now: Situation, members: ClassifiedDisks, known: CommittedConfig
+) -> dict[UnservedReason, list[int]]:
     """Return the shards without service, each under the first reason that applies."""
-    moving = frozen(members.groups, known)
-    stuck = {shard for group in members.groups.values() for shard in left_frozen(group, known)}
-    shards: dict[Outage, list[int]] = defaultdict(list)
+    moving = frozen_shards(members.groups, known)
+    stuck = {shard for group in members.groups.values() for shard in shards_left_frozen(group, known)}
+    shards: dict[UnservedReason, list[int]] = defaultdict(list)
     for shard, gid in enumerate(known.stage.owners):
         # A rebuild has gone on without the group, or a recovery has given it up.
         if gid in now.left_out | now.retired:
-            shards[Outage("lost")].append(shard)
+            shards[UnservedReason("lost")].append(shard)
         elif gid in now.down - {0}:  # as an owner, 0 is no group, and not the controllers
-            shards[Outage("down", gid)].append(shard)
+            shards[UnservedReason("down", gid)].append(shard)
         elif shard in moving:
-            shards[Outage("moving", known.stage.posted)].append(shard)
+            shards[UnservedReason("moving", known.stage.posted)].append(shard)
         elif shard in stuck:
-            shards[Outage("stuck", gid)].append(shard)
+            shards[UnservedReason("stuck", gid)].append(shard)
     return shards
 
 
-def _old_level(now: Situation) -> Iterator[Finding]:
+def _old_feature_level(now: Situation) -> Iterator[Finding]:
     """Report if all groups are at one feature level, and this release offers a higher one."""
     levels = set(now.levels.values())
     # Different levels are an upgrade that has not finished, which `unfinished` reports.
     if len(levels) == 1 and (level := levels.pop()) < LEVEL:
-        yield cluster_findings.old_level(level)
+        yield cluster_findings.old_feature_level(level)

@@ -11,37 +11,37 @@ from itertools import groupby
 
 from shardkv.places import split_name
 from shardkv.tools.inspect.checks.findings import Finding
-from shardkv.tools.inspect.checks.member_check import Members, Old
-from shardkv.tools.inspect.checks.replica_check import lacks_what_it_had
-from shardkv.tools.inspect.checks.replica_group import Group
-from shardkv.tools.inspect.checks.shard_check import InForce, has_a_stray_copy
-from shardkv.tools.inspect.cluster.discovery import Scope
+from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, OldDisk
+from shardkv.tools.inspect.checks.replica_check import group_lost_entries_of
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.checks.shard_check import CommittedConfig, has_a_stray_copy
+from shardkv.tools.inspect.cluster.discovery import InspectScope
 from shardkv.tools.inspect.cluster.reader_client import is_address
-from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.verdict import old_disk_findings
 
 
-def gid_of(disk: Disk, cluster: str | None) -> int | None:
+def gid_of(disk: InspectedDisk, cluster: str | None) -> int | None:
     """Return a disk's group by the name of its directory, or else by its owner if that is of this cluster."""
     if (name := split_name(disk.place.name)) is not None:
         return name[0]
     return disk.owner.gid if disk.owner and disk.owner.cluster == cluster else None
 
 
-def old_disks(members: Members, faults: Sequence[Finding]) -> Iterator[Finding]:
+def old_disk_notes(members: ClassifiedDisks, faults: Sequence[Finding]) -> Iterator[Finding]:
     """Yield a finding for each old disk. A group that has one of the `faults` gets no second one."""
     faulty = {fault.place for fault in faults}
     for old in members.old:
-        behind = _group_behind(old, members)
-        if behind is None or _is_given_up(old, behind) or behind.place in faulty:
-            yield old_disk_findings.set_aside(
+        behind = _rolled_back_group(old, members)
+        if behind is None or _is_replaced_or_removed(old, behind) or behind.place in faulty:
+            yield old_disk_findings.disk_set_aside(
                 old, is_ahead=behind is not None, is_compared=_group_of(old, members) is not None
             )
         else:
-            yield old_disk_findings.rolled_back(behind, old.disk)
+            yield old_disk_findings.group_rolled_back(behind, old.disk)
 
 
-def _group_of(old: Old, members: Members) -> Group | None:
+def _group_of(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
     """Return the group with which an old disk can be compared."""
     owner = old.disk.owner
     if owner is None or owner.cluster != members.cluster or old.why == "renewal":  # a renewal begins a new log
@@ -49,13 +49,13 @@ def _group_of(old: Old, members: Members) -> Group | None:
     return members.groups.get(owner.gid)
 
 
-def _group_behind(old: Old, members: Members) -> Group | None:
+def _rolled_back_group(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
     """Return the group of an old disk, if it has lost something that the disk has."""
     group = _group_of(old, members)
-    return group if group is not None and lacks_what_it_had(group, old.disk) else None
+    return group if group is not None and group_lost_entries_of(group, old.disk) else None
 
 
-def _is_given_up(old: Old, group: Group) -> bool:
+def _is_replaced_or_removed(old: OldDisk, group: ReplicaGroup) -> bool:
     """Tell whether a member knows that the disk was replaced or removed."""
     owner = old.disk.owner
     assert owner is not None
@@ -66,7 +66,9 @@ def _is_given_up(old: Old, group: Group) -> bool:
     return is_replaced or any(log.facts.has_removed(owner.peer) for log in group.logs)
 
 
-def given_up(known: InForce | None, disks: Sequence[Disk], cluster: str | None) -> Iterator[Finding]:
+def retired_group_notes(
+    known: CommittedConfig | None, disks: Sequence[InspectedDisk], cluster: str | None
+) -> Iterator[Finding]:
     """Yield a note for each retired group. `disks` are theirs."""
     # Only the controllers know which groups are retired, and none of them could be read.
     if known is None:
@@ -74,19 +76,23 @@ def given_up(known: InForce | None, disks: Sequence[Disk], cluster: str | None) 
     for gid in sorted(known.stage.retired):
         own = [disk for disk in disks if gid_of(disk, cluster) == gid]
         # A retired group stays in the configuration until its recovery is finished.
-        yield old_disk_findings.given_up(gid, own, awaits_recovery=gid in known.stage.groups)
+        yield old_disk_findings.retired_group(gid, own, awaits_recovery=gid in known.stage.groups)
 
 
 def accepted_loss(
-    scope: Scope, members: Members, known: InForce | None, retired: Sequence[Disk], faults: Sequence[Finding]
+    scope: InspectScope,
+    members: ClassifiedDisks,
+    known: CommittedConfig | None,
+    retired: Sequence[InspectedDisk],
+    faults: Sequence[Finding],
 ) -> Iterator[Finding]:
     """Report what the operator has given up, with the number of lost keys. `retired` are the disks of retired groups."""
     # `known` is None if no controller can be read. Then only the old disks can show an accepted loss.
-    gids = _former_holders(members, known, retired) if known else set()
+    gids = _former_shard_owners(members, known, retired) if known else set()
     abandoned = []
     for old in members.old:
-        # If the group does not know that the disk was given up, `old_disks` reports a rollback instead.
-        if (group := _group_behind(old, members)) is not None and _is_given_up(old, group):
+        # If the group does not know that the disk was given up, `old_disk_notes` reports a rollback instead.
+        if (group := _rolled_back_group(old, members)) is not None and _is_replaced_or_removed(old, group):
             abandoned.append(old.disk)
             gids.add(group.gid)
     # What a group has lost by a fault, nobody has accepted.
@@ -95,7 +101,7 @@ def accepted_loss(
 
     keys = _count_lost_keys(scope, gids, has_faults=bool(faults))
     # These are the recorded acts of the operator: recoveries, `--accept-loss`, and giving up a disk.
-    deeds = old_disk_findings.deeds(known.stage if known else None, abandoned)
+    deeds = old_disk_findings.loss_accepting_actions(known.stage if known else None, abandoned)
     # `gids` may have retired groups, which are not among `members.groups`.
     revoked = any(log.facts.revokes for gid in gids & members.groups.keys() for log in members.groups[gid].logs)
     # The controllers forget `--accept-loss` at the next change. Then only the lost keys show it, or, if not all writes
@@ -105,14 +111,16 @@ def accepted_loss(
         yield old_disk_findings.accepted_loss(deeds, keys, over_network=any(map(is_address, scope.places)))
 
 
-def _former_holders(members: Members, known: InForce, retired: Sequence[Disk]) -> set[int]:
+def _former_shard_owners(
+    members: ClassifiedDisks, known: CommittedConfig, retired: Sequence[InspectedDisk]
+) -> set[int]:
     """Return the groups in which a finished recovery or a cancelled move may have left writes behind."""
     # A retired group leaves the configuration when its recovery is finished.
     recovered = {disk.owner.gid for disk in retired if disk.owner and disk.owner.gid not in known.stage.groups}
     return recovered | {gid for gid, group in members.groups.items() if has_a_stray_copy(group, known)}
 
 
-def _count_lost_keys(scope: Scope, gids: set[int], *, has_faults: bool) -> old_disk_findings.LostKeys:
+def _count_lost_keys(scope: InspectScope, gids: set[int], *, has_faults: bool) -> old_disk_findings.LostKeys:
     """Count the keys that `lost_writes` lists for the accepted losses of these groups."""
     if not gids - {0}:  # counting replays the logs, so it is skipped unless a group with shards may have such keys
         return old_disk_findings.LostKeys(0, set(), ())

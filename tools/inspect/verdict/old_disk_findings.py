@@ -1,4 +1,4 @@
-"""The wording of what `old_check` finds."""
+"""The wording of what `old_disk_check` finds."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from shardkv.tools.inspect.checks.advice import OLD_COPY
-from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, listed
-from shardkv.tools.inspect.checks.member_check import Old
-from shardkv.tools.inspect.checks.replica_group import Group
-from shardkv.tools.inspect.messages.disk_facts import Disk, Stage
-from shardkv.tools.inspect.text.formatting import counted, named
+from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, join_words
+from shardkv.tools.inspect.checks.member_check import OldDisk
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, InspectedDisk
+from shardkv.tools.inspect.text.formatting import format_numbered, pluralize
 
 LISTING = "`shardkv inspect lost DIR` lists the keys."
 WHAT = {
@@ -29,7 +29,7 @@ class LostKeys(NamedTuple):
     limits: tuple[str, ...]
 
 
-def set_aside(old: Old, *, is_ahead: bool, is_compared: bool) -> Finding:
+def disk_set_aside(old: OldDisk, *, is_ahead: bool, is_compared: bool) -> Finding:
     """Report an old disk, and how it compares with its group."""
     disk = old.disk
     what = WHAT[old.why].format(name=disk.owner and disk.owner.name, who=old.who)
@@ -42,27 +42,27 @@ def set_aside(old: Old, *, is_ahead: bool, is_compared: bool) -> Finding:
     return Finding("note", "set-aside", str(disk.place), f"{what}: {standing}")
 
 
-def rolled_back(group: Group, disk: Disk) -> Finding:
+def group_rolled_back(group: ReplicaGroup, disk: InspectedDisk) -> Finding:
     """Report a group that has gone back behind an old disk."""
     text = f"{disk.label} has committed entries that the group has lost"
     evidence = (
         f"{disk.label} is no member, but none of the members knows that",
-        *(log.standing() for log in group.logs),
+        *(log.describe_log_end() for log in group.logs),
     )
     advice = f"Do not start the group. Keep copies, and put its newest directories back. {LISTING}"
     return Finding("fault", "rolled-back", group.place, text, group.labels, evidence, OLD_COPY, advice)
 
 
-def given_up(gid: int, disks: Sequence[Disk], *, awaits_recovery: bool) -> Finding:
+def retired_group(gid: int, disks: Sequence[InspectedDisk], *, awaits_recovery: bool) -> Finding:
     """Report a retired group, and what is left of its disks."""
     intact = [disk.label for disk in disks if not disk.damage]
-    text = f"it was given up; intact: {listed(intact) or 'no peer at hand'}"
+    text = f"it was given up; intact: {join_words(intact) or 'no peer at hand'}"
     evidence = tuple(f"{disk.label}: {disk.damage[0]}" for disk in disks if disk.damage)
     advice = "Keep these directories: the recovery needs them." if awaits_recovery and intact else ""
     return Finding("note", "given-up", f"group {gid}", text, (), evidence, advice=advice)
 
 
-def deeds(stage: Stage | None, abandoned: Sequence[Disk]) -> list[str]:
+def loss_accepting_actions(stage: ControllerRecords | None, abandoned: Sequence[InspectedDisk]) -> list[str]:
     """Name the recorded acts by which the operator has accepted a loss."""
     changes = []
     if stage is not None:
@@ -74,10 +74,10 @@ def deeds(stage: Stage | None, abandoned: Sequence[Disk]) -> list[str]:
 
 def accepted_loss(deeds: Sequence[str], keys: LostKeys, *, over_network: bool) -> Finding:
     """Report an accepted loss, and its size if that is known."""
-    text = f"a loss was accepted by {listed(deeds) or 'giving up a copy of a shard'}: "
+    text = f"a loss was accepted by {join_words(deeds) or 'giving up a copy of a shard'}: "
     if keys.total:
-        holders = named("group", keys.holders)
-        text += f"the cluster lacks writes of {counted(keys.total, 'key')}, which disks of {holders} have"
+        holders = format_numbered("group", keys.holders)
+        text += f"the cluster lacks writes of {pluralize(keys.total, 'key')}, which disks of {holders} have"
     elif over_network:  # running peers cannot replay their logs for a caller
         text += "the lost keys cannot be counted over the network, only from the peers' directories"
     else:

@@ -15,42 +15,42 @@ from shardkv.places import split_name
 from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, shard_check
-from shardkv.tools.inspect.checks.findings import Finding, Result, SeenPeer, Severity, Verdict
-from shardkv.tools.inspect.checks.member_check import Members
-from shardkv.tools.inspect.checks.replica_check import cross_check, revise_rollback_advice
-from shardkv.tools.inspect.checks.replica_group import Group, Log
-from shardkv.tools.inspect.checks.shard_check import InForce
-from shardkv.tools.inspect.cluster.collect_facts import Progress, examine, read_again, survey
-from shardkv.tools.inspect.cluster.discovery import Scope, scope_of
-from shardkv.tools.inspect.cluster.event_log import LastWords, last_words, of_these_disks
+from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Result, Severity, Verdict
+from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
+from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.checks.shard_check import CommittedConfig
+from shardkv.tools.inspect.cluster.collect_facts import Progress, read_disk_facts, refresh_facts, verify_disks
+from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary, ignore_disk_replacements, read_event_log
 from shardkv.tools.inspect.cluster.reader_client import is_address
-from shardkv.tools.inspect.incidents.collect import incidents
-from shardkv.tools.inspect.messages.disk_facts import Disk
+from shardkv.tools.inspect.incidents.collect import collect_incidents
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.tools.inspect.verdict import old_disk_check
-from shardkv.tools.inspect.verdict.next_steps import what_is_next
+from shardkv.tools.inspect.verdict.next_steps import add_next_steps
 
 NO_CLUSTER = bytes(16).hex()
 """The cluster id of a folder of `shardkv.open`."""
 
 
 @dataclass(frozen=True)
-class _Reading:
+class _CheckInputs:
     """Everything that was read, sorted for the checks."""
 
-    scope: Scope
-    words: Mapping[Path, LastWords | None]
+    scope: InspectScope
+    words: Mapping[Path, EventLogSummary | None]
     """What the log of events says, for each place."""
-    members: Members
-    known: InForce | None
-    all_disks: list[Disk]
-    retired: list[Disk]
+    members: ClassifiedDisks
+    known: CommittedConfig | None
+    all_disks: list[InspectedDisk]
+    retired: list[InspectedDisk]
     """The disks of retired groups."""
-    disks: list[Disk]
+    disks: list[InspectedDisk]
     """The disks that still count: neither old nor retired."""
 
     @property
-    def groups(self) -> Collection[Group]:
+    def groups(self) -> Collection[ReplicaGroup]:
         """The groups that are not retired, by ascending number."""
         return self.members.groups.values()
 
@@ -60,16 +60,16 @@ def judge(paths: Iterable[Path], progress: Progress = lambda done, total: None) 
 
     What cannot be read is a finding, not an error.
     """
-    return _judged(scope_of(paths), progress)[0]
+    return _judge_scope(discover_peers(paths), progress)[0]
 
 
-def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
+def _judge_scope(scope: InspectScope, progress: Progress) -> tuple[Verdict, list[InspectedDisk]]:
     """Return the verdict, and the disks that still count."""
-    reading = _read(scope, progress)
-    return _sum_up(reading, _run_checks(reading)), reading.disks
+    reading = _read_inputs(scope, progress)
+    return _make_verdict(reading, _run_checks(reading)), reading.disks
 
 
-def _run_checks(reading: _Reading) -> list[Finding]:
+def _run_checks(reading: _CheckInputs) -> list[Finding]:
     """Run all checks.
 
     Their order matters in two ways. A check that is given `findings` draws on all those above it. And findings of one
@@ -77,89 +77,90 @@ def _run_checks(reading: _Reading) -> list[Finding]:
     """
     scope, members, known = reading.scope, reading.members, reading.known
 
-    # 1. Compare the disks. This comes first because it may renew `Disk.later`, which other checks use, and because they
-    # leave out what a mismatch already explains.
+    # 1. Compare the disks. This comes first because it may renew `InspectedDisk.later`, which other checks use, and
+    # because they leave out what a mismatch already explains.
     mismatches = _confirmed_mismatches(reading)
     about_old_disks = [
-        *old_disk_check.old_disks(members, mismatches),
-        *old_disk_check.given_up(known, reading.retired, members.cluster),
+        *old_disk_check.old_disk_notes(members, mismatches),
+        *old_disk_check.retired_group_notes(known, reading.retired, members.cluster),
         *old_disk_check.accepted_loss(scope, members, known, reading.retired, mismatches),
     ]
 
     # 2. Collect what is lost or wrong.
-    findings = list(_damage(reading))
+    findings = list(_damage_findings(reading))
     findings += members.findings
-    findings += member_check.absent(reading.disks, scope, members.groups, known)
+    findings += member_check.absent_members(reading.disks, scope, members.groups, known)
     findings += mismatches
-    findings += _event_logs(reading.disks, reading.groups, reading.words, mismatches)
-    findings += _relapses_of_twins(reading)
+    findings += _event_log_findings(reading.disks, reading.groups, reading.words, mismatches)
+    findings += _stale_starts_of_duplicates(reading)
 
     # 3. Correct the advice of step 2, which looks at one peer at a time. Whether a group can still replace a peer depends
     # on all its missing, damaged and rolled-back ones together.
     for group in reading.groups:
         findings = revise_rollback_advice(group, findings)
 
-    # 4. Say where the cluster stands. `_unchecked` must know whether anything is wrong so far. `_with_next_steps` reads
+    # 4. Say where the cluster stands. `_unchecked_notes` must know whether anything is wrong so far. `_with_next_steps` reads
     # from the faults which groups are down.
     # The notes that merely name an old disk ("set-aside") wait for step 5.
     findings += (finding for finding in about_old_disks if finding.kind != "set-aside")
-    findings += _unchecked(scope, members, findings)
+    findings += _unchecked_notes(scope, members, findings)
     findings += shard_check.change_notes(members.groups, known)
     findings += shard_check.repair_notes(known, "group 0")
     findings = _with_next_steps(reading, findings)
 
     # 5. Add the notes on which no check depends.
-    findings += peer_check.crashes(reading.groups, len(reading.disks), reading.words)
+    findings += peer_check.crash_notes(reading.groups, len(reading.disks), reading.words)
     findings += _peer_notes(reading, mismatches)
     findings += (finding for finding in about_old_disks if finding.kind == "set-aside")
-    findings += peer_check.without_logs(reading.disks, reading.words)
+    findings += peer_check.missing_event_logs(reading.disks, reading.words)
     return findings
 
 
-def _read(scope: Scope, progress: Progress) -> _Reading:
+def _read_inputs(scope: InspectScope, progress: Progress) -> _CheckInputs:
     """Read all places, and set apart the disks that no longer count."""
-    words = {place: last_words(place) for place in scope.places}  # first: a disk is never older than what its log says
-    all_disks = examine([*scope.places, *scope.aside], progress)
-    words = of_these_disks(words, all_disks)
+    # First: a disk is never older than what its log says.
+    words = {place: read_event_log(place) for place in scope.places}
+    all_disks = verify_disks([*scope.places, *scope.aside], progress)
+    words = ignore_disk_replacements(words, all_disks)
 
     # Only the controllers know which groups are retired. So sort once to find them, and again without those groups.
-    members = member_check.sort_out(all_disks, scope)
-    known = shard_check.in_force(members.groups.get(0))
+    members = member_check.classify_disks(all_disks, scope)
+    known = shard_check.committed_config(members.groups.get(0))
     retired_gids = known.stage.retired if known else frozenset()
     retired = [disk for disk in all_disks if old_disk_check.gid_of(disk, members.cluster) in retired_gids]
     disks = [disk for disk in all_disks if old_disk_check.gid_of(disk, members.cluster) not in retired_gids]
     if retired:
-        members = member_check.sort_out(disks, scope)
+        members = member_check.classify_disks(disks, scope)
 
     old_places = {old.disk.place for old in members.old}
     disks = [disk for disk in disks if disk.place not in old_places]
-    return _Reading(scope, words, members, known, all_disks, retired, disks)
+    return _CheckInputs(scope, words, members, known, all_disks, retired, disks)
 
 
 # --- the checks -------------------------------------------------------------------------------------------------------
 
 
-def _confirmed_mismatches(reading: _Reading) -> list[Finding]:
+def _confirmed_mismatches(reading: _CheckInputs) -> list[Finding]:
     """Compare the disks, and do so again after a second reading if they mismatch while a peer runs."""
     mismatches = list(_mismatches(reading))
     if mismatches and any(disk.facts and disk.facts.running for disk in reading.disks):
-        read_again(reading.disks)  # a running peer may lack something only because it was read early
+        refresh_facts(reading.disks)  # a running peer may lack something only because it was read early
         mismatches = list(_mismatches(reading))
-    return [peer_check.or_copied_live(fault, reading.groups) for fault in mismatches]
+    return [peer_check.allow_for_live_copy(fault, reading.groups) for fault in mismatches]
 
 
-def _mismatches(reading: _Reading) -> Iterator[Finding]:
+def _mismatches(reading: _CheckInputs) -> Iterator[Finding]:
     """Yield the faults that only several disks together show: within each group, then between the groups."""
     members = reading.members
     for group in members.groups.values():
-        yield from _with_fork_of_twin(list(cross_check(group)), members.forks.get(group.gid))
+        yield from _with_fork_of_duplicate(list(compare_replicas(group)), members.forks.get(group.gid))
         yield from peer_check.no_state_left(group)
-        yield from member_check.made_again(group)
+        yield from member_check.recreated_disks(group)
     has_restore = any(one.local and Origin.parse(one.source).kind == "restore" for one in reading.scope.folders)
     yield from shard_check.shard_check(members.groups, reading.known, has_restore=has_restore)
 
 
-def _with_fork_of_twin(faults: list[Finding], fork: Finding | None) -> list[Finding]:
+def _with_fork_of_duplicate(faults: list[Finding], fork: Finding | None) -> list[Finding]:
     """Add a fork that only a twin shows to the faults of its group."""
     if fork is None or any(fault.kind == "forked" for fault in faults):  # one report of a fork is enough
         return faults
@@ -167,62 +168,64 @@ def _with_fork_of_twin(faults: list[Finding], fork: Finding | None) -> list[Find
     return [fork, *(replace(fault, advice=fork.advice) if fault.place == fork.place else fault for fault in faults)]
 
 
-def _damage(reading: _Reading) -> Iterator[Finding]:
+def _damage_findings(reading: _CheckInputs) -> Iterator[Finding]:
     whole_clusters = {folder.path for folder in reading.scope.folders if folder.whole}
     for disk in reading.disks:
-        yield from peer_check.damage(disk, _group_of(disk, reading.members), disk.place.parent in whole_clusters)
+        yield from peer_check.damage_findings(
+            disk, _group_of(disk, reading.members), disk.place.parent in whole_clusters
+        )
 
 
-def _event_logs(
-    disks: Iterable[Disk],
-    groups: Iterable[Group],
-    words: Mapping[Path, LastWords | None],
+def _event_log_findings(
+    disks: Iterable[InspectedDisk],
+    groups: Iterable[ReplicaGroup],
+    words: Mapping[Path, EventLogSummary | None],
     mismatches: Iterable[Finding],
 ) -> Iterator[Finding]:
     """Yield what the peers' logs of events add to the mismatches."""
     reported = {fault.place for fault in mismatches}
     for disk in disks:
-        for finding in peer_check.own_log(disk, words[disk.place]):
+        for finding in peer_check.event_log_findings(disk, words[disk.place]):
             # A rollback needs no second proof, but no mismatch says why a peer died.
             if finding.kind == "died" or finding.place not in reported:
                 yield finding
     for group in groups:
-        yield from peer_check.relapses(group, words)
+        yield from peer_check.stale_disk_starts(group, words)
 
 
-def _relapses_of_twins(reading: _Reading) -> Iterator[Finding]:
+def _stale_starts_of_duplicates(reading: _CheckInputs) -> Iterator[Finding]:
     """Yield a fault for each group whose twins were all started on old copies."""
     for gid, twins in reading.members.twins.items():
-        for finding in peer_check.relapses(Group(gid, twins), reading.words):
+        for finding in peer_check.stale_disk_starts(ReplicaGroup(gid, twins), reading.words):
             # The lesser findings are about single peers or a majority, and twins are no members.
             if finding.severity == "fault":
                 yield finding
 
 
-def _unchecked(scope: Scope, members: Members, earlier: Sequence[Finding]) -> list[Finding]:
+def _unchecked_notes(scope: InspectScope, members: ClassifiedDisks, earlier: Sequence[Finding]) -> list[Finding]:
     """Report what was not read or not compared."""
     unchecked = [cluster_findings.unreadable_manifest(folder) for folder in scope.folders if folder.unreadable]
-    unchecked += map(cluster_findings.not_read, scope.beside)
+    unchecked += map(cluster_findings.folder_not_read, scope.beside)
     looks_fine = all(finding.severity == "note" for finding in earlier)
     # A lone group has none to be compared with. And these findings only serve to keep a verdict from being "fine".
     if len(members.groups) > 1 and looks_fine:
         for group in members.groups.values():
-            if not shard_check.witnesses(group):
-                unchecked.append(cluster_findings.not_compared(group))
+            if not shard_check.read_quorum(group):
+                unchecked.append(cluster_findings.group_not_compared(group))
     return unchecked
 
 
-def _with_next_steps(reading: _Reading, earlier: Sequence[Finding]) -> list[Finding]:
+def _with_next_steps(reading: _CheckInputs, earlier: Sequence[Finding]) -> list[Finding]:
     # Retired groups matter here: a recovery reads their disks, and their peers must not run. A disk that was set aside
     # no longer stands for its peer.
     retired = [disk for disk in reading.retired if disk.place not in reading.scope.aside]
-    return what_is_next([*reading.disks, *retired], reading.scope, reading.members, reading.known, earlier)
+    return add_next_steps([*reading.disks, *retired], reading.scope, reading.members, reading.known, earlier)
 
 
-def _peer_notes(reading: _Reading, mismatches: Sequence[Finding]) -> Iterator[Finding]:
+def _peer_notes(reading: _CheckInputs, mismatches: Sequence[Finding]) -> Iterator[Finding]:
     """Yield the notes on what is normal after crashes, except where a mismatch shows that more has happened."""
     faulty = {fault.place for fault in mismatches}
-    refused = {fault.place for fault in mismatches if fault.kind == "missing"}  # new disks: see `made_again`
+    refused = {fault.place for fault in mismatches if fault.kind == "missing"}  # new disks: see `recreated_disks`
     for group in reading.groups:
         if group.place not in faulty:
             yield from (note for note in peer_check.notes(group) if note.place not in refused)
@@ -231,8 +234,8 @@ def _peer_notes(reading: _Reading, mismatches: Sequence[Finding]) -> Iterator[Fi
 # --- the summary ------------------------------------------------------------------------------------------------------
 
 
-def _sum_up(reading: _Reading, findings: Sequence[Finding]) -> Verdict:
-    findings = [replace(finding, advice=reading.scope.fill_in(finding.advice)) for finding in findings]
+def _make_verdict(reading: _CheckInputs, findings: Sequence[Finding]) -> Verdict:
+    findings = [replace(finding, advice=reading.scope.fill_dir_in_advice(finding.advice)) for finding in findings]
     findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
     worst = findings[0].severity if findings else "note"
     results: dict[Severity, Result] = {"fault": "faulty", "unchecked": "partial", "note": "fine"}
@@ -240,23 +243,23 @@ def _sum_up(reading: _Reading, findings: Sequence[Finding]) -> Verdict:
         result=results[worst],
         cluster=None if reading.members.cluster == NO_CLUSTER else reading.members.cluster,
         configuration=reading.known.stage.current if reading.known else None,
-        peers=tuple(_seen(disk, _group_of(disk, reading.members)) for disk in reading.all_disks),
+        peers=tuple(_inspected_peer(disk, _group_of(disk, reading.members)) for disk in reading.all_disks),
         findings=tuple(findings),
-        incidents=incidents(reading.members, reading.known, findings),
-        gaps=tuple(gap for group in reading.groups for gap in _gaps(group)),
+        incidents=collect_incidents(reading.members, reading.known, findings),
+        gaps=tuple(gap for group in reading.groups for gap in _uncompared_ranges(group)),
     )
 
 
-def _gaps(group: Group) -> Iterator[str]:
+def _uncompared_ranges(group: ReplicaGroup) -> Iterator[str]:
     """Say which entries of a group could not be compared."""
     # A single log is compared with nothing, so its compacted entries are no gap.
-    if len(group.logs) > 1 and (last := max(map(_last_unavailable, group.logs))):
+    if len(group.logs) > 1 and (last := max(map(_last_unavailable_index, group.logs))):
         yield cluster_findings.compacted_gap(group, last)
     if not any(disk.problems for disk in group.disks):  # otherwise a finding says so
-        yield from group.history.uncompared()
+        yield from group.history.uncompared_warnings()
 
 
-def _last_unavailable(log: Log) -> int:
+def _last_unavailable_index(log: PeerLog) -> int:
     """Return the last index that a peer cannot offer for a comparison, or 0."""
     if log.shape.first == RESTORED_AT:  # there never were entries before it
         return 0
@@ -267,7 +270,7 @@ def _last_unavailable(log: Log) -> int:
     return log.facts.base
 
 
-def _group_of(disk: Disk, members: Members) -> Group | None:
+def _group_of(disk: InspectedDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
     """Find a disk's group by the name of its directory, or else by its owner."""
     # The name also serves for an unreadable disk, which has no owner.
     if gid_and_peer := split_name(disk.place.name):
@@ -275,20 +278,22 @@ def _group_of(disk: Disk, members: Members) -> Group | None:
     return members.groups.get(disk.owner.gid) if disk.owner else None
 
 
-def _seen(disk: Disk, group: Group | None) -> SeenPeer:
+def _inspected_peer(disk: InspectedDisk, group: ReplicaGroup | None) -> InspectedPeer:
     gid, peer = (disk.owner.gid, disk.owner.peer) if disk.owner else (None, None)
     running, shape = (disk.facts.running, disk.facts.shape) if disk.facts else (None, None)
     if shape is None:  # its log is unreadable, or it is a kvsrv or a folder, which have none
-        return SeenPeer(disk.label, str(disk.place), gid, peer, running)
+        return InspectedPeer(disk.label, str(disk.place), gid, peer, running)
     # What the group has committed says nothing of a twin or an old disk, which may be of another history.
     if group is not None and any(member is disk for member in group.disks):
-        committed = group.commitment.through(shape)
+        committed = group.commitment.committed_through(shape)
     else:
         committed = shape.commit
-    return SeenPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, _crashes(disk))
+    return InspectedPeer(
+        disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, _count_crashes(disk)
+    )
 
 
-def _crashes(disk: Disk) -> int | None:
+def _count_crashes(disk: InspectedDisk) -> int | None:
     """Count the runs that have ended without a line "stop". Return None for a disk without a journal."""
     if disk.facts is None or not disk.facts.journal:
         return None
@@ -301,17 +306,17 @@ def _crashes(disk: Disk) -> int | None:
 # --- for diff and verify ----------------------------------------------------------------------------------------------
 
 
-def compare_group(places: Sequence[Path]) -> tuple[Group, list[Finding]]:
+def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
     """Read the peers of one group, and find the faults between them that need no look at each record."""
-    words = {place: last_words(place) for place in places}
-    disks = survey(places)
-    words = of_these_disks(words, disks)
-    members = member_check.sort_out(disks, Scope(tuple(places), (), (), ()))
-    group = next(iter(members.groups.values()), Group(0, ()))
-    if any(cross_check(group)) and any(log.facts.running for log in group.logs):
-        read_again(disks)  # as in `_confirmed_mismatches`
-    faults = [fault for fault in cross_check(group) if fault.kind != "diverged"]
-    rollbacks = [fault for fault in _event_logs(disks, [group], words, faults) if fault.kind == "rolled-back"]
+    words = {place: read_event_log(place) for place in places}
+    disks = read_disk_facts(places)
+    words = ignore_disk_replacements(words, disks)
+    members = member_check.classify_disks(disks, InspectScope(tuple(places), (), (), ()))
+    group = next(iter(members.groups.values()), ReplicaGroup(0, ()))
+    if any(compare_replicas(group)) and any(log.facts.running for log in group.logs):
+        refresh_facts(disks)  # as in `_confirmed_mismatches`
+    faults = [fault for fault in compare_replicas(group) if fault.kind != "diverged"]
+    rollbacks = [fault for fault in _event_log_findings(disks, [group], words, faults) if fault.kind == "rolled-back"]
     return group, faults + rollbacks
 
 
@@ -323,7 +328,7 @@ def verify_places(
     There is a row {place, findings, opened, unchecked} for each place that was read, then for each other one with a fault.
     `findings` are the texts of all damage and of all losses. `opened` is false if there was nothing to read.
     """
-    verdict, disks = _judged(scope_of(paths), progress)
+    verdict, disks = _judge_scope(discover_peers(paths), progress)
     rows: dict[str, Row] = {
         str(disk.place): {"findings": list(disk.problems), "opened": disk.opened, "unchecked": []} for disk in disks
     }

@@ -20,7 +20,7 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import StateLost
 from shardkv.store.memory_engine import MAP_SIZE_BYTES, MemoryEngine
-from shardkv.tools.simulate.ledger import WatchedMachine
+from shardkv.tools.simulate.ledger import RecordingMachine
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
@@ -41,7 +41,7 @@ WRITE = encode_command(Put(b"no such key", bytes(200), 1 << 40))
 """A command that fails, because no key has this version. It only leaves an entry in the log."""
 
 
-class Returning:
+class CatchUpPhase:
     """One peer that returns. Its group has a majority without it."""
 
     def __init__(self, world: SimWorld, group: SimGroup, peer: int, *, small_disk: bool) -> None:
@@ -55,20 +55,20 @@ class Returning:
         self._prepare()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write)
-            while self._leader_reaches_back() <= self._last() + 2 * CAUGHT_UP:
+            while self._leader_log_start() <= self._last_stored_entry() + 2 * CAUGHT_UP:
                 await trio.sleep(PAUSE_S)
             if self.small_disk:
-                self._shrink()
+                self._shrink_disk()
             self.group.start(self.peer)
             if not self.small_disk:  # dropping its state takes that long anyway
                 self.group.peers[self.peer].state.conditions = DiskConditions(commit_s=STATE_COMMIT_S)
-            while self._behind() > CAUGHT_UP:
+            while self._entries_behind() > CAUGHT_UP:
                 await trio.sleep(PAUSE_S)
             nursery.cancel_scope.cancel()
         if self.small_disk:
-            await self._ask_too_late()
+            await self._send_stale_snapshot_request()
 
-    async def _ask_too_late(self) -> None:
+    async def _send_stale_snapshot_request(self) -> None:
         """An old reply of the peer, which asks for a snapshot, reaches the leader just after a write."""
         self.world.net.links.clear()
         await trio.sleep(4 * DELAY_S[1])
@@ -104,24 +104,24 @@ class Returning:
                 self.group.peers[leader].node.submit(plain(WRITE), lambda outcome: None)
             await trio.sleep(PAUSE_S)
 
-    def _leader_reaches_back(self) -> int:
+    def _leader_log_start(self) -> int:
         return max((self.group.peers[peer].node.core.state.sendable_after for peer in self.group.leaders()), default=0)
 
-    def _last(self) -> int:
+    def _last_stored_entry(self) -> int:
         """The last entry on the disk of the peer."""
         with MemoryEngine(self.world._disks[self.group.names[self.peer], "log"]).read() as txn:
             found = txn.last("entries")
         return int.from_bytes(found[0], "big") if found else 0
 
-    def _shrink(self) -> None:
+    def _shrink_disk(self) -> None:
         """Shrink the peer's disk to about one and a half states, but leave room for what its own log makes of its
         state. The peer applies that log when it starts. A real peer has its reserve for this."""
         states = [alive.node.rsm.live.size_bytes(alive.machine.tables) for alive in self.group.peers.values()]
         disk = self.world._disks[self.group.names[self.peer], "state"]
         usual = max(disk.used_bytes, disk.tables["meta"].size_bytes + max(states)) + max(states) // 2
-        disk.capacity_bytes = max(usual, self._peak_bytes()) + RESERVE_BYTES
+        disk.capacity_bytes = max(usual, self._peak_state_bytes()) + RESERVE_BYTES
 
-    def _peak_bytes(self) -> int:
+    def _peak_state_bytes(self) -> int:
         """The most that the peer's state takes while it applies its own log, measured on copies of its disks. It can
         be far more than any state takes now: the log may bring a shard that the group has given away since."""
         log, state = (self.world._disks[self.group.names[self.peer], kind].copy() for kind in ("log", "state"))
@@ -135,7 +135,7 @@ class Returning:
             return peak
         writer = SimWriter(MemoryEngine(state), lambda delay_s, act: act(), Random(0), _raise)
         machine = self.group._machine()  # the end of the log may be truncated later, so the ledger must not see it
-        machine = machine.unwatched() if isinstance(machine, WatchedMachine) else machine
+        machine = machine.unwatched() if isinstance(machine, RecordingMachine) else machine
         rsm = Rsm(machine, writer, sessions_max=self.group._sessions_max)
         entries = LogView(initial.base, initial.base_membership, initial.entries)
         for entry in initial.entries[initial.applied.index - initial.base.index :]:
@@ -144,7 +144,7 @@ class Returning:
             peak = max(peak, state.used_bytes)
         return peak
 
-    def _behind(self) -> int:
+    def _entries_behind(self) -> int:
         found = self.group.peers.get(self.peer)
         if found is None:
             raise AssertionError(f"{self.group.names[self.peer]} comes back and dies: {self.group._died}")
@@ -156,7 +156,7 @@ def _raise(error: BaseException) -> None:
     raise error
 
 
-def chosen(groups: list[SimGroup], bad: set[str], rng: Random) -> tuple[SimGroup, int] | None:
+def choose_down_peer(groups: list[SimGroup], bad: set[str], rng: Random) -> tuple[SimGroup, int] | None:
     """Choose a peer that is down, and whose disk is not damaged."""
     away = [
         (group, peer)

@@ -23,17 +23,17 @@ from shardkv.ctrler.config_store import CLEANED, CURRENT, Cleanup, config_key, p
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.move_types import UnexpectedReply
-from shardkv.ctrler.refusals import says_silent
+from shardkv.ctrler.refusals import is_no_answer_refusal
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.machine.shards import State
-from shardkv.peer.standing import Standing, past_of
+from shardkv.peer.standing import Standing, read_own_past
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.simulate.clients import SwarmClient
-from shardkv.tools.simulate.ledger import served_by
+from shardkv.tools.simulate.clients import RandomClient
+from shardkv.tools.simulate.ledger import served_shards
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
@@ -50,7 +50,7 @@ class RebuildBroken(AssertionError):
     """A rebuild has given a wrong configuration, or somebody has obeyed the old controllers."""
 
 
-def has_rebuild(shape: Shape) -> bool:
+def has_rebuild(shape: SimParameters) -> bool:
     """Whether a world ends with one. Not if a disk may be nearly full."""
     return not shape.ends_nearly_full and sub_rng(shape.seed, "trait", "rebuild").random() < SHARE
 
@@ -63,7 +63,7 @@ def with_new_controllers(
     new = copy(cluster)
     new._service, new._listed, new._renewed = True, {}, renewed
     store = new.store = SimGroup(
-        cluster._world, 0, 3, KvMachine, config=cluster._config, service=new._serve, level=level
+        cluster._world, 0, 3, KvMachine, config=cluster._config, service=new._serve_controller, level=level
     )
     store.names = {peer: f"{old}-{name}" for peer, old in store.names.items()}
     store._watched, store._controllers = False, store._addresses
@@ -71,16 +71,16 @@ def with_new_controllers(
     return new
 
 
-def addresses_of(cluster: SimCluster) -> dict[int, dict[str, str]]:
+def group_addresses(cluster: SimCluster) -> dict[int, dict[str, str]]:
     """All groups, as an operator names them for a rebuild."""
     groups = cluster._groups.items()
     return {gid: dict(zip(server_names(gid, len(one.names)), one._addresses, strict=True)) for gid, one in groups}
 
 
-class Rebuilding:
+class RebuildPhase:
     """Plays the phase, in a cluster that works. Call the three steps in order. They raise `RebuildBroken`."""
 
-    def __init__(self, nemesis: Nemesis, clients: Sequence[SwarmClient], rng: Random) -> None:
+    def __init__(self, nemesis: Nemesis, clients: Sequence[RandomClient], rng: Random) -> None:
         self._nemesis = nemesis
         self._world = nemesis.world
         self._old = self._new = nemesis.cluster
@@ -99,18 +99,18 @@ class Rebuilding:
             mid_move = await self._lose_controllers(controller, config)
             on_loss()
             self._new = with_new_controllers(self._old)
-            await self._join_is_refused(config)
+            await self._check_join_refused(config)
             self._world.net.conditions = self._nemesis.shape.net
             nursery.start_soon(self._crash_leaders)
             if self._rng.random() < 0.3:  # they race with the rebuild
                 self._old.store.start(*self._were_up)
-            await self._ask_until_rebuilt()
+            await self._retry_rebuild()
             nursery.cancel_scope.cancel()
         self._world.net.conditions = RELIABLE
         for group in (*map(self._old.group, self._alive), self._new.group(0)):
             group._controllers = self._new.store._addresses
-        await self._served_as_configured()
-        self._nemesis.happened(MID_MOVE if mid_move else REBUILT)
+        await self._wait_until_config_served()
+        self._nemesis.record_event(MID_MOVE if mid_move else REBUILT)
 
     async def _lose_controllers(self, controller: Controller, config: ShardConfig) -> bool:
         """Returns whether a shard was on its way."""
@@ -119,17 +119,17 @@ class Rebuilding:
         async with trio.open_nursery() as nursery:
             if others and self._rng.random() < 0.85:
                 gid = self._rng.choice(others)
-                nursery.start_soon(self._change, controller, config, shard, gid, nursery.cancel_scope)
+                nursery.start_soon(self._move_or_join, controller, config, shard, gid, nursery.cancel_scope)
                 wanted = self._rng.choice(({State.STAGING}, {State.FROZEN}, {State.FROZEN}, set()))
-                await self._world._until(lambda: bool(self._states() & (wanted or {State.FROZEN})), 0.002)
+                await self._world._until(lambda: bool(self._shard_states() & (wanted or {State.FROZEN})), 0.002)
                 await trio.sleep(0 if wanted else self._rng.uniform(0, 0.1))
             nursery.cancel_scope.cancel()
         store = self._old.store
         self._were_up = sorted(store.peers) if isinstance(store, SimGroup) else []
         store.crash()
-        return bool(self._states() & {State.STAGING, State.FROZEN})
+        return bool(self._shard_states() & {State.STAGING, State.FROZEN})
 
-    async def _change(
+    async def _move_or_join(
         self, controller: Controller, config: ShardConfig, shard: int, gid: int, scope: trio.CancelScope
     ) -> None:
         with suppress(KvError):
@@ -139,28 +139,28 @@ class Rebuilding:
                 await controller.join({gid: self._old._servers(gid)})
         scope.cancel()
 
-    def _states(self) -> set[State]:
+    def _shard_states(self) -> set[State]:
         leaders = [group.peers[peer] for group in map(self._old.group, self._alive) for peer in group.leaders()]
-        return {state for leader in leaders for state in self._nemesis.states(leader)}
+        return {state for leader in leaders for state in self._nemesis.shard_states(leader)}
 
-    async def _join_is_refused(self, config: ShardConfig) -> None:
+    async def _check_join_refused(self, config: ShardConfig) -> None:
         """An operator who forgets the rebuild must not get a cluster of empty shards. Each group's peers have called."""
         for gid in self._alive:
             group = self._old.group(gid)
             await group.wait_leader(float("inf"))
-            await self._ask_standing(group, self._new)
+            await self._accepted_token_lists(group, self._new)
         gid = self._rng.choice(self._alive)
         # On slow disks the leader that has heard them may be replaced. And a group with all shards hides nothing.
         calm = self._nemesis.shape.disk.commit_s[1] < self._nemesis.shape.raft.election_min_s / 10
-        if calm and len(await self._served(gid)) < len(config.shards):
+        if calm and len(await self._served_shards(gid)) < len(config.shards):
             with suppress(Refused):
                 await self._new.controller_client().init({gid: self._old.group(gid)._addresses}, deadline_s=None)
                 raise RebuildBroken(f"empty controllers let group {gid} join, after {config}")
 
-    async def _ask_standing(self, group: SimGroup, of: SimCluster) -> list[Any]:
+    async def _accepted_token_lists(self, group: SimGroup, of: SimCluster) -> list[Any]:
         """The lists of tokens that a group's leader takes from these controllers: one, or none."""
         peer = await group.wait_leader(float("inf"))
-        past = past_of(group.view(peer))
+        past = read_own_past(group.view(peer))
         controllers = ControllerCaller(self._world.net.rpc(of._client_host()), of.store._addresses, rng=self._rng)
         name = server_names(group._gid, len(group.names))[peer]
         address = group._address_of(peer) or ""
@@ -179,65 +179,65 @@ class Rebuilding:
                 group.crash(peer)
                 group.start(peer)
 
-    async def _ask_until_rebuilt(self) -> None:
+    async def _retry_rebuild(self) -> None:
         """Some operators lose patience, and run the command again."""
         client, lost = self._new.controller_client(), sorted(self._nemesis.gone)
         patience_s = self._rng.choice((0.05, 0.3, 60.0))
         while True:
             try:
-                await rebuild(client, addresses_of(self._old), lost, patience_s)
+                await rebuild(client, group_addresses(self._old), lost, patience_s)
                 return
             except Refused as refusal:
-                if not says_silent(str(refusal)):
+                if not is_no_answer_refusal(str(refusal)):
                     raise RebuildBroken(f"the rebuild is refused: {refusal}") from refusal
             except KvError:
                 patience_s = 60.0
 
-    async def _served_as_configured(self) -> ShardConfig:
+    async def _wait_until_config_served(self) -> ShardConfig:
         """Wait until each group serves what the new controllers say, and holds nothing else."""
         client = self._new.controller_client()
         while True:
             config = await client.query(deadline_s=None)
             if NOBODY in config.shards or self._nemesis.gone & config.groups.keys():
                 raise RebuildBroken(f"the rebuild has given up shards that a living group has: {config}")
-            served = {gid: await self._served(gid) for gid in self._alive}
-            tidy = not self._states() & {State.STAGING, State.FROZEN}
+            served = {gid: await self._served_shards(gid) for gid in self._alive}
+            tidy = not self._shard_states() & {State.STAGING, State.FROZEN}
             if tidy and all(shards == set(config.shards_of(gid)) for gid, shards in served.items()):
                 return config
             await trio.sleep(0.1)
 
-    async def _served(self, gid: int) -> set[int]:
+    async def _served_shards(self, gid: int) -> set[int]:
         group = self._old.group(gid)
         peer = group.peers[await group.wait_leader(float("inf"))]
         assert isinstance(peer.machine, VersionedMachine)
-        return served_by(peer.machine, peer.node.view)
+        return served_shards(peer.machine, peer.node.view)
 
-    async def bring_the_old_back(self) -> None:
+    async def revive_old_controllers(self) -> None:
         """They get a higher number than the new ones, as after many changes that moved nothing. Nobody may obey them."""
-        config = await self._served_as_configured()
+        config = await self._wait_until_config_served()
         rpc = self._world.net.rpc(self._old._client_host())
         kv = make_client(rpc, self._new.store._addresses, self._rng, deadline_s=None)
         router = kv._router
         await router.refresh()
         self._old.store.start(*self._were_up)
         controller = self._old._controller().controller
-        ahead = await self._count_up(controller, config)
+        ahead = await self._inflate_config_number(controller, config)
         shard = self._rng.randrange(len(config.shards))
         targets = [gid for gid in ahead.groups if gid != ahead.shards[shard]]
         with trio.move_on_after(OLD_S), suppress(KvError, UnexpectedReply):
             await (controller.move(shard, self._rng.choice(targets)) if targets else controller.init_controller())
-        router._take(await controller.query())
-        if (await router.config()).num == ahead.num or await self._moved(config):
+        router._adopt_routing(await controller.query())
+        if (await router.config()).num == ahead.num or await self._has_any_shard_moved(config):
             raise RebuildBroken(f"a client or a group has obeyed controllers that are older than {config}")
-        if self._old._service and await self._ask_standing(self._old.group(self._alive[0]), self._old):
+        if self._old._service and await self._accepted_token_lists(self._old.group(self._alive[0]), self._old):
             raise RebuildBroken("a peer takes the tokens of the old controllers")
-        self._nemesis.happened(CAME_BACK)
+        self._nemesis.record_event(CAME_BACK)
 
-    async def _count_up(self, controller: Controller, config: ShardConfig) -> ShardConfig:
-        groups = {gid: tuple(names) for gid, names in addresses_of(self._old).items() if gid in self._alive}
+    async def _inflate_config_number(self, controller: Controller, config: ShardConfig) -> ShardConfig:
+        groups = {gid: tuple(names) for gid, names in group_addresses(self._old).items() if gid in self._alive}
         ahead = ShardConfig(config.num + 1000, config.shards, groups)
         past = (await controller.records.past(1))._replace(config=ahead)
-        for gid, addresses in addresses_of(self._old).items():
+        for gid, addresses in group_addresses(self._old).items():
             await controller.directory.report(gid, addresses)
         records = {CLEANED: pack_cleanup(Cleanup(ahead.num, frozenset())), config_key(ahead.num): pack_past(past)}
         for key, value in {**records, CURRENT: pack_config(ahead)}.items():
@@ -246,11 +246,11 @@ class Rebuilding:
                     await controller.records.store.put(key, value, stored[1])
         return ahead
 
-    async def _moved(self, config: ShardConfig) -> bool:
-        served = [await self._served(gid) != set(config.shards_of(gid)) for gid in self._alive]
-        return any(served) or bool(self._states() & {State.STAGING, State.FROZEN})
+    async def _has_any_shard_moved(self, config: ShardConfig) -> bool:
+        served = [await self._served_shards(gid) != set(config.shards_of(gid)) for gid in self._alive]
+        return any(served) or bool(self._shard_states() & {State.STAGING, State.FROZEN})
 
-    async def go_on(self) -> None:
+    async def use_new_controllers(self) -> None:
         """The new controllers move a shard, and the clients use them from now on."""
         self._old.store.crash()
         control = self._new.controller_client()
@@ -260,7 +260,7 @@ class Rebuilding:
         if gid not in config.groups:
             change = partial(control.join, {gid: self._old.group(gid)._addresses})
         await change(deadline_s=None)
-        await self._served_as_configured()
+        await self._wait_until_config_served()
         self._old.store.start(*self._were_up)
         shape = self._nemesis.shape
         for client in self._clients:

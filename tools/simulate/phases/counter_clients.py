@@ -1,4 +1,4 @@
-"""Programs that run for long beside an operator, and know what their keys must hold.
+"""Clients that run for long beside an operator, and know what their keys must hold.
 
 Each key has one program, which counts it up by conditional writes. So a read can be judged alone, also after a recovery has
 made the versions jump, which the checker of histories would not understand.
@@ -18,7 +18,7 @@ from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.runtime import Runtime
 from shardkv.errors import KvError, NoKey
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.tcp import TcpDriver
+from shardkv.tools.testkit.sim_cluster.tcp import FirstAttemptDriver
 
 KEYS = 3
 THINK_S = 0.3
@@ -30,7 +30,7 @@ class WriteLost(AssertionError):
 
 
 @dataclass(slots=True)
-class Counter:
+class CheckedCounter:
     """A key. `count` and `version` are the last ones that anybody was told, and `sent` the highest count that was sent."""
 
     key: str
@@ -47,16 +47,16 @@ class Counter:
             value, version = b"0", 0
         if not least <= int(value) <= self.sent:
             raise WriteLost(f"{self.key} is {int(value)}, but {least} was acknowledged, and {self.sent} was sent")
-        self._told(int(value), version)
+        self._record_reply(int(value), version)
         return int(value), version
 
-    async def count_up(self, kv: Client) -> None:
+    async def increment(self, kv: Client) -> None:
         """Raises `WriteLost` and `KvError`."""
         count, version = await self.read(kv)
         self.sent = max(self.sent, count + 1)
-        self._told(count + 1, await kv.put(self.key, b"%d" % (count + 1), version))
+        self._record_reply(count + 1, await kv.put(self.key, b"%d" % (count + 1), version))
 
-    def _told(self, count: int, version: int) -> None:
+    def _record_reply(self, count: int, version: int) -> None:
         if count > self.count:
             if version <= self.version:
                 raise WriteLost(f"{self.key} has got version {version} after {self.version}")
@@ -67,20 +67,20 @@ def connect(cluster: SimCluster, controllers: Sequence[str], rng: Random) -> Cli
     """A client on a new host, in a world with TCP, that was given these addresses."""
     rpc = cluster._world.net.rpc(cluster._client_host("program"))
     kv = make_client(rpc, controllers, rng, deadline_s=DEADLINE_S)
-    kv._use(Runtime.with_driver(kv, TcpDriver(rpc)))  # type: ignore[arg-type]
+    kv._use(Runtime.with_driver(kv, FirstAttemptDriver(rpc)))  # type: ignore[arg-type]
     return kv
 
 
-class Program:
+class CounterClient:
     """Counts its keys up. Give it another `kv` to restart it."""
 
     def __init__(self, name: str, kv: Client, rng: Random) -> None:
         self.name = name
         self.kv = kv
-        self.counters = [Counter(f"{name}/{number}") for number in range(KEYS)]
+        self.counters = [CheckedCounter(f"{name}/{number}") for number in range(KEYS)]
         self._rng = rng
 
-    def known(self) -> set[str]:
+    def known_addresses(self) -> set[str]:
         """The addresses of all controllers and other peers that its client knows."""
         router = self.kv._router
         caller: ControllerCaller = router._look.__self__  # type: ignore[union-attr]
@@ -91,13 +91,13 @@ class Program:
         while True:
             await trio.sleep(self._rng.uniform(0, 2 * THINK_S))
             with suppress(KvError):
-                await self._rng.choice(self.counters).count_up(self.kv)
+                await self._rng.choice(self.counters).increment(self.kv)
 
     async def write_all(self) -> None:
         """Return when each key has been written."""
         for counter in self.counters:
             while True:
                 with suppress(KvError):
-                    await counter.count_up(self.kv)
+                    await counter.increment(self.kv)
                     break
                 await trio.sleep(0.1)

@@ -24,8 +24,8 @@ from shardkv.raftlog.storage import SlotReadTxn, read_slot
 from shardkv.raftlog.types import LEVEL, Member, Membership
 from shardkv.store.engine import CannotOpen
 from shardkv.store.memory_engine import MemoryEngine
-from shardkv.tools.inspect.disk.peer_directory import View
-from shardkv.tools.recovery.copies import Source, survivor
+from shardkv.tools.inspect.disk.peer_directory import PeerView
+from shardkv.tools.recovery.copies import RecoverySource, survivor_source
 from shardkv.tools.simulate.phases.members import MembersBroken
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -33,18 +33,18 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, reason_in
 
-LOOK_S = 0.05
+POLL_S = 0.05
 
 
-def copy_of(group: SimGroup, peer: int, shards: int, stack: ExitStack) -> Source:
+def recovery_source(group: SimGroup, peer: int, shards: int, stack: ExitStack) -> RecoverySource:
     """What `shardkv recover` gets from a copy of a peer's disk as it is now. Valid until `stack` is closed."""
     world, machine, name = group._world, GroupMachine(shards), group.names[peer]
     log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
     state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
-    return survivor(stack, group._gid, peer, View(log, meta, state, machine), lambda: world._wall_ms(name))
+    return survivor_source(stack, group._gid, peer, PeerView(log, meta, state, machine), lambda: world._wall_ms(name))
 
 
-class Site:
+class Deployment:
     """A new cluster in the world of `beside`. `cluster` has the controllers of today, and all groups that there have been."""
 
     def __init__(
@@ -62,18 +62,18 @@ class Site:
         self.old: list[tuple[SimGroup, list[int]]] = []
         """Groups that are no longer wanted, each with those of its peers that still have their machines."""
         self._rpc = self.world.net.rpc(self.cluster._client_host("operator"))
-        self._place(self.controllers).start()
+        self._assign_hosts(self.controllers).start()
 
     @property
     def controllers(self) -> SimGroup:
         """Those of today."""
         return self.cluster.group(0)
 
-    def living(self) -> list[int]:
+    def live_gids(self) -> list[int]:
         """The shard groups that are not lost, members of the configuration or not."""
         return sorted(self.cluster._groups.keys() - self.lost)
 
-    def control(self) -> ControllerClient:
+    def controller_client(self) -> ControllerClient:
         """What a command has that the operator runs now."""
         return ControllerClient(self._rpc, self.controllers._addresses, self._rng)
 
@@ -84,11 +84,11 @@ class Site:
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
-    def _host(self, gid: int, peer: int) -> str:
+    def _new_host_name(self, gid: int, peer: int) -> str:
         return f"{peer_name(gid, peer)}-m{next(self._machines)}"
 
-    def _place(self, group: SimGroup) -> SimGroup:
-        group.names = {peer: self._host(group._gid, peer) for peer in group.names}
+    def _assign_hosts(self, group: SimGroup) -> SimGroup:
+        group.names = {peer: self._new_host_name(group._gid, peer) for peer in group.names}
         group._watched = False  # the first cluster of the world has had the same numbers
         group._controllers = self.controllers._addresses
         return group
@@ -96,15 +96,17 @@ class Site:
     def add_group(self) -> int:
         """Start a group with the next number, and return that."""
         gid = len(self.cluster._groups) + 1
-        self._place(self.cluster.group(gid)).start()
+        self._assign_hosts(self.cluster.group(gid)).start()
         return gid
 
-    def renew(self, kept: int, least: int = 0) -> None:
+    def replace_controllers(self, kept: int, least: int = 0) -> None:
         """The controllers are lost: start new ones, of which so many have old addresses. Their incarnations are `least` or
         greater. The other peers get their list."""
         cluster, old = self.cluster, self.controllers
         old.crash()
-        new = cluster.store = self._place(SimGroup(self.world, 0, 3, KvMachine, service=cluster._serve, level=LEVEL))
+        new = cluster.store = self._assign_hosts(
+            SimGroup(self.world, 0, 3, KvMachine, service=cluster._serve_controller, level=LEVEL)
+        )
         cluster._renewed = True
         emptied = self._rng.sample(sorted(old.names), min(kept, len(old.names)))
         for peer, before in zip(self._rng.sample(sorted(new.names), 3), emptied, strict=False):
@@ -116,7 +118,7 @@ class Site:
         new._membership = Membership(tuple(Member(*one) for one in new._incarnations.items()), level=LEVEL)
         new._controllers = new._addresses
         new.start()
-        for group in map(cluster.group, self.living()):
+        for group in map(cluster.group, self.live_gids()):
             if set(group._controllers) != set(new._addresses):
                 group._controllers, up = new._addresses, sorted(group.peers)
                 group.crash()
@@ -130,7 +132,7 @@ class Site:
 
     # --- members -----------------------------------------------------------------------------------------------------
 
-    async def _ask(self, group: SimGroup, method: Method, *args: int) -> list[object]:
+    async def _call_group(self, group: SimGroup, method: Method, *args: int) -> list[object]:
         while True:
             caller = GroupCaller(self._rpc, group._gid, group._addresses, rng=self._rng)
             reply = await caller.call(method, list(args), deadline_s=None, late_s=1.0)
@@ -140,18 +142,18 @@ class Site:
                 raise MembersBroken(f"group {group._gid} refuses {method.name} {args}: {reason_in(reply)}")
             await trio.sleep(0.1)
 
-    async def exchange_a_peer(self, group: SimGroup, like: int | None = None) -> str:
+    async def replace_oldest_peer(self, group: SimGroup, like: int | None = None) -> str:
         """Add a peer on a new machine, and then remove the oldest. It gets the incarnation of the member `like`, or else of
         that one. Returns the new address."""
         oldest, peer = min(group.names), max(group.names) + 1
         incarnation = group._incarnations[oldest if like is None else like]  # it must be near to that of a member
-        reply = await self._ask(group, Method.PEER_ADD, peer, incarnation)
-        group.names[peer], group._incarnations[peer] = self._host(group._gid, peer), incarnation
+        reply = await self._call_group(group, Method.PEER_ADD, peer, incarnation)
+        group.names[peer], group._incarnations[peer] = self._new_host_name(group._gid, peer), incarnation
         group._controllers = group._controllers if group._gid else group._addresses
-        group._succeed(peer, unpack_log_id(reply[1]))
+        group._start_replacement(peer, unpack_log_id(reply[1]))
         while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
-            await trio.sleep(LOOK_S)
-        await self._ask(group, Method.PEER_REMOVE, oldest)
+            await trio.sleep(POLL_S)
+        await self._call_group(group, Method.PEER_REMOVE, oldest)
         group.crash(oldest)
         del group.names[oldest]
         return group._addresses[-1]

@@ -31,13 +31,13 @@ class TimeBroken(AssertionError):
     """A key has expired too early, or was read too late."""
 
 
-def drawn(seed: int) -> str:
+def choose_downtime(seed: int) -> str:
     """What happens in this seed: `RESTART`, `SUSPEND` or ""."""
     rng = sub_rng(seed, "trait", "downtime")
     return rng.choice((RESTART, RESTART, SUSPEND)) if rng.random() < SHARE else ""
 
 
-class Downtime:
+class DowntimePhase:
     """Plays the phase, in a cluster that works."""
 
     def __init__(self, nemesis: Nemesis, controller: Controller, rng: Random) -> None:
@@ -56,16 +56,16 @@ class Downtime:
         """Raises `TimeBroken`."""
         config = (await self._controller.init_controller()).current
         group = self._nemesis.cluster.group(config.shards[shard_of(LONG, len(config.shards))])
-        long_began, long_ended = await self._put(LONG, LONG_S)
-        await self._correct(group)
+        long_began, long_ended = await self._put_expiring(LONG, LONG_S)
+        await self._step_wall_clocks(group)
         brief_s = 1 + self._slack_s
-        _, brief_ended = await self._put(BRIEF, brief_s)
+        _, brief_ended = await self._put_expiring(BRIEF, brief_s)
         away_s = brief_s * self._speed + self._slack_s + self._rng.uniform(0, 3)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._restart if what == RESTART else self._suspend, group, away_s + 0.2)
             await trio.sleep(away_s)
             for _ in range(READERS):
-                nursery.start_soon(self._read_late, self._rng.random() < 0.5, brief_s, brief_ended)
+                nursery.start_soon(self._check_key_expired, self._rng.random() < 0.5, brief_s, brief_ended)
         asked = self._world.now()
         left_s = 0.0
         with suppress(NoKey):
@@ -74,9 +74,9 @@ class Downtime:
         most_s = LONG_S - (asked - long_ended) / self._speed + self._slack_s
         if not least_s <= left_s <= most_s:
             raise TimeBroken(f"{what}: a key has {left_s:.1f} s left, not {least_s:.1f} to {most_s:.1f} s")
-        self._nemesis.happened(what)
+        self._nemesis.record_event(what)
 
-    async def _put(self, key: bytes, ttl_s: float) -> tuple[float, float]:
+    async def _put_expiring(self, key: bytes, ttl_s: float) -> tuple[float, float]:
         """Write a key that expires. Returns two times between which that happened."""
         while True:
             began = self._world.now()
@@ -84,7 +84,7 @@ class Downtime:
                 await self._kv.put(key, b"", ttl=ttl_s)
                 return began, self._world.now()
 
-    async def _correct(self, group: SimGroup) -> None:
+    async def _step_wall_clocks(self, group: SimGroup) -> None:
         """Set all wall clocks, most of them alike, and wait until an idle peer has noticed."""
         right_s = self._rng.choice((0.0, 3600.0, -3600.0, 3e7))
         for name in group.names.values():
@@ -106,7 +106,7 @@ class Downtime:
         for host in hosts:
             host.resume()
 
-    async def _read_late(self, scan: bool, ttl_s: float, written: float) -> None:
+    async def _check_key_expired(self, scan: bool, ttl_s: float, written: float) -> None:
         asked = self._world.now()
         if scan:
             there = bool([row async for row in self._kv.scan(prefix=BRIEF)])

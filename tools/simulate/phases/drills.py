@@ -30,16 +30,16 @@ COPIES_MAX = 12
 """More copies in this time are too many. A controller that pauses makes four, and two may be at work."""
 
 
-async def create(cluster: SimCluster, key: str) -> None:
+async def create_key(cluster: SimCluster, key: str) -> None:
     """Write a key once. Where shards remember few sessions, the first attempt may end with `Maybe`."""
     client = cluster.client()
-    while not await has(cluster, key):
+    while not await has_key(cluster, key):
         with suppress(Maybe, VersionMismatch):
             await client.put(key, RIGHT_VALUE, 0)
 
 
-async def has(cluster: SimCluster, key: str) -> bool:
-    """Whether the key is as `create` has written it."""
+async def has_key(cluster: SimCluster, key: str) -> bool:
+    """Whether the key is as `create_key` has written it."""
     try:
         return (await cluster.client().get(key)).value == RIGHT_VALUE
     except NoKey:
@@ -55,7 +55,7 @@ def has_shard(group: SimGroup, shard: int, state: State) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class DrillContext:
     """What a drill works with. `alive` are the shard groups that are not lost."""
 
     cluster: SimCluster
@@ -71,11 +71,11 @@ class Scene:
         targets = [gid for gid in self.alive if gid in config.groups and gid != config.shards[shard]]
         if not targets:
             return None
-        await create(self.cluster, "drill")
+        await create_key(self.cluster, "drill")
         return shard, self.rng.choice(targets)
 
 
-async def copy_wrong_pages(scene: Scene) -> bool:
+async def send_corrupt_pages(scene: DrillContext) -> bool:
     """The source of a shard sends wrong rows for a while. The target must refuse them, and the controller must pause."""
     move, ledger = await scene.prepare_move(), scene.ledger
     if move is None:
@@ -88,11 +88,11 @@ async def copy_wrong_pages(scene: Scene) -> bool:
         await trio.sleep(WRONG_PAGES_S)
         assert len(ledger.copies) <= COPIES_MAX, f"a shard was copied {len(ledger.copies)} times in {WRONG_PAGES_S} s"
         ledger.wrong_pages = False
-    assert await has(scene.cluster, "drill"), "a wrong row was installed"
+    assert await has_key(scene.cluster, "drill"), "a wrong row was installed"
     return True
 
 
-async def cancel_a_waiting_change(scene: Scene) -> bool:
+async def cancel_a_waiting_change(scene: DrillContext) -> bool:
     """A change waits for a group that is down. Another controller cancels it, and the first one must notice."""
     move = await scene.prepare_move()
     if move is None:
@@ -111,12 +111,12 @@ async def cancel_a_waiting_change(scene: Scene) -> bool:
         nursery.start_soon(cancel)
         with suppress(Refused):
             await scene.controller.move(*move)
-    assert await has(scene.cluster, "drill")
+    assert await has_key(scene.cluster, "drill")
     target.start(*up)
     return True
 
 
-async def restore_beside(scene: Scene) -> bool:
+async def start_cloned_cluster(scene: DrillContext) -> bool:
     """Start a second cluster from copies of the disks. It must have the last write, and never write into the first one.
 
     No simulated server refuses a caller from the other cluster. Real servers do, as a second defence.
@@ -124,7 +124,7 @@ async def restore_beside(scene: Scene) -> bool:
     old = scene.cluster
     if not isinstance(old.store, SimGroup):
         return False
-    await create(old, "drill")
+    await create_key(old, "drill")
     new = old._start_copy("restored")
     for group in new._raft_groups():
         await group.wait_leader(float("inf"))
@@ -135,15 +135,15 @@ async def restore_beside(scene: Scene) -> bool:
         await controller.directory.report(
             gid, dict(zip(server_names(gid, len(group.names)), group._addresses, strict=True))
         )
-    assert await has(new, "drill"), "the restored cluster has lost a write"
-    await create(new, "drill restored")
-    assert not await has(old, "drill restored"), "the restored cluster wrote into the old one"
+    assert await has_key(new, "drill"), "the restored cluster has lost a write"
+    await create_key(new, "drill restored")
+    assert not await has_key(old, "drill restored"), "the restored cluster wrote into the old one"
     for group in new._raft_groups():
         group.crash()
     return True
 
 
-async def switch_a_source_off(scene: Scene) -> bool:
+async def stop_source_before_cleanup(scene: DrillContext) -> bool:
     """A group is switched off before it has deleted a shard that has moved away. Then the shard moves again, and the
     second group must delete it."""
     config = (await scene.controller.init_controller()).current
@@ -167,13 +167,13 @@ async def switch_a_source_off(scene: Scene) -> bool:
     return True
 
 
-Drill = Callable[[Scene], Awaitable[bool]]
+Drill = Callable[[DrillContext], Awaitable[bool]]
 
-THREE_GROUPS: dict[str, Drill] = {"a source is switched off before it has deleted": switch_a_source_off}
+THREE_GROUPS: dict[str, Drill] = {"a source is switched off before it has deleted": stop_source_before_cleanup}
 """The drills that need three groups. Few worlds have them, so all of those get one if they have no other drill."""
 
 DRILLS: dict[str, Drill] = {
-    "a shard is copied with wrong pages": copy_wrong_pages,
+    "a shard is copied with wrong pages": send_corrupt_pages,
     "a waiting change is cancelled": cancel_a_waiting_change,
-    "a restored cluster runs beside the old one": restore_beside,
+    "a restored cluster runs beside the old one": start_cloned_cluster,
 }

@@ -19,7 +19,7 @@ from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import scope_of
 from shardkv.store.records import u64
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -45,7 +45,7 @@ def _require(holds: bool, text: str) -> None:
         raise LoadBroken(text)
 
 
-def backlog(group: SimGroup, peer: int) -> int:
+def expired_row_count(group: SimGroup, peer: int) -> int:
     """How many expired rows a peer stores."""
     node, machine = group.peers[peer].node, group.peers[peer].machine
     assert isinstance(machine, VersionedMachine)
@@ -73,14 +73,16 @@ async def _mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> Non
         nursery.start_soon(stand_by)
         for batch in range(BATCHES):
             await cache.put_many({f"{batch}/{number}": b"" for number in range(BATCH)}, ttl=0.001, check=True)
-            rows = backlog(group, leader)
+            rows = expired_row_count(group, leader)
             _require(rows <= 2 * BATCH, f"{rows} of {(batch + 1) * BATCH} rows have expired and are still stored")
     await trio.sleep(2)
-    _require(not any(backlog(group, peer) for peer in group.peers), "expired rows stay although nobody writes")
+    _require(
+        not any(expired_row_count(group, peer) for peer in group.peers), "expired rows stay although nobody writes"
+    )
     _require(state.term == term, "mass expiry has caused an election")
 
 
-async def _busy_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
+async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
     """Clients at different distances queue for a lock, and ask again after each turn. Some are cut off or cancelled first."""
     net = cluster._world.net
     fates = ["stays"] * rng.randint(3, 5) + rng.choices(("is cut off", "is cancelled"), k=rng.randint(0, 4))
@@ -122,18 +124,18 @@ async def _busy_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
 MASS_EXPIRY, BUSY_LOCK = "many keys expire", "many clients wait for a lock"
 LOADS: dict[str, tuple[Callable[[SimCluster, SimGroup, Random], Awaitable[None]], float]] = {
     MASS_EXPIRY: (_mass_expiry, 0.1),
-    BUSY_LOCK: (_busy_lock, 0.4),
+    BUSY_LOCK: (_contended_lock, 0.4),
 }
 """Each with the probability that a world has it."""
 
 
-def loads_of(shape: Shape) -> list[str]:
+def choose_loads(shape: SimParameters) -> list[str]:
     """The loads of a world. Worlds over TCP cost enough without one."""
     drawn = [what for what, (_, share) in LOADS.items() if sub_rng(shape.seed, "trait", what).random() < share]
     return [] if shape.tcp else drawn
 
 
-async def play_load(world: SimWorld, what: str, hosts: count[int]) -> None:
+async def run_load(world: SimWorld, what: str, hosts: count[int]) -> None:
     """Play a load, in a world whose network is reliable. `hosts` numbers its clients. Raises `LoadBroken`."""
     rng, gid = world.rng(what), FIRST_GID + list(LOADS).index(what)
     world._disk_conditions = SLOWER_DISK if what == MASS_EXPIRY else DiskConditions()

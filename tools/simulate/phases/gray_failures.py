@@ -1,4 +1,4 @@
-"""The last phases of some worlds: drills with links and disks that only half work.
+"""The last phases of some worlds: drills with gray failures, in which links and disks work only in part.
 
 Each has a group of its own, with fast disks and a reliable network. So nothing else explains an election, a copy or a wait.
 """
@@ -20,7 +20,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.member_changes import add_member
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import LEVEL, LogId, Member
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
@@ -37,7 +37,7 @@ class ProgressBroken(AssertionError):
     """A group has taken slow for lost or silent for alive, or has not gone on with the peers that were well."""
 
 
-class Stage:
+class DrillGroup:
     """A new group, and a client of it."""
 
     def __init__(self, world: SimWorld, gid: int, rng: Random, limits: NodeLimits) -> None:
@@ -49,15 +49,15 @@ class Stage:
         self.client = world._host(f"client-of-{gid}")
         self.kv = make_group_client(world.net.rpc(self.client), self.group._addresses, rng, gid=gid, deadline_s=None)
 
-    async def roles(self) -> tuple[int, list[int]]:
+    async def leader_and_followers(self) -> tuple[int, list[int]]:
         """The leader, and the other peers that are up, in any order. All have a write of this leader."""
         await self.kv.put("small", b"")
-        await self.caught_up()
+        await self.wait_caught_up()
         leader = await self.group.wait_leader(float("inf"))
         others = sorted(self.group.peers.keys() - {leader})
         return leader, self.rng.sample(others, len(others))
 
-    async def caught_up(self) -> None:
+    async def wait_caught_up(self) -> None:
         """Wait until all peers that are up have applied the same."""
         peers = self.group.peers
         await self.world._until(lambda: len({peer.node.rsm.applied for peer in peers.values()}) == 1, 0.05)
@@ -84,7 +84,7 @@ class Stage:
         return new
 
     @asynccontextmanager
-    async def within(self, limit_s: float, what: str) -> AsyncIterator[None]:
+    async def time_limit(self, limit_s: float, what: str) -> AsyncIterator[None]:
         """The block must end in this time, and no call in it may fail."""
         try:
             with trio.fail_after(limit_s):
@@ -93,7 +93,7 @@ class Stage:
             raise ProgressBroken(f"{what} in {limit_s:.0f} s: {error!r}") from None
 
 
-async def _narrow_links(stage: Stage) -> None:
+async def _throttled_links(stage: DrillGroup) -> None:
     """One item takes longer than any time-out, or many small ones do together. The group is busy or idle before."""
     rng, kv, group, net = stage.rng, stage.kv, stage.group, stage.tcp()
     bytes_per_s, count = rng.choice((125_000, 250_000)), rng.choice((1, 2, 4, 100))
@@ -105,7 +105,7 @@ async def _narrow_links(stage: Stage) -> None:
         else:
             for key, value in data.items():
                 await kv.put(key, value)
-        await stage.caught_up()
+        await stage.wait_caught_up()
 
     async def scan() -> None:
         assert {row.key.decode(): row.value async for row in kv.scan(prefix="k")} == data
@@ -115,14 +115,14 @@ async def _narrow_links(stage: Stage) -> None:
         net._bandwidths.update({link: bytes_per_s for link in stage.links() if group.names[new] in link})
         await stage.world._until(lambda: group.peers[new].node.core.state.membership.is_voter(new), 0.05)
 
-    _, others = await stage.roles()
+    _, others = await stage.leader_and_followers()
     term, size = stage.term(), 4 * bytes_per_s
     spared = rng.choice(("", "", stage.client.name, group.names[others[0]]))
     net._bandwidths.update({link: bytes_per_s for link in stage.links() if spared not in link})
     for what, work in (("writes", write), ("a scan", scan), ("a new peer", fill)):
         await trio.sleep(rng.choice((0.0, rng.uniform(1, 2))))
         before: Counter[tuple[str, str]] = net.wire.net._carried.copy()
-        async with stage.within(20, f"no end of {what} of {size} bytes at {bytes_per_s} bytes a second"):
+        async with stage.time_limit(20, f"no end of {what} of {size} bytes at {bytes_per_s} bytes a second"):
             await work()
         await trio.sleep(1)
         if stage.term() != term:
@@ -132,24 +132,24 @@ async def _narrow_links(stage: Stage) -> None:
             raise ProgressBroken(f"{carried[link]} bytes went from {link[0]} to {link[1]} for {what} of {size} bytes")
 
 
-async def _swallowing(stage: Stage) -> None:
+async def _blackholed_connections(stage: DrillGroup) -> None:
     """All connections, or those to or from the leader. No kernel notices it."""
-    leader, _ = await stage.roles()
+    leader, _ = await stage.leader_and_followers()
     version = (await stage.kv.get("small")).version
     end = stage.rng.choice((None, 0, 1))
     for link in stage.links():
         if end is None or link[end] == stage.group.names[leader]:
-            stage.tcp().wire.net._swallow(*link)
-    async with stage.within(25, "a write has not reached all peers after connections went silent"):
+            stage.tcp().wire.net._blackhole(*link)
+    async with stage.time_limit(25, "a write has not reached all peers after connections went silent"):
         written = await stage.kv.put("small", b"after")
-        await stage.caught_up()
+        await stage.wait_caught_up()
     assert written == version + 1, f"a write on a silent connection made version {written} of version {version}"
 
 
-async def _two_snapshots(stage: Stage) -> None:
+async def _two_snapshots(stage: DrillGroup) -> None:
     """The learner's disk is slow, and no majority can do without the voter."""
     group = stage.group
-    leader, (away, *others) = await stage.roles()
+    leader, (away, *others) = await stage.leader_and_followers()
     group.crash(away)
     for number in range(4):
         await stage.kv.put(f"k{number}", bytes(270_000))
@@ -162,75 +162,75 @@ async def _two_snapshots(stage: Stage) -> None:
     group.start(away)
     await stage.world._until(lambda: group.peers[away].node.core.state.leader == leader, 0.01)
     group.crash(*others[: len(others) // 2 + 1])
-    async with stage.within(5, "a voter has got no snapshot beside that of a learner, so there was no write"):
+    async with stage.time_limit(5, "a voter has got no snapshot beside that of a learner, so there was no write"):
         await stage.kv.put("small", b"after")
 
 
-async def _short_of_space(stage: Stage) -> None:
+async def _short_of_space(stage: DrillGroup) -> None:
     """First it leads. Then so many others die that no majority can do without it, and one of them comes back."""
     group, kv = stage.group, stage.kv
-    short, _ = await stage.roles()
+    short, _ = await stage.leader_and_followers()
     group.peers[short].node.no_space = True
     await trio.sleep(1)
-    async with stage.within(5, "a leader that is short of space has not handed over"):
-        _, others = await stage.roles()
+    async with stage.time_limit(5, "a leader that is short of space has not handed over"):
+        _, others = await stage.leader_and_followers()
     dead = [peer for peer in others if peer != short][: len(group.names) // 2]
     group.crash(*dead)
     await trio.sleep(2)
     with suppress(Unavailable):
         await kv.put("new", b"", deadline_s=2)
         raise ProgressBroken(f"a put was accepted, though peer {short} is short of space and {dead} are dead")
-    async with stage.within(5, "a group that is short of space has not deleted a key"):
+    async with stage.time_limit(5, "a group that is short of space has not deleted a key"):
         await kv.delete("small")
     group.start(dead[0])
     await trio.sleep(2)
-    async with stage.within(5, "a majority has room again, but there was no write"):
+    async with stage.time_limit(5, "a majority has room again, but there was no write"):
         await kv.put("new", b"")
 
 
-async def _slow_state(stage: Stage) -> None:
+async def _slow_state_commits(stage: DrillGroup) -> None:
     """Its log is as fast as ever. In a group of five, a follower has the same trouble."""
-    leader, others = await stage.roles()
+    leader, others = await stage.leader_and_followers()
     for peer in [leader, *others][: len(stage.group.names) // 2]:
         stage.group.peers[peer].state.conditions = DiskConditions(commit_s=(20.0, 25.0))
-    async with stage.within(12, "a leader with a slow state/ has not handed over to a peer that can write"):
+    async with stage.time_limit(12, "a leader with a slow state/ has not handed over to a peer that can write"):
         for number in range(20):
             await stage.kv.put(f"k{number}", bytes(10_000))
 
 
-Drill = Callable[[Stage], Awaitable[None]]
+Drill = Callable[[DrillGroup], Awaitable[None]]
 
 ANYWHERE: dict[str, tuple[Drill, NodeLimits]] = {
     "a voter and a learner need snapshots": (_two_snapshots, SHORT_LOG),
     "a peer is short of space beside a dead one": (_short_of_space, NodeLimits()),
-    "only the state/ of a leader is slow": (_slow_state, LITTLE_PENDING),
+    "only the state/ of a leader is slow": (_slow_state_commits, LITTLE_PENDING),
 }
 OVER_TCP: dict[str, tuple[Drill, NodeLimits]] = {
-    "links have little bandwidth": (_narrow_links, SHORT_LOG),
-    "connections swallow their bytes": (_swallowing, NodeLimits()),
+    "links have little bandwidth": (_throttled_links, SHORT_LOG),
+    "connections swallow their bytes": (_blackholed_connections, NodeLimits()),
 }
 SHARE, TCP_SHARE = 0.3, 0.5
 """The probability of each, in a world in which it is possible."""
 
 
-def half_working_of(shape: Shape) -> list[str]:
+def choose_gray_failures(shape: SimParameters) -> list[str]:
     """The drills of a world."""
     shares = dict.fromkeys(ANYWHERE, SHARE) | dict.fromkeys(OVER_TCP if shape.tcp else (), TCP_SHARE)
     return [what for what, share in shares.items() if sub_rng(shape.seed, "trait", what).random() < share]
 
 
-async def play_half_working(world: SimWorld, what: str) -> None:
+async def run_gray_failure(world: SimWorld, what: str) -> None:
     """Play a drill, in a world whose network is reliable. Raises `ProgressBroken`, and what has ended a peer."""
     drills = ANYWHERE | OVER_TCP
     drill, limits = drills[what]
-    await play_on_a_stage(world, FIRST_GID + list(drills).index(what), what, drill, limits)
+    await run_on_new_group(world, FIRST_GID + list(drills).index(what), what, drill, limits)
 
 
-async def play_on_a_stage(world: SimWorld, gid: int, what: str, drill: Drill, limits: NodeLimits) -> None:
+async def run_on_new_group(world: SimWorld, gid: int, what: str, drill: Drill, limits: NodeLimits) -> None:
     """Run one scripted fault scenario: start a new group `gid` with fast disks, play `drill` on it, and end the group.
     `what` is the drill's name, from which its random choices are seeded."""
     disks, world._disk_conditions = world._disk_conditions, DiskConditions()
-    stage = Stage(world, gid, world.rng(what), limits)
+    stage = DrillGroup(world, gid, world.rng(what), limits)
     stage.group.start()
     await drill(stage)
     for _, error in stage.group._died:

@@ -21,7 +21,7 @@ from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.simulate.ledger import Ledger, WatchedMachine
+from shardkv.tools.simulate.ledger import Ledger, RecordingMachine
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
@@ -37,7 +37,7 @@ WRITES = 60
 """The writer stops after so many transactions, which keeps the phase cheap."""
 
 
-class _Echoing(GroupCaller):
+class _DuplicatingCaller(GroupCaller):
     """Some commands arrive once more, after later ones."""
 
     _sent: tuple[bytes, ...] = ()
@@ -50,24 +50,24 @@ class _Echoing(GroupCaller):
         return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
 
-class LiveMove:
+class LiveMovePhase:
     """The source, the target, and one or two controllers. It is also their `StoredChange`: nobody cancels."""
 
     def __init__(self, world: SimWorld, rng: Random, count: Callable[[str], None], *, strict: bool = True) -> None:
         self._world, self._rng, self._count = world, rng, count
         self._ledger = Ledger(exactly_once=False, strict=strict)
-        self._groups = [self._group(gid) for gid in GIDS]
+        self._groups = [self._new_group(gid) for gid in GIDS]
 
-    def _group(self, gid: int) -> SimGroup:
+    def _new_group(self, gid: int) -> SimGroup:
         peers = self._rng.choice((1, 3, 3) if gid == GIDS[0] else (1, 1, 3))
         limits = NodeLimits(log_bytes=2000, keep_bytes=0, flush_bytes=500)
         return SimGroup(
-            self._world, gid, peers, lambda: WatchedMachine(1, gid, self._ledger), limits=limits, level=LEVEL
+            self._world, gid, peers, lambda: RecordingMachine(1, gid, self._ledger), limits=limits, level=LEVEL
         )
 
-    def _callers(self, name: str) -> list[GroupCaller]:
+    def _group_callers(self, name: str) -> list[GroupCaller]:
         rpc = self._world.net.rpc(self._world._host(f"live-{name}"))
-        return [_Echoing(rpc, group._gid, group._addresses, rng=self._rng) for group in self._groups]
+        return [_DuplicatingCaller(rpc, group._gid, group._addresses, rng=self._rng) for group in self._groups]
 
     async def run(self) -> None:
         """Fill the shard, and move it. Raises what has ended a peer."""
@@ -75,7 +75,7 @@ class LiveMove:
         for group in self._groups:
             group.start()
         try:
-            await self._play()
+            await self._fill_and_move()
         finally:
             for group in self._groups:
                 for _, error in group._died:
@@ -84,9 +84,9 @@ class LiveMove:
             group.crash()
         self._world._disk_conditions = disks
 
-    async def _play(self) -> None:
-        source, _ = self._callers("writer")
-        rows = tuple(SetStep(b"%02d" % key, bytes(20), self._ttl_ms()) for key in range(KEYS))
+    async def _fill_and_move(self) -> None:
+        source, _ = self._group_callers("writer")
+        rows = tuple(SetStep(b"%02d" % key, bytes(20), self._random_ttl_ms()) for key in range(KEYS))
         await self._groups[1].wait_leader(float("inf"))
         for command in (Install(0, 1, EMPTY_SUMMARY), Transact((), rows)):
             await source.command(encode_command(command), deadline_s=None)
@@ -104,22 +104,25 @@ class LiveMove:
             await self._move("second")
             nursery.cancel_scope.cancel()
         assert list(self._ledger.serving[0]) == [GIDS[1]], "the target does not serve the shard"
-        for mark in self._ledger.move_marks():
+        for mark in self._ledger.shard_move_labels():
             self._count(mark)
 
-    def _ttl_ms(self) -> int | None:
+    def _random_ttl_ms(self) -> int | None:
         return self._rng.choice((None, None, self._rng.randrange(50, 2000), 10**9))
 
-    def _step(self) -> Step:
+    def _random_txn_step(self) -> Step:
         key = b"%02d" % self._rng.randrange(KEYS + 2)
-        steps: list[Step] = [SetStep(key, self._rng.randbytes(20), self._ttl_ms()), ExpireStep(key, self._ttl_ms())]
+        steps: list[Step] = [
+            SetStep(key, self._rng.randbytes(20), self._random_ttl_ms()),
+            ExpireStep(key, self._random_ttl_ms()),
+        ]
         return self._rng.choice([*steps, DeleteStep(key), DeleteStep(b"%02d" % (KEYS - 1))])
 
     async def _write(self, source: GroupCaller) -> None:
         await self._world._until(lambda: bool(self._ledger.live_chunks), 0.01)
         count = self._rng.choice((1, 3, 3, 20))
         for _ in range(WRITES):
-            command = Transact((), tuple(self._step() for _ in range(count)))
+            command = Transact((), tuple(self._random_txn_step() for _ in range(count)))
             await source.command(encode_command(command), deadline_s=None)
 
     async def _crash_leaders(self) -> None:
@@ -143,7 +146,7 @@ class LiveMove:
             status_of=ShardSizes(self).status_of,
             fell_back=lambda shard, why: self._count(f"move: falls back, because {why}"),
         )
-        await mover.move(Move(0, *self._callers(name)))
+        await mover.move(Move(0, *self._group_callers(name)))
 
     async def check(self, group: ShardGroup) -> None:
         """See `StoredChange`."""

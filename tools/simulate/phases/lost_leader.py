@@ -34,12 +34,12 @@ class FailoverBroken(AssertionError):
     """A leader was replaced without a reason, or too late."""
 
 
-def has_lost_leader(seed: int) -> bool:
+def has_lost_leader_phase(seed: int) -> bool:
     """Whether this seed has the phase."""
     return sub_rng(seed, "trait", "lost leader").random() < SHARE
 
 
-class LostLeader:
+class LostLeaderPhase:
     """Plays the phase, in a world whose network is reliable. Nobody writes, so slow disks cause no election."""
 
     def __init__(self, world: SimWorld, config: RaftConfig, rng: Random, mixes_timeouts: bool = False) -> None:
@@ -48,7 +48,7 @@ class LostLeader:
         self._group = group = SimGroup(world, GID, rng.choice((3, 3, 4, 5)), KvMachine, config=config, level=LEVEL)
         group._other_lease = {peer for peer in group.names if rng.random() < 0.4}
         group._mixes_timeouts = mixes_timeouts
-        self._config = group._slowest
+        self._config = group._slowest_config
         self._leader = 0
         self._can_reject = not isinstance(world.net, TcpNetwork)
         self._noticed_s = world.net.conditions.broken_s[1] + 10 * world.net.conditions.delay_s[1]
@@ -59,16 +59,16 @@ class LostLeader:
         for _ in range(LEADERS):
             yield "the last group has a leader", self._start
             for _ in range(BREAKS):
-                yield "connections to a leader have broken", self._break
+                yield "connections to a leader have broken", self._break_connections
             if self._can_reject:
-                yield "a minority has found its leader again", self._reject_a_minority
-            yield "a lost leader is replaced", self._lose
+                yield "a minority has found its leader again", self._firewall_a_minority
+            yield "a lost leader is replaced", self._lose_leader
 
     async def _start(self) -> None:
         self._group.start()
-        self._leader = await self._settled()
+        self._leader = await self._wait_for_stable_leader()
 
-    async def _settled(self) -> int:
+    async def _wait_for_stable_leader(self) -> int:
         """Wait until one leader has led for so long that all have its log, have heard its heartbeats, and may vote."""
         group = self._group
         while True:
@@ -85,7 +85,7 @@ class LostLeader:
     def _followers(self) -> list[str]:
         return [name for peer, name in self._group.names.items() if peer != self._leader]
 
-    async def _rest(self) -> None:
+    async def _wait_random_time(self) -> None:
         """Let the group be busy or idle, at any moment between two heartbeats."""
         config = self._config
         if self._rng.random() < 0.3:
@@ -94,35 +94,35 @@ class LostLeader:
             self._group.peers[self._leader].node.leader()
         await trio.sleep(config.heartbeat_s * self._rng.uniform(1, 2))
 
-    async def _stays(self, although: str) -> None:
+    async def _check_leader_stays(self, although: str) -> None:
         term = self._term()
         await trio.sleep(self._noticed_s + self._config.heartbeat_s)
         if self._term() != term or self._group.leaders() != [self._leader]:
             raise FailoverBroken(f"{self._group.names[self._leader]} was replaced in term {term}, although {although}")
 
-    async def _break(self) -> None:
-        await self._rest()
+    async def _break_connections(self) -> None:
+        await self._wait_random_time()
         for name in self._followers():
             self._world.net._break(name, self._group.names[self._leader])
-        await self._stays("it answered every new dial")
+        await self._check_leader_stays("it answered every new dial")
 
-    async def _reject_a_minority(self) -> None:
-        await self._rest()
+    async def _firewall_a_minority(self) -> None:
+        await self._wait_random_time()
         group = self._group
         some = self._rng.sample(self._followers(), len(group.names) - group._membership.quorum)
-        with self._world.net._rejecting(some, group.names[self._leader]):
-            await self._stays("a majority could still dial it")
-        if await self._settled() != self._leader:
+        with self._world.net._firewall_rejecting(some, group.names[self._leader]):
+            await self._check_leader_stays("a majority could still dial it")
+        if await self._wait_for_stable_leader() != self._leader:
             raise FailoverBroken(f"{self._group.names[self._leader]} was replaced after a minority had lost it")
 
-    async def _lose(self) -> None:
+    async def _lose_leader(self) -> None:
         """Kill the leader, or let a firewall reject all its followers while it lives. Then the election may come late:
         each heartbeat ends the loss, until the leader steps down for want of answers."""
-        await self._rest()
+        await self._wait_random_time()
         group, term = self._group, self._term()
         name, peer = group.names[self._leader], group.peers[self._leader]
         rejected = self._followers() if self._can_reject and self._rng.random() < 0.5 else []
-        with self._world.net._rejecting(rejected, name):
+        with self._world.net._firewall_rejecting(rejected, name):
             if not rejected:
                 peer.host._powered = True
                 group.crash(self._leader)

@@ -59,13 +59,13 @@ class MemberRace:
 
     def steps(self) -> Iterator[tuple[str, Callable[[], Awaitable[None]]]]:
         """What is to be done in turn, each with the words for its end. A step raises `MembersBroken`."""
-        yield "two operators have added one peer", self._add
-        yield "two disks of one learner are admitted", self._admit
+        yield "two operators have added one peer", self._race_adds
+        yield "two disks of one learner are admitted", self._race_first_starts
         if self._rng.random() < 0.7:
-            yield "only the last disk of a learner votes", self._start
-        yield "two operators have removed one peer", self._remove
+            yield "only the last disk of a learner votes", self._start_both_incarnations
+        yield "two operators have removed one peer", self._race_removal
 
-    async def _operator(self, desk: TcpHost, command: Command) -> None:
+    async def _retry_command(self, desk: TcpHost, command: Command) -> None:
         """Run a command until it succeeds. The first runs may be interrupted."""
 
         async def run() -> None:
@@ -79,13 +79,13 @@ class MemberRace:
             with trio.move_on_after(limits.pop() if limits else float("inf")), suppress(Refused, Unavailable):
                 return await desk.machine.run(run)
 
-    async def _race(self, *commands: Command) -> Membership:
+    async def _race_commands(self, *commands: Command) -> Membership:
         """Run the commands at once, with a write and a crash. Returns the committed members afterwards."""
         group = self._group
         async with trio.open_nursery() as nursery:
             for desk, command in zip(self._desks, commands, strict=True):
                 assert isinstance(desk, TcpHost)
-                nursery.start_soon(self._operator, desk, command)
+                nursery.start_soon(self._retry_command, desk, command)
             nursery.start_soon(self._write)
             await trio.sleep(10 ** self._rng.uniform(-2, 0))
             for leader in group.leaders()[: self._rng.randrange(2)]:
@@ -112,15 +112,17 @@ class MemberRace:
         if len(self._added) != 1:
             raise MembersBroken(f"`peer add` of one member has succeeded for the addresses {sorted(self._added)}")
 
-    async def _add(self) -> None:
+    async def _race_adds(self) -> None:
         self._group.start()
         await self._write()
-        members = await self._race(partial(self._peer_add, "a"), partial(self._peer_add, self._rng.choice("abb")))
+        members = await self._race_commands(
+            partial(self._peer_add, "a"), partial(self._peer_add, self._rng.choice("abb"))
+        )
         self._require_one_success()
         if members.awaited != {self._peer: min(self._added)}:
             raise MembersBroken(f"`peer add` has succeeded for {min(self._added)}, but the group has {members}")
 
-    async def _admit(self) -> None:
+    async def _race_first_starts(self) -> None:
         """Both make a first start with the same settings file."""
         peer, address, written = self._peer, parse_address(min(self._added)), dict((await self._write()).learners)
         settings = PeerSettings(CLUSTER, GID, peer, Path(), address, {peer: address}, written)
@@ -131,32 +133,32 @@ class MemberRace:
                 raise MembersBroken(f"two disks of {change.name} have the incarnation {made.incarnation}")
             self._disks[made.incarnation] = at
 
-        members = await self._race(first_start, first_start)
+        members = await self._race_commands(first_start, first_start)
         if members.incarnation_of(peer) != max(self._disks):
             raise MembersBroken(f"the disk with incarnation {max(self._disks)} is locked out of {members}")
 
-    def _boot(self, incarnation: int) -> None:
+    def _boot_incarnation(self, incarnation: int) -> None:
         group, peer = self._group, self._peer
         group.names[peer], group._incarnations[peer] = parse_address(min(self._added))[0], incarnation
         group._lose_disks(peer)
-        group._succeed(peer, self._disks[incarnation])
+        group._start_replacement(peer, self._disks[incarnation])
 
-    async def _start(self) -> None:
-        self._boot(min(self._disks))
+    async def _start_both_incarnations(self) -> None:
+        self._boot_incarnation(min(self._disks))
         await trio.sleep(1.5)
         if (await self._write()).is_voter(self._peer):
             raise MembersBroken(f"peer {self._peer} has become a voter with a disk that was shut out")
-        self._boot(max(self._disks))
+        self._boot_incarnation(max(self._disks))
 
         async def wait(change: MemberChange, found: GroupMembers) -> None:
-            await change.until_it_votes(await change.add(found, min(self._added)))
+            await change.wait_until_voter(await change.add(found, min(self._added)))
 
-        if not (await self._race(wait, partial(self._peer_add, self._rng.choice("ab")))).is_voter(self._peer):
+        if not (await self._race_commands(wait, partial(self._peer_add, self._rng.choice("ab")))).is_voter(self._peer):
             raise MembersBroken(f"`peer add --wait` has succeeded, but peer {self._peer} is no voter")
 
-    async def _remove(self) -> None:
+    async def _race_removal(self) -> None:
         others: list[Command] = [MemberChange.remove, partial(self._peer_add, "a"), partial(self._peer_add, "b")]
-        members = await self._race(MemberChange.remove, self._rng.choice(others))
+        members = await self._race_commands(MemberChange.remove, self._rng.choice(others))
         self._require_one_success()
         if not members.has_removed(self._peer) or members.additions:
             raise MembersBroken(f"`peer remove` has succeeded for peer {self._peer}, but the group has {members}")

@@ -20,10 +20,10 @@ from shardkv.raftlog.messages import Envelope, RequestVote
 from shardkv.raftlog.refusals import TOO_FEW
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.types import Membership
-from shardkv.tools.simulate.clients import SwarmClient
+from shardkv.tools.simulate.clients import RandomClient
 from shardkv.tools.simulate.faults import FAULTS
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.simulate.phases.controller_rebuild import has_rebuild
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
@@ -37,7 +37,7 @@ SHARE = 0.8
 FAULTS_S = 8.0
 """For how long members change during faults."""
 MOST_VOTERS = 5
-LOOK_S = 0.02
+POLL_S = 0.02
 
 KINDS = (
     *("crash one", "crash a leader", "crash a majority", "crash new leaders", "crash at a commit", "pause"),
@@ -59,13 +59,13 @@ class MembersBroken(AssertionError):
     """A group has other members than it should, or a removed peer has disturbed it."""
 
 
-def has_members(shape: Shape) -> bool:
+def has_member_changes(shape: SimParameters) -> bool:
     """Whether the members change in this world. They do not if a disk may be nearly full, or after a rebuild."""
     possible = not (shape.ends_nearly_full or has_rebuild(shape))
     return possible and sub_rng(shape.seed, "trait", "members").random() < SHARE
 
 
-def changeable(nemesis: Nemesis) -> list[SimGroup]:
+def changeable_groups(nemesis: Nemesis) -> list[SimGroup]:
     """The groups whose members can change. Clients find new peers of group 0 only if those are controllers."""
     return [
         group
@@ -75,10 +75,10 @@ def changeable(nemesis: Nemesis) -> list[SimGroup]:
     ]
 
 
-class MemberChanges:
+class MembershipPhase:
     """The operator of one group."""
 
-    def __init__(self, nemesis: Nemesis, group: SimGroup, clients: Sequence[SwarmClient], rng: Random) -> None:
+    def __init__(self, nemesis: Nemesis, group: SimGroup, clients: Sequence[RandomClient], rng: Random) -> None:
         self._nemesis = nemesis
         self._world = nemesis.world
         self._group = group
@@ -92,55 +92,55 @@ class MemberChanges:
     def steps(self) -> list[tuple[str, Callable[[], Awaitable[None]]]]:
         """What is to be done, in order, each with what is true afterwards."""
         drills: list[tuple[str, Callable[[], Awaitable[None]]]] = [
-            ("a peer that does not know of its promotion has voted", self._promotion_missed),
-            ("a peer that was away follows a leader that is new to it", self._leader_unknown),
-            ("a removal that takes the majority away is refused", self._majority_kept),
+            ("a peer that does not know of its promotion has voted", self._drill_missed_promotion),
+            ("a peer that was away follows a leader that is new to it", self._drill_unknown_leader),
+            ("a removal that takes the majority away is refused", self._drill_bare_majority),
         ]
         return [
-            ("the lost peers are removed", self._remove_the_lost),
-            ("members have changed during faults", self._during_faults),
+            ("the lost peers are removed", self._remove_lost_peers),
+            ("members have changed during faults", self._change_during_faults),
             *self._rng.sample(drills, len(drills)),
-            ("all members agree, and removed peers are ignored", self._finish),
+            ("all members agree, and removed peers are ignored", self._let_removed_peers_campaign),
         ]
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
-    async def _ask(self, method: Method, *args: int) -> list[object]:
+    async def _call_group(self, method: Method, *args: int) -> list[object]:
         group = self._group
         addresses = [address for peer in sorted(self._members) if (address := group._address_of(peer))]
         caller = GroupCaller(self._rpc, group._gid, addresses, rng=self._rng)
         return await caller.call(method, list(args), deadline_s=None, late_s=1.0)
 
-    async def _add(self, *, start: bool = True) -> int:
+    async def _add_learner(self, *, start: bool = True) -> int:
         """Returns the number of the new learner."""
         group, peer = self._group, self._next_id
-        reply = await self._ask(Method.PEER_ADD, peer, 1)
+        reply = await self._call_group(Method.PEER_ADD, peer, 1)
         if code_in(reply) is not Code.OK:
             raise MembersBroken(f"group {group._gid} refuses peer {peer}: {reason_in(reply)}")
         self._next_id += 1
         self._members.add(peer)
         if start:
             group._add(peer, unpack_log_id(reply[1]))
-            await self._tell_the_cluster()
+            await self._report_addresses()
         return peer
 
     async def _add_voter(self) -> int:
-        peer = await self._add()
-        await self._until(lambda: any(state.committed_membership.is_voter(peer) for state in self._states()))
-        self._nemesis.happened("a peer is added")
+        peer = await self._add_learner()
+        await self._until(lambda: any(state.committed_membership.is_voter(peer) for state in self._raft_states()))
+        self._nemesis.record_event("a peer is added")
         return peer
 
     async def _remove(self, peer: int) -> None:
         """Faults may leave too few voters for a while."""
-        while code_in(reply := await self._ask(Method.PEER_REMOVE, peer)) is not Code.OK:
+        while code_in(reply := await self._call_group(Method.PEER_REMOVE, peer)) is not Code.OK:
             if TOO_FEW not in reason_in(reply):
                 raise MembersBroken(f"group {self._group._gid} does not remove peer {peer}: {reason_in(reply)}")
             await trio.sleep(0.1)
         self._members.discard(peer)
-        self._nemesis.happened("a peer is removed")
-        await self._tell_the_cluster()
+        self._nemesis.record_event("a peer is removed")
+        await self._report_addresses()
 
-    async def _tell_the_cluster(self) -> None:
+    async def _report_addresses(self) -> None:
         """What real peers do themselves (`shardkv.peer.address_report`)."""
         group = self._group
         addresses = {group.names[peer]: group._address_of(peer) or "" for peer in sorted(self._members)}
@@ -159,7 +159,7 @@ class MemberChanges:
     async def _change_at_random(self) -> None:
         rng, size = self._rng, len(self._members)
         if rng.random() < 0.2:  # the operator thinks again
-            await self._remove(await self._add(start=rng.random() < 0.5))
+            await self._remove(await self._add_learner(start=rng.random() < 0.5))
         elif size == 1 or (size < MOST_VOTERS and rng.random() < 0.5):
             await self._add_voter()
         else:
@@ -168,30 +168,30 @@ class MemberChanges:
 
     # --- the phases --------------------------------------------------------------------------------------------------
 
-    def _states(self) -> list[CoreState]:
+    def _raft_states(self) -> list[CoreState]:
         """Of the members that are up."""
         return [peer.node.core.state for number, peer in sorted(self._group.peers.items()) if number in self._members]
 
-    async def _until(self, holds: Callable[[], bool], every_s: float = LOOK_S) -> None:
+    async def _until(self, holds: Callable[[], bool], every_s: float = POLL_S) -> None:
         while not holds():  # look again: much may happen before this task runs
             await self._world._until(holds, every_s)
 
-    async def _all_know(self) -> Membership:
+    async def _wait_for_agreement(self) -> Membership:
         """Wait until all members are up, and know that the same membership is committed."""
 
         def agree() -> bool:
-            states = self._states()
+            states = self._raft_states()
             known = {one for state in states for one in (state.membership, state.committed_membership)}
             return len(states) == len(self._members) and len(known) == 1 and not known.pop().learners
 
         await self._until(agree)
-        found = self._states()[0].membership
+        found = self._raft_states()[0].membership
         if (set(found.voting), found.next_id) != (self._members, self._next_id):
             raise MembersBroken(f"the members must be {sorted(self._members)}, and the next {self._next_id}: {found}")
         self._group._membership = found
         return found
 
-    def _calm(self) -> None:
+    def _end_faults(self) -> None:
         """End all faults, and start all peers that have their disks."""
         group, net = self._group, self._world.net
         net.heal()
@@ -200,20 +200,20 @@ class MemberChanges:
         if not isinstance(self._nemesis.cluster.store, SimGroup):
             self._nemesis.cluster.store.start()
         for peer, name in sorted(group.names.items()):
-            if not self._nemesis.bad(name):
+            if not self._nemesis.is_lost_or_damaged(name):
                 group.start(peer)
                 alive = group.peers[peer]
                 alive.log.conditions = alive.state.conditions = self._nemesis.shape.disk
                 alive.host.resume()
 
-    async def _remove_the_lost(self) -> None:
-        self._calm()
+    async def _remove_lost_peers(self) -> None:
+        self._end_faults()
         for peer, name in sorted(self._group.names.items()):
-            if self._nemesis.bad(name):
+            if self._nemesis.is_lost_or_damaged(name):
                 await self._remove(peer)
-        await self._all_know()
+        await self._wait_for_agreement()
 
-    async def _during_faults(self) -> None:
+    async def _change_during_faults(self) -> None:
         outer, group = self._nemesis, self._group
         faults = [FAULTS[name] for name in self._rng.sample(KINDS, len(KINDS) // 2)]
         nemesis = Nemesis(self._world, outer.cluster, outer.shape, [], faults)
@@ -227,26 +227,26 @@ class MemberChanges:
                     for task in (nemesis.run, *(client.run for client in self._clients[:2])):
                         nursery.start_soon(task)
             nemesis.resting = True
-            self._calm()
+            self._end_faults()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(faults_and_clients)
             while not nemesis.resting:
                 await self._change_at_random()
                 await trio.sleep(self._rng.expovariate(1 / 0.7))
-        await self._all_know()
+        await self._wait_for_agreement()
 
-    async def _finish(self) -> None:
+    async def _let_removed_peers_campaign(self) -> None:
         """The removed peers ask for votes in a much later term, as a leader's successor does."""
         group = self._group
-        members = await self._all_know()
-        term = max(state.term for state in self._states()) + 1000
+        members = await self._wait_for_agreement()
+        term = max(state.term for state in self._raft_states()) + 1000
         for number, peer in sorted(group.peers.items()):
             if number not in self._members:
                 request = RequestVote(term, peer.node.core.state.log.last, transfer=True)
                 peer.node.transport.send([Envelope(number, to, request) for to in members.peers])
         await trio.sleep(0.2)
-        if disturbed := [state.me for state in self._states() if state.term >= term]:
+        if disturbed := [state.me for state in self._raft_states() if state.term >= term]:
             raise MembersBroken(f"the peers {disturbed} of group {group._gid} have taken the term of a removed peer")
         for number in sorted(group.names.keys() - self._members):
             group.crash(number)
@@ -254,35 +254,35 @@ class MemberChanges:
 
     # --- the drills --------------------------------------------------------------------------------------------------
 
-    async def _with_three(self) -> None:
+    async def _grow_to_three_members(self) -> None:
         while len(self._members) < 3:
             await self._add_voter()
-        await self._all_know()
+        await self._wait_for_agreement()
 
-    async def _promotion_missed(self) -> None:
+    async def _drill_missed_promotion(self) -> None:
         """A learner crashes before it hears that it is a voter. Then no majority can be had without it."""
-        group, peer = self._group, await self._add()
-        await self._until(lambda: any(state.membership.is_voter(peer) for state in self._states()), 0.001)
+        group, peer = self._group, await self._add_learner()
+        await self._until(lambda: any(state.membership.is_voter(peer) for state in self._raft_states()), 0.001)
         group.crash(peer)
 
         def stored() -> bool:
-            states = self._states()
+            states = self._raft_states()
             return all(one.membership.is_voter(peer) and one.durability.stable == one.log.last.index for one in states)
 
         with trio.move_on_after(10.0):  # a leader that needs this peer steps down, and may not have told everybody
             await self._until(stored)
-        others = sorted(self._states(), key=lambda state: state.log.last, reverse=True)
+        others = sorted(self._raft_states(), key=lambda state: state.log.last, reverse=True)
         group.crash(*self._members)
         group.start(peer, *(state.me for state in others[: len(self._members) // 2]))
         await self._until(lambda: not self._members.isdisjoint(group.leaders()))
-        self._calm()
-        await self._all_know()
-        self._nemesis.happened("a promotion is missed")
+        self._end_faults()
+        await self._wait_for_agreement()
+        self._nemesis.record_event("a promotion is missed")
 
-    async def _leader_unknown(self) -> None:
+    async def _drill_unknown_leader(self) -> None:
         """A peer is down while another one is added and becomes the leader."""
         group = self._group
-        await self._with_three()
+        await self._grow_to_three_members()
         away = self._rng.choice(sorted(self._members))
         group.crash(away)
         new = await self._add_voter()
@@ -292,26 +292,26 @@ class MemberChanges:
                 node.core.transfer(new, node.clock())
             await trio.sleep(group._config.election_max_s)
         group.start(away)
-        await self._all_know()
-        self._nemesis.happened("a new peer leads one that was away")
+        await self._wait_for_agreement()
+        self._nemesis.record_event("a new peer leads one that was away")
 
-    async def _majority_kept(self) -> None:
+    async def _drill_bare_majority(self) -> None:
         """Just so many peers are down that the group cannot do without any other."""
         group = self._group
-        await self._with_three()
+        await self._grow_to_three_members()
         if len(self._members) % 2 == 0:
             await self._remove(max(self._members))
-        await self._all_know()
+        await self._wait_for_agreement()
         followers = sorted(self._members - set(group.leaders()[:1]))  # their leader has just heard them all
         victim, *down = self._rng.sample(followers, len(self._members) // 2 + 1)
         group.crash(*down)
         await trio.sleep(0.1)  # their last replies arrive
         with trio.move_on_after(20.0):  # if the removal is appended, no answer comes
-            await self._ask(Method.PEER_REMOVE, victim)
-        if any(victim not in state.membership.peers for state in self._states()):
+            await self._call_group(Method.PEER_REMOVE, victim)
+        if any(victim not in state.membership.peers for state in self._raft_states()):
             raise MembersBroken(
                 f"group {group._gid} removes peer {victim} of {sorted(self._members)}, with {down} down"
             )
-        self._calm()
+        self._end_faults()
         await self._remove(victim)  # a repeat of the request may still wait at the leader
-        self._nemesis.happened("a removal is refused")
+        self._nemesis.record_event("a removal is refused")

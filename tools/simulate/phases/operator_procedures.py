@@ -20,15 +20,15 @@ import trio
 from shardkv.client.router import FRESH_S, Routing
 from shardkv.ctrler import api
 from shardkv.ctrler.recovery import OtherRecovery
-from shardkv.ctrler.refusals import says_silent
+from shardkv.ctrler.refusals import is_no_answer_refusal
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
-from shardkv.tools.recovery.copies import Source
+from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import NoMember, Recovery
-from shardkv.tools.simulate.duplicate_group import TwinAccepted, start_twin, twin_is_refused
+from shardkv.tools.simulate.duplicate_group import TwinAccepted, check_duplicate_refused, start_duplicate_group
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.parameters import Shape
-from shardkv.tools.simulate.phases.counter_clients import Program, connect
-from shardkv.tools.simulate.phases.deployment import LOOK_S, Site, copy_of
+from shardkv.tools.simulate.parameters import SimParameters
+from shardkv.tools.simulate.phases.counter_clients import CounterClient, connect
+from shardkv.tools.simulate.phases.deployment import POLL_S, Deployment, recovery_source
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
@@ -51,12 +51,12 @@ class OperationBroken(AssertionError):
     """A procedure is refused for no reason, or the cluster has believed somebody that it must not."""
 
 
-def has_operations(shape: Shape) -> bool:
+def has_procedures_phase(shape: SimParameters) -> bool:
     """Whether a world ends with them."""
     return shape.tcp and sub_rng(shape.seed, "trait", "operations").random() < SHARE
 
 
-class Operations:
+class ProceduresPhase:
     """Plays the phase. It ends the cluster of `nemesis`, and puts its own in that place."""
 
     def __init__(self, nemesis: Nemesis, rng: Random) -> None:
@@ -67,11 +67,11 @@ class Operations:
             world.net.hosts[host]._crash_peer()
             world.net.crash(host)
         world._disk_conditions = DiskConditions()
-        self._site = site = Site(nemesis.cluster, rng)
+        self._site = site = Deployment(nemesis.cluster, rng)
         nemesis.cluster, nemesis.gone = site.cluster, site.lost
         self._rounds = rng.sample((CONTROLLERS, GROUPS, BOTH, BOTH, TWIN, NOTHING), ROUNDS)
-        self._programs: list[Program] = []
-        self._copies: dict[int, Source] = {}
+        self._programs: list[CounterClient] = []
+        self._copies: dict[int, RecoverySource] = {}
         self._stack = ExitStack()
         self._twins: list[SimGroup] = []
 
@@ -80,25 +80,27 @@ class Operations:
         with self._stack:
             yield "a cluster for the operator's procedures is set up", self._set_up
             for what in self._rounds:
-                yield f"the operator is done after {what}", partial(self._beside_programs, self._round, what)
-                yield f"all programs work after {what}", self._all_work
+                yield f"the operator is done after {what}", partial(self._run_under_load, self._run_round, what)
+                yield f"all programs work after {what}", self._check_all_clients_work
                 if what in (CONTROLLERS, GROUPS, BOTH):
-                    yield f"{RETURN} and do no harm", partial(self._beside_programs, self._boot_the_old)
-                    yield f"all programs work after {RETURN}", self._all_work
+                    yield f"{RETURN} and do no harm", partial(self._run_under_load, self._boot_old_machines)
+                    yield f"all programs work after {RETURN}", self._check_all_clients_work
 
     async def _set_up(self) -> None:
         site = self._site
         gids = [site.add_group() for _ in range(2)]
-        await site.control().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
+        await site.controller_client().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
         for _ in range(2):
-            await self._new_program(site.controllers._addresses).write_all()
+            await self._new_counter_client(site.controllers._addresses).write_all()
 
-    def _new_program(self, controllers: Sequence[str]) -> Program:
+    def _new_counter_client(self, controllers: Sequence[str]) -> CounterClient:
         name = f"program{len(self._programs)}"
-        self._programs.append(Program(name, connect(self._site.cluster, controllers, self._rng), self._world.rng(name)))
+        self._programs.append(
+            CounterClient(name, connect(self._site.cluster, controllers, self._rng), self._world.rng(name))
+        )
         return self._programs[-1]
 
-    async def _beside_programs(self, work: Callable[..., Awaitable[None]], *args: object) -> None:
+    async def _run_under_load(self, work: Callable[..., Awaitable[None]], *args: object) -> None:
         async with trio.open_nursery() as nursery:
             for program in self._programs[:2]:
                 nursery.start_soon(program.run)
@@ -107,33 +109,33 @@ class Operations:
 
     # --- a round -----------------------------------------------------------------------------------------------------
 
-    async def _round(self, what: str) -> None:
+    async def _run_round(self, what: str) -> None:
         site, rng = self._site, self._rng
-        lost = rng.sample(site.living(), rng.randint(1, len(site.living()))) if what in (GROUPS, BOTH) else []
+        lost = rng.sample(site.live_gids(), rng.randint(1, len(site.live_gids()))) if what in (GROUPS, BOTH) else []
         renewed = what in (CONTROLLERS, BOTH)
-        changed = site.cluster.group(rng.choice((0, *site.living())))
+        changed = site.cluster.group(rng.choice((0, *site.live_gids())))
         if what == TWIN:
-            await self._twin()
+            await self._start_duplicate_group()
         moving, exchanging = trio.CancelScope(), trio.CancelScope()
         async with trio.open_nursery() as nursery:
             if what != NOTHING or rng.random() < 0.5:
                 nursery.start_soon(self._move_shards, moving)
-            nursery.start_soon(self._exchange, changed, exchanging, what in (NOTHING, TWIN))
+            nursery.start_soon(self._replace_peer, changed, exchanging, what in (NOTHING, TWIN))
             await trio.sleep(rng.uniform(0, 1.5))
             if lost or renewed:
                 moving.cancel()
                 if changed._gid in lost or (renewed and not changed._gid):
                     exchanging.cancel()
-                await self._accident(lost, renewed)
+                await self._lose_and_recover(lost, renewed)
             moving.deadline = trio.current_time() + 1.0
-        self._nemesis.happened(f"operations: {what}")
+        self._nemesis.record_event(f"operations: {what}")
 
     async def _move_shards(self, scope: trio.CancelScope) -> None:
-        site, rng, control = self._site, self._rng, self._site.control()
+        site, rng, control = self._site, self._rng, self._site.controller_client()
         with scope:
             while True:
                 with suppress(KvError):
-                    config, gid = await control.query(), rng.choice(site.living())
+                    config, gid = await control.query(), rng.choice(site.live_gids())
                     if gid not in config.groups:
                         await control.join({gid: site.cluster._servers(gid)})
                     elif len(config.groups) > 1 and rng.random() < 0.2:
@@ -142,126 +144,129 @@ class Operations:
                         await control.move(rng.randrange(len(config.shards)), gid)
                 await trio.sleep(rng.uniform(0, 0.3))
 
-    async def _exchange(self, group: SimGroup, scope: trio.CancelScope, peace: bool) -> None:
+    async def _replace_peer(self, group: SimGroup, scope: trio.CancelScope, peace: bool) -> None:
         """In `peace` the programs must learn of the new peer, although none of their calls needs to fail."""
         with scope:
             await trio.sleep(self._rng.uniform(0, 1))
-            address = await self._site.exchange_a_peer(group)
-            self._nemesis.happened("operations: a peer is exchanged")
+            address = await self._site.replace_oldest_peer(group)
+            self._nemesis.record_event("operations: a peer is exchanged")
             if not peace:
                 return
             with trio.move_on_after(CLIENT_HEARS_S):
-                while not all(address in program.known() for program in self._programs[:2]):
+                while not all(address in program.known_addresses() for program in self._programs[:2]):
                     await trio.sleep(0.2)
                 return
-            if not group._gid or group._gid in (await self._site.control().query(deadline_s=None)).groups:
+            if not group._gid or group._gid in (await self._site.controller_client().query(deadline_s=None)).groups:
                 raise OperationBroken(f"a program that works has not heard of {address} in {CLIENT_HEARS_S:g} s")
 
-    async def _twin(self) -> None:
+    async def _start_duplicate_group(self) -> None:
         """It goes on running, also through later rounds."""
         site = self._site
-        while (routing := await site.control().routing(deadline_s=None)).next is not None:
-            await trio.sleep(LOOK_S)
-        twin = start_twin(site.cluster, self._rng.choice(routing.current.shards), f"twin{len(self._twins)}")
+        while (routing := await site.controller_client().routing(deadline_s=None)).next is not None:
+            await trio.sleep(POLL_S)
+        twin = start_duplicate_group(site.cluster, self._rng.choice(routing.current.shards), f"twin{len(self._twins)}")
         self._twins.append(twin)
-        await twin_is_refused(site.cluster, twin)
+        await check_duplicate_refused(site.cluster, twin)
 
     # --- accidents ---------------------------------------------------------------------------------------------------
 
-    async def _accident(self, lost: Sequence[int], renewed: bool) -> None:
+    async def _lose_and_recover(self, lost: Sequence[int], renewed: bool) -> None:
         site, rng = self._site, self._rng
         for group in map(site.cluster.group, lost):
             group.crash()
-            copies = [copy_of(group, peer, site.cluster._shards, self._stack) for peer in self._formed(group)]
+            copies = [
+                recovery_source(group, peer, site.cluster._shards, self._stack)
+                for peer in self._peers_with_state(group)
+            ]
             self._copies[group._gid] = max(copies, key=lambda copy: copy.last)
             site.lost.add(group._gid)
         if renewed:
-            self._wipe_the_given_up()
-            site.renew(kept=rng.choice((0, 1, 1, 1, 3)))
-        spare = [site.add_group()] if len(site.living()) < 2 else []
+            self._wipe_abandoned_groups()
+            site.replace_controllers(kept=rng.choice((0, 1, 1, 1, 3)))
+        spare = [site.add_group()] if len(site.live_gids()) < 2 else []
         self._world.net.conditions = self._nemesis.shape.net
         if renewed:
-            await self._join_is_refused(rng.choice(spare or site.living()))
-            await self._rebuild()
-        await self._recover()
+            await self._check_join_refused(rng.choice(spare or site.live_gids()))
+            await self._rebuild_controllers()
+        await self._recover_lost_groups()
         self._world.net.conditions = RELIABLE
-        given_up = (await api.repairs(site.control(), None))[1]
+        given_up = (await api.repairs(site.controller_client(), None))[1]
         site.old += [(group, sorted(group.names)) for group in map(site.cluster.group, lost) if group._gid in given_up]
         for program in self._programs:
-            if not self._finds_its_way(program):
+            if not self._can_find_controllers(program):
                 program.kv = connect(site.cluster, site.controllers._addresses, rng)
 
-    def _formed(self, group: SimGroup) -> list[int]:
+    def _peers_with_state(self, group: SimGroup) -> list[int]:
         return [peer for peer, name in sorted(group.names.items()) if (name, "state") in self._world._disks]
 
-    def _finds_its_way(self, program: Program) -> bool:
+    def _can_find_controllers(self, program: CounterClient) -> bool:
         """Whether it knows anybody who knows the controllers. Otherwise the operator has to restart it."""
-        site, known = self._site, program.known()
-        return any(known & set(site.cluster.group(gid)._addresses) for gid in (0, *site.living()))
+        site, known = self._site, program.known_addresses()
+        return any(known & set(site.cluster.group(gid)._addresses) for gid in (0, *site.live_gids()))
 
-    def _wipe_the_given_up(self) -> None:
+    def _wipe_abandoned_groups(self) -> None:
         """As the manual says: a rebuild forgets that they were given up."""
         for group, _ in self._site.old:
             if group._gid:
                 group.crash()
         self._site.old = [(group, peers) for group, peers in self._site.old if not group._gid]
 
-    async def _join_is_refused(self, gid: int) -> None:
+    async def _check_join_refused(self, gid: int) -> None:
         """The operator forgets the rebuild."""
         with suppress(Refused):
-            await self._site.control().init({gid: self._site.cluster._servers(gid)}, deadline_s=None)
+            await self._site.controller_client().init({gid: self._site.cluster._servers(gid)}, deadline_s=None)
             raise OperationBroken(f"renewed controllers let group {gid} join, and all keys look missing")
 
-    async def _rebuild(self) -> None:
+    async def _rebuild_controllers(self) -> None:
         site = self._site
         while True:
             groups, patience_s = site.addresses(sorted(site.cluster._groups)), self._rng.choice((0.3, 60.0, 60.0))
             try:
-                await api.rebuild(site.control(), groups, sorted(site.lost), patience_s)
+                await api.rebuild(site.controller_client(), groups, sorted(site.lost), patience_s)
                 return
             except Refused as refusal:
-                if not says_silent(str(refusal)):
+                if not is_no_answer_refusal(str(refusal)):
                     raise OperationBroken(f"the rebuild is refused: {refusal}") from refusal
             except KvError:
                 continue
 
-    async def _recover(self) -> None:
+    async def _recover_lost_groups(self) -> None:
         """Until the controllers name no lost group. The command is sometimes killed, and run again."""
         site, rng = self._site, self._rng
         while True:
-            routing = await site.control().routing(deadline_s=None)
-            if not (lost := self._lost_in(routing)):
+            routing = await site.controller_client().routing(deadline_s=None)
+            if not (lost := self._lost_groups_in(routing)):
                 return
             others = routing.current.groups.keys() - site.lost
-            to = [gid for gid in site.living() if gid not in routing.current.groups][:1]
+            to = [gid for gid in site.live_gids() if gid not in routing.current.groups][:1]
             copies = [self._copies[gid] for gid in lost]
             recovery = Recovery(
-                site.control(), lost, copies, silence_s=0.1, wall_ms=partial(self._world._wall_ms, "operator")
+                site.controller_client(), lost, copies, silence_s=0.1, wall_ms=partial(self._world._wall_ms, "operator")
             )
             with trio.move_on_after(rng.choice((rng.uniform(0, 1), 60.0))), suppress(Maybe, Unavailable):
                 try:
                     if (plan := await recovery.plan()) is not None:
                         await recovery.carry_out(plan, site.addresses(to if not others or rng.random() < 0.5 else []))
-                        self._nemesis.happened("operations: a group is recovered")
+                        self._nemesis.record_event("operations: a group is recovered")
                 except OtherRecovery as other:  # right only if a lost group has joined or left meanwhile
                     if list(other.first.lost) == lost:
                         raise OperationBroken(f"the rerun of a recovery is refused: {other}") from other
-                    await site.control().cancel(other.first.id)
+                    await site.controller_client().cancel(other.first.id)
                 except Refused as refusal:
                     if isinstance(refusal, NoMember):  # right only if that group's leave has ended meanwhile
-                        is_right = refusal.gid not in self._lost_in(await site.control().routing())
+                        is_right = refusal.gid not in self._lost_groups_in(await site.controller_client().routing())
                     else:  # an operator has only the message, too
                         is_right = any(words in str(refusal) for words in ("again", "does not answer"))
                     if not is_right:
                         raise OperationBroken(f"the recovery of {lost} is refused: {refusal}") from refusal
             await trio.sleep(0.1)
 
-    def _lost_in(self, routing: Routing) -> list[int]:
+    def _lost_groups_in(self, routing: Routing) -> list[int]:
         return sorted(self._site.lost & {*routing.current.groups, *(routing.next or routing.current).groups})
 
     # --- old machines ------------------------------------------------------------------------------------------------
 
-    async def _boot_the_old(self) -> None:
+    async def _boot_old_machines(self) -> None:
         """They all go on running. At first the old groups hear only the old controllers, so a program must save itself."""
         site, rng = self._site, self._rng
         present = site.controllers._addresses
@@ -274,25 +279,25 @@ class Operations:
             for group, peers in site.old:
                 site.boot(group, peers)
             await trio.sleep(2.0)
-            await self._new_program(addresses).write_all()
+            await self._new_counter_client(addresses).write_all()
         with trio.move_on_after(PEER_HEARS_S):
-            while self._deaf(given_up):
-                await trio.sleep(LOOK_S)
-        if deaf := self._deaf(given_up):
+            while self._zombie_peers(given_up):
+                await trio.sleep(POLL_S)
+        if deaf := self._zombie_peers(given_up):
             raise OperationBroken(f"{deaf} still run, although they were given up, and know a controller of today")
-        self._nemesis.happened(f"operations: {RETURN}")
+        self._nemesis.record_event(f"operations: {RETURN}")
 
-    def _deaf(self, groups: Sequence[SimGroup]) -> list[str]:
+    def _zombie_peers(self, groups: Sequence[SimGroup]) -> list[str]:
         present = set(self._site.controllers._addresses)
         peers = [peer for group in groups for peer in group.peers.values()]
         return [peer.host.name for peer in peers if peer.replica and present & set(peer.replica.controllers())]
 
     # --- the checks after each step ----------------------------------------------------------------------------------
 
-    async def _all_work(self) -> None:
+    async def _check_all_clients_work(self) -> None:
         """Each program writes its keys, and a new client finds them all."""
         site = self._site
-        await self._recover()  # a join of a group that was then lost may have waited at the controllers
+        await self._recover_lost_groups()  # a join of a group that was then lost may have waited at the controllers
         for program in self._programs[:2]:
             await program.write_all()
         kv = connect(site.cluster, site.controllers._addresses, self._rng)
@@ -301,7 +306,7 @@ class Operations:
                 with suppress(Unavailable):
                     await counter.read(kv)
                     break
-        routing = await site.control().routing(deadline_s=None)
+        routing = await site.controller_client().routing(deadline_s=None)
         for twin in self._twins:
             if twin._gid in routing.current.groups and set(twin._addresses) & set(routing.addresses[twin._gid]):
                 raise TwinAccepted(f"the controllers send clients to a second group {twin._gid}")

@@ -11,8 +11,8 @@ from functools import partial
 
 import trio
 
-from shardkv.tools.simulate.backups import Backups
-from shardkv.tools.simulate.clients import SwarmClient
+from shardkv.tools.simulate.backups import BackupOperator
+from shardkv.tools.simulate.clients import RandomClient
 from shardkv.tools.simulate.ledger import Ledger
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.phases import (
@@ -30,7 +30,7 @@ from shardkv.tools.simulate.phases import (
     races,
     two_operators,
 )
-from shardkv.tools.simulate.phases.drills import DRILLS, THREE_GROUPS, Scene
+from shardkv.tools.simulate.phases.drills import DRILLS, THREE_GROUPS, DrillContext
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 
 DRILL_SHARE = 0.7
@@ -43,22 +43,22 @@ Steps = Iterator[tuple[str, Callable[[], Awaitable[None]]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Calm:
+class PhaseContext:
     """What a run has when its faults are over."""
 
     nemesis: Nemesis
-    clients: Sequence[SwarmClient]
+    clients: Sequence[RandomClient]
     ledger: Ledger
-    backups: Backups | None
+    backups: BackupOperator | None
     use_every_key: Callable[[], Awaitable[None]]
     restart_limit: Callable[[], None]
     """For a step that first prepares a fault of its own: the time to recover counts from that fault."""
 
 
-Phase = Callable[[Calm], Steps]
+Phase = Callable[[PhaseContext], Steps]
 
 
-def _drill(calm: Calm) -> Steps:
+def _drill(calm: PhaseContext) -> Steps:
     nemesis, shape, cluster = calm.nemesis, calm.nemesis.shape, calm.nemesis.cluster
     rng = nemesis.world.rng("drill")
     if rng.random() < DRILL_SHARE:
@@ -71,32 +71,32 @@ def _drill(calm: Calm) -> Steps:
         return
     name = rng.choice(list(drills))
     alive = sorted(cluster._groups.keys() - nemesis.gone)
-    scene = Scene(cluster, cluster._controller().controller, calm.ledger, alive, rng)
+    scene = DrillContext(cluster, cluster._controller().controller, calm.ledger, alive, rng)
 
     async def drill() -> None:
         calm.ledger.least_page = SLOW_PAGE_BYTES if shape.disk.commit_s[1] > SLOW_COMMIT_S else 0
         if await drills[name](scene):
-            nemesis.happened(name)
+            nemesis.record_event(name)
         calm.ledger.least_page = 0
 
     yield name, drill
 
 
-def _downtime(calm: Calm) -> Steps:
+def _downtime(calm: PhaseContext) -> Steps:
     nemesis = calm.nemesis
-    if (what := downtime.drawn(nemesis.shape.seed)) and not nemesis.shape.ends_nearly_full:
-        phase = downtime.Downtime(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng("downtime"))
+    if (what := downtime.choose_downtime(nemesis.shape.seed)) and not nemesis.shape.ends_nearly_full:
+        phase = downtime.DowntimePhase(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng("downtime"))
         yield f"keys are read after {what}", partial(phase.run, what)
 
 
-def _outages(calm: Calm) -> Steps:
+def _outages(calm: PhaseContext) -> Steps:
     nemesis = calm.nemesis
-    for what in outage.outages_of(nemesis.shape):
-        phase = outage.Outage(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng(what))
+    for what in outage.choose_outages(nemesis.shape):
+        phase = outage.OutagePhase(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng(what))
         yield f"calls end when {what}", partial(phase.run, what)
 
 
-def _restores(calm: Calm) -> Steps:
+def _restores(calm: PhaseContext) -> Steps:
     if (backups := calm.backups) is not None:
         yield "there is a backup", backups.choose
         backups.check()
@@ -104,35 +104,37 @@ def _restores(calm: Calm) -> Steps:
             yield f"a backup is {name}", partial(backups.restore, name.replace(" ", "-"))
 
 
-def _rebuild(calm: Calm) -> Steps:
-    """Not in a world with `operations`, which rebuilds controllers and changes members itself."""
-    if controller_rebuild.has_rebuild(calm.nemesis.shape) and not operator_procedures.has_operations(
+def _rebuild(calm: PhaseContext) -> Steps:
+    """Not in a world with `_operations`, which rebuilds controllers and changes members itself."""
+    if controller_rebuild.has_rebuild(calm.nemesis.shape) and not operator_procedures.has_procedures_phase(
         calm.nemesis.shape
     ):
-        phase = controller_rebuild.Rebuilding(calm.nemesis, calm.clients, calm.nemesis.world.rng("rebuild"))
+        phase = controller_rebuild.RebuildPhase(calm.nemesis, calm.clients, calm.nemesis.world.rng("rebuild"))
         yield "the controllers are rebuilt", partial(phase.rebuild, calm.restart_limit)
-        yield "the old controllers have tried their luck", phase.bring_the_old_back
-        yield "the new controllers have moved a shard", phase.go_on
+        yield "the old controllers have tried their luck", phase.revive_old_controllers
+        yield "the new controllers have moved a shard", phase.use_new_controllers
         yield "every key can be read and written after the rebuild", calm.use_every_key
 
 
-def _members(calm: Calm) -> Steps:
+def _members(calm: PhaseContext) -> Steps:
     nemesis = calm.nemesis
-    drawn = members.has_members(nemesis.shape) and not operator_procedures.has_operations(nemesis.shape)
-    if drawn and (groups := members.changeable(nemesis)):
+    drawn = members.has_member_changes(nemesis.shape) and not operator_procedures.has_procedures_phase(nemesis.shape)
+    if drawn and (groups := members.changeable_groups(nemesis)):
         rng = nemesis.world.rng("members")
-        yield from members.MemberChanges(nemesis, rng.choice(groups), calm.clients, rng).steps()
+        yield from members.MembershipPhase(nemesis, rng.choice(groups), calm.clients, rng).steps()
         yield "every key can be read and written at the new members", calm.use_every_key
 
 
-def _lost_leader(calm: Calm) -> Steps:
+def _lost_leader(calm: PhaseContext) -> Steps:
     world, shape = calm.nemesis.world, calm.nemesis.shape
-    if lost_leader.has_lost_leader(shape.seed):
-        yield from lost_leader.LostLeader(world, shape.raft, world.rng("lost leader"), shape.mixed_timeouts).steps()
-        calm.nemesis.happened(lost_leader.PHASE)
+    if lost_leader.has_lost_leader_phase(shape.seed):
+        yield from lost_leader.LostLeaderPhase(
+            world, shape.raft, world.rng("lost leader"), shape.mixed_timeouts
+        ).steps()
+        calm.nemesis.record_event(lost_leader.PHASE)
 
 
-async def _alone(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
+async def _run_with_old_peers_paused(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
     """All earlier peers are paused for good: their heartbeats would cost more than the drill. So a later phase needs a
     cluster of its own."""
     await trio.sleep(0.001)  # a peer that was started in this moment has no tasks yet that a pause could hold
@@ -142,65 +144,65 @@ async def _alone(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
     await drill()
 
 
-def _half_working(calm: Calm) -> Steps:
+def _half_working(calm: PhaseContext) -> Steps:
     world = calm.nemesis.world
-    for what in gray_failures.half_working_of(calm.nemesis.shape):
+    for what in gray_failures.choose_gray_failures(calm.nemesis.shape):
         yield (
             f"a group goes on when {what}",
-            partial(_alone, world, partial(gray_failures.play_half_working, world, what)),
+            partial(_run_with_old_peers_paused, world, partial(gray_failures.run_gray_failure, world, what)),
         )
-        calm.nemesis.happened(what)
+        calm.nemesis.record_event(what)
 
 
-def _bad_moment(calm: Calm) -> Steps:
+def _bad_moment(calm: PhaseContext) -> Steps:
     world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
-    if what := races.moment_of(calm.nemesis.shape):
-        drill = partial(races.play_moment, world, what, hosts, strict=calm.ledger.strict)
-        yield f"a cluster goes on when {what}", partial(_alone, world, drill)
-        calm.nemesis.happened(what)
+    if what := races.choose_race(calm.nemesis.shape):
+        drill = partial(races.run_race, world, what, hosts, strict=calm.ledger.strict)
+        yield f"a cluster goes on when {what}", partial(_run_with_old_peers_paused, world, drill)
+        calm.nemesis.record_event(what)
 
 
-def _everyday(calm: Calm) -> Steps:
+def _everyday(calm: PhaseContext) -> Steps:
     world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
-    for what in expiry_and_lock_load.loads_of(calm.nemesis.shape):
+    for what in expiry_and_lock_load.choose_loads(calm.nemesis.shape):
         yield (
             f"a group keeps up when {what}",
-            partial(_alone, world, partial(expiry_and_lock_load.play_load, world, what, hosts)),
+            partial(_run_with_old_peers_paused, world, partial(expiry_and_lock_load.run_load, world, what, hosts)),
         )
-        calm.nemesis.happened(what)
+        calm.nemesis.record_event(what)
 
 
-def _live_move(calm: Calm) -> Steps:
+def _live_move(calm: PhaseContext) -> Steps:
     world, rng = calm.nemesis.world, calm.nemesis.world.rng("live move")
     if rng.random() < live_move.SHARE:
-        phase = live_move.LiveMove(world, rng, calm.ledger.other_moves.append, strict=calm.ledger.strict)
-        yield "a shard has moved while it was written", partial(_alone, world, phase.run)
+        phase = live_move.LiveMovePhase(world, rng, calm.ledger.other_moves.append, strict=calm.ledger.strict)
+        yield "a shard has moved while it was written", partial(_run_with_old_peers_paused, world, phase.run)
 
 
-def _two_operators(calm: Calm) -> Steps:
+def _two_operators(calm: PhaseContext) -> Steps:
     nemesis = calm.nemesis
-    if what := two_operators.drill_of(nemesis.shape.seed):
-        drill = partial(two_operators.play_operators, nemesis.cluster, what)
-        yield f"each success has its effect when {what}", partial(_alone, nemesis.world, drill)
-        nemesis.happened(what)
+    if what := two_operators.choose_operator_drill(nemesis.shape.seed):
+        drill = partial(two_operators.run_operator_drill, nemesis.cluster, what)
+        yield f"each success has its effect when {what}", partial(_run_with_old_peers_paused, nemesis.world, drill)
+        nemesis.record_event(what)
 
 
-def _member_race(calm: Calm) -> Steps:
+def _member_race(calm: PhaseContext) -> Steps:
     world = calm.nemesis.world
     if calm.nemesis.shape.tcp:
         for number, (what, step) in enumerate(member_race.MemberRace(world, world.rng("member race")).steps()):
-            yield what, step if number else partial(_alone, world, step)
-        calm.nemesis.happened(member_race.PHASE)
+            yield what, step if number else partial(_run_with_old_peers_paused, world, step)
+        calm.nemesis.record_event(member_race.PHASE)
 
 
-def _comebacks(calm: Calm) -> Steps:
+def _comebacks(calm: PhaseContext) -> Steps:
     world = calm.nemesis.world
-    for what in peer_recovery.comebacks_of(calm.nemesis.shape):
+    for what in peer_recovery.choose_recovery_drills(calm.nemesis.shape):
         yield (
             f"a majority serves when {what}",
-            partial(_alone, world, partial(peer_recovery.play_comeback, world, what)),
+            partial(_run_with_old_peers_paused, world, partial(peer_recovery.run_recovery_drill, world, what)),
         )
-        calm.nemesis.happened(what)
+        calm.nemesis.record_event(what)
 
 
 PHASES: tuple[Phase, ...] = (
@@ -221,7 +223,7 @@ PHASES: tuple[Phase, ...] = (
 )
 """In this order."""
 
-COSTLY = frozenset((_drill, _downtime, _outages, _rebuild, _members))
+COSTLY_PHASES = frozenset((_drill, _downtime, _outages, _rebuild, _members))
 """The phases that cost most in the busiest worlds. None begins once the world has had twice its `Shape.events`."""
 
 
@@ -234,10 +236,10 @@ def phases_until(last: str) -> tuple[Phase, ...]:
     return PHASES[: names.index(last)]
 
 
-def _operations(calm: Calm) -> Steps:
-    if operator_procedures.has_operations(calm.nemesis.shape):
-        yield from operator_procedures.Operations(calm.nemesis, calm.nemesis.world.rng("operations")).steps()
+def _operations(calm: PhaseContext) -> Steps:
+    if operator_procedures.has_procedures_phase(calm.nemesis.shape):
+        yield from operator_procedures.ProceduresPhase(calm.nemesis, calm.nemesis.world.rng("operations")).steps()
 
 
-AFTERWARDS: tuple[Phase, ...] = (_operations,)
+FINAL_PHASES: tuple[Phase, ...] = (_operations,)
 """The phases that end the cluster, and therefore come when it has been judged."""

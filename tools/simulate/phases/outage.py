@@ -23,7 +23,7 @@ from shardkv.errors import Maybe
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.parameters import Shape
+from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
@@ -44,7 +44,7 @@ class ClientBroken(AssertionError):
     """A client has failed a call that it had to finish."""
 
 
-def outages_of(shape: Shape) -> list[str]:
+def choose_outages(shape: SimParameters) -> list[str]:
     """The phases of a world. There are none if a disk may be nearly full."""
     possible = {ONE_CONTROLLER: shape.service, NO_CONTROLLERS: True, AGED: shape.sessions_max <= AGED_SESSIONS_MAX}
     if shape.ends_nearly_full:
@@ -52,7 +52,7 @@ def outages_of(shape: Shape) -> list[str]:
     return [what for what, can in possible.items() if can and sub_rng(shape.seed, "trait", what).random() < SHARE]
 
 
-class Outage:
+class OutagePhase:
     """Plays the phases, in a cluster that works. No call has a deadline: one that hangs keeps its phase from ending."""
 
     def __init__(self, nemesis: Nemesis, controller: Controller, rng: Random) -> None:
@@ -65,17 +65,21 @@ class Outage:
     async def run(self, what: str) -> None:
         """Raises `ClientBroken`, and the errors of calls."""
         phases: dict[str, Callable[[], Awaitable[bool]]] = {
-            ONE_CONTROLLER: self._one_controller,
-            NO_CONTROLLERS: self._no_controllers,
-            AGED: self._aged,
+            ONE_CONTROLLER: self._lose_only_known_controller,
+            NO_CONTROLLERS: self._lose_all_controllers,
+            AGED: self._overflow_sessions,
         }
         if await phases[what]():
-            self._nemesis.happened(what)
+            self._nemesis.record_event(what)
 
-    async def _one_controller(self) -> bool:
+    async def _lose_only_known_controller(self) -> bool:
         """It is the leader, because any other one would name the leader."""
         group = self._cluster.group(0)
-        spare = [peer for peer, name in group.names.items() if peer not in group.peers and not self._nemesis.bad(name)]
+        spare = [
+            peer
+            for peer, name in group.names.items()
+            if peer not in group.peers and not self._nemesis.is_lost_or_damaged(name)
+        ]
         if not spare:
             return False
         group.start(spare[0])
@@ -91,7 +95,7 @@ class Outage:
         await kv._router.refresh()
         return True
 
-    async def _no_controllers(self) -> bool:
+    async def _lose_all_controllers(self) -> bool:
         config = (await self._controller.init_controller()).current
         shard = shard_of(KEY, len(config.shards))
         group, controllers, kv = self._cluster.group(config.shards[shard]), self._cluster.store, self._cluster.client()
@@ -108,7 +112,7 @@ class Outage:
                 calls.start_soon(self._write_under_a_lock, kv)
                 await trio.sleep(self._rng.choice(AWAY_S))
                 group.start(leader)
-                nursery.start_soon(self._start_if_moving, group, shard, up)
+                nursery.start_soon(self._start_controllers_if_moving, group, shard, up)
             nursery.cancel_scope.cancel()
         controllers.start(*up)
         return True
@@ -122,7 +126,7 @@ class Outage:
         async with kv.lock(LOCK, ttl=600) as lock:
             await kv.put(KEY, b"after", lock=lock)
 
-    async def _start_if_moving(self, group: SimGroup, shard: int, controllers: list[int]) -> None:
+    async def _start_controllers_if_moving(self, group: SimGroup, shard: int, controllers: list[int]) -> None:
         """A change that was asked for long ago may have begun after all. Only the controllers can finish it."""
 
         def is_moving() -> bool:
@@ -137,7 +141,7 @@ class Outage:
             if is_moving():
                 self._cluster.store.start(*controllers)
 
-    async def _aged(self) -> bool:
+    async def _overflow_sessions(self) -> bool:
         router, net = self._cluster.client()._router, self._world.net
         visitors = [Client(router, deadline_s=None) for _ in range(self._nemesis.shape.sessions_max + 1)]
         while visitors:  # they may push each other out; no value is written twice

@@ -12,9 +12,9 @@ from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import StoreError
 from shardkv.tools.common.cuts import between
-from shardkv.tools.simulate.parameters import Shape
-from shardkv.tools.simulate.phases.gray_failures import Drill, Stage, play_on_a_stage
-from shardkv.tools.simulate.phases.operator_procedures import has_operations
+from shardkv.tools.simulate.parameters import SimParameters
+from shardkv.tools.simulate.phases.gray_failures import Drill, DrillGroup, run_on_new_group
+from shardkv.tools.simulate.phases.operator_procedures import has_procedures_phase
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
@@ -25,7 +25,7 @@ STEP_DOWN_S = 2.0
 """After this many seconds of silence, a leader considers a peer gone, and steps down if it has no majority left."""
 
 
-async def _failed_replacement(stage: Stage) -> None:
+async def _failed_replacement(stage: DrillGroup) -> None:
     """Check that a group still serves after the replacement of a peer's disk has failed halfway.
 
     A leader that is cut off appends the replacement, so no other peer gets that entry. The peer returns with its old disk
@@ -34,11 +34,11 @@ async def _failed_replacement(stage: Stage) -> None:
     `stage` provides the simulated Raft group and a client of it.
     """
     group = stage.group
-    old_leader, (returning, *others) = await stage.roles()
+    old_leader, (returning, *others) = await stage.leader_and_followers()
     group.crash(returning)
     await trio.sleep(STEP_DOWN_S)
     await stage.kv.put("small", b"before")
-    async with stage.within(30, "the peers without the replacement have not elected the old disk"):
+    async with stage.time_limit(30, "the peers without the replacement have not elected the old disk"):
         with stage.world.cut(between([group.names[old_leader]], [*group.names.values(), stage.client.name])):
             await admit_replacement(group.peers[old_leader].node, returning, group._incarnations[returning] + 1, 0.5)
             group.start(returning)
@@ -49,11 +49,11 @@ async def _failed_replacement(stage: Stage) -> None:
                 await trio.sleep(0.5)
             group.crash(*others[: len(group.names) // 2])
             await trio.sleep(stage.rng.choice((0.0, STEP_DOWN_S)))
-    async with stage.within(20, "a majority has not served after a failed replacement"):
+    async with stage.time_limit(20, "a majority has not served after a failed replacement"):
         await stage.kv.put("small", b"after")
 
 
-async def _crash_while_healing(stage: Stage) -> None:
+async def _crash_while_healing(stage: DrillGroup) -> None:
     """Check that a peer that has just recovered from a damaged log counts for a majority, without the help of a further
     write.
 
@@ -63,7 +63,7 @@ async def _crash_while_healing(stage: Stage) -> None:
     `stage` provides the simulated Raft group and a client of it.
     """
     group = stage.group
-    _, (damaged, *others) = await stage.roles()
+    _, (damaged, *others) = await stage.leader_and_followers()
     await trio.sleep(stage.rng.uniform(0.0, 0.3))
     group.crash(damaged, *others)
     with trio.move_on_after(0.1):
@@ -73,7 +73,7 @@ async def _crash_while_healing(stage: Stage) -> None:
     await trio.sleep(STEP_DOWN_S)
     group.start()
     doomed = others[: len(group.names) // 2]
-    async with stage.within(30, "the intact peers have not elected a leader"):
+    async with stage.time_limit(30, "the intact peers have not elected a leader"):
         await stage.world._until(lambda: len(group.peers) == len(group.names), 0.01)
         for peer in doomed:
             group.peers[peer].log.conditions = DiskConditions(commit_s=(0.05, 0.08))
@@ -82,17 +82,17 @@ async def _crash_while_healing(stage: Stage) -> None:
     await trio.sleep(STEP_DOWN_S)
     if group.peers[damaged].node.core.state.mode is Mode.RECOVERING:  # then it is one failure too many
         group.start()
-    async with stage.within(20, "a majority with a healed peer has not answered a get"):
+    async with stage.time_limit(20, "a majority with a healed peer has not answered a get"):
         await stage.kv.get("small")
 
 
-async def _deleted_files(stage: Stage) -> None:
+async def _deleted_files(stage: DrillGroup) -> None:
     """Check that no write is lost if files of running peers are deleted, or replaced by old ones, while a client writes.
 
     It may hit the whole group. Each peer must rescue its files and exit, and its next start must put them back.
     """
     group, rng, disks = stage.group, stage.rng, stage.world._disks
-    await stage.roles()
+    await stage.leader_and_followers()
     archive = {place: disk.copy() for place, disk in disks.items() if place[0] in group.names.values()}
     victims = rng.sample(sorted(group.names), rng.randint(1, len(group.names)))
     keys = [f"key/{number:02}" for number in range(20)]
@@ -115,7 +115,7 @@ async def _deleted_files(stage: Stage) -> None:
         await trio.sleep(rng.uniform(0.0, 1.0))
         group.start(peer)
 
-    async with stage.within(40, "a majority has not served after files were deleted"):
+    async with stage.time_limit(40, "a majority has not served after files were deleted"):
         async with trio.open_nursery() as nursery:
             for peer in victims:
                 nursery.start_soon(hit_and_supervise, peer)
@@ -136,7 +136,7 @@ SHARE = 0.5
 """A simulation includes each drill that is possible in it with this probability."""
 
 
-def comebacks_of(shape: Shape) -> list[str]:
+def choose_recovery_drills(shape: SimParameters) -> list[str]:
     """Choose the scripted fault scenarios with which one random simulation ends, and return their names (keys of `DRILLS`).
     In each scenario a crashed peer comes back at an awkward moment.
 
@@ -147,7 +147,7 @@ def comebacks_of(shape: Shape) -> list[str]:
         if DRILLS[what] is not _crash_while_healing and not shape.tcp:
             return False  # only real peers check which disk a message comes from, and watch their files
         if DRILLS[what] is _deleted_files:
-            return not has_operations(
+            return not has_procedures_phase(
                 shape
             )  # that phase comes later, and its regression seeds would take another course
         return sub_rng(shape.seed, "trait", what).random() < SHARE
@@ -155,10 +155,10 @@ def comebacks_of(shape: Shape) -> list[str]:
     return list(filter(is_chosen, DRILLS))
 
 
-async def play_comeback(world: SimWorld, what: str) -> None:
+async def run_recovery_drill(world: SimWorld, what: str) -> None:
     """Run one scripted fault scenario, in which a crashed peer comes back at an awkward moment, on a new Raft group in the
     simulation `world`. `what` is the scenario's name, a key of `DRILLS`.
 
     The simulated network must be reliable. Raises `ProgressBroken` if a running majority does not serve.
     """
-    await play_on_a_stage(world, FIRST_GID + list(DRILLS).index(what), what, DRILLS[what], LATE_FLUSH)
+    await run_on_new_group(world, FIRST_GID + list(DRILLS).index(what), what, DRILLS[what], LATE_FLUSH)

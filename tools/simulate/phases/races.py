@@ -1,4 +1,4 @@
-"""Drills in which a usual event comes at the worst moment. Random faults hit these moments once in hundreds of seeds.
+"""Drills of races: a usual event comes at the worst moment. Random faults hit these races once in hundreds of seeds.
 
 A drill has a small cluster of its own, without controller peers: those would finish a change before its moment has come.
 """
@@ -22,21 +22,25 @@ from shardkv.raftlog.machine import Applied, OperationOutcome, plain
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.common.cuts import between
-from shardkv.tools.simulate.disk_rollback import OldCopy
-from shardkv.tools.simulate.faults import damaged_in_need
-from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, WatchedMachine
+from shardkv.tools.simulate.disk_rollback import DiskRollback
+from shardkv.tools.simulate.faults import corrupt_entry_of_bare_majority
+from shardkv.tools.simulate.ledger import RIGHT_VALUE, Ledger, RecordingMachine
 from shardkv.tools.simulate.nemesis import Nemesis
-from shardkv.tools.simulate.parameters import Shape, draw
+from shardkv.tools.simulate.parameters import SimParameters, draw_parameters
 from shardkv.tools.simulate.phases.drills import (
     THREE_GROUPS,
-    Scene,
+    DrillContext,
     cancel_a_waiting_change,
-    copy_wrong_pages,
-    create,
-    has,
+    create_key,
+    has_key,
     has_shard,
+    send_corrupt_pages,
 )
-from shardkv.tools.testkit.history.watch_and_lock_checks import Watcher, flood, replace_item
+from shardkv.tools.testkit.history.watch_and_lock_checks import (
+    MirroringWatcher,
+    overflow_watch_history,
+    replace_watched_key,
+)
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -51,13 +55,13 @@ TTL_S = 1.0
 WAITING = 3
 
 
-async def _a_move(scene: Scene) -> tuple[int, int]:
+async def _prepare_move(scene: DrillContext) -> tuple[int, int]:
     move = await scene.prepare_move()
     assert move is not None, "the cluster has two groups"
     return move
 
 
-async def _roles(scene: Scene) -> tuple[SimGroup, int, int]:
+async def _group_leader_follower(scene: DrillContext) -> tuple[SimGroup, int, int]:
     """The group that has the drill's keys, its leader, and a follower."""
     config, _ = await scene.controller.current()
     group = scene.cluster.group(config.shards[config.shard_of("drill")])
@@ -65,14 +69,14 @@ async def _roles(scene: Scene) -> tuple[SimGroup, int, int]:
     return group, leader, scene.rng.choice(sorted(group.peers.keys() - {leader}))
 
 
-def _nemesis(scene: Scene) -> Nemesis:
+def _new_nemesis(scene: DrillContext) -> Nemesis:
     world = scene.cluster._world
-    return Nemesis(world, scene.cluster, draw(world.seed), [], [])
+    return Nemesis(world, scene.cluster, draw_parameters(world.seed), [], [])
 
 
-async def cancel_after_the_install(scene: Scene) -> None:
+async def cancel_after_the_install(scene: DrillContext) -> None:
     """A controller dies when the target serves a shard, and its change is cancelled. The source must not serve it again."""
-    move = await _a_move(scene)
+    move = await _prepare_move(scene)
     first, target = scene.cluster._controller(), scene.cluster.group(move[1])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.controller.move, *move)
@@ -80,13 +84,13 @@ async def cancel_after_the_install(scene: Scene) -> None:
         first.host.alive = False
         nursery.cancel_scope.cancel()
     await scene.cluster.client().put("{drill}moved", RIGHT_VALUE)
-    assert await has(scene.cluster, "{drill}moved"), "the source answers a get, while the target takes puts"
+    assert await has_key(scene.cluster, "{drill}moved"), "the source answers a get, while the target takes puts"
     await scene.controller.cancel()
     await scene.controller.init_controller()
-    assert await has(scene.cluster, "drill")
+    assert await has_key(scene.cluster, "drill")
 
 
-class _SlowPost:
+class _DelayedConfigStore:
     """A `ConfigStore` whose first post of a change lasts until `meanwhile` is done. If the post `arrives`, its reply is
     late. Otherwise it is lost, and a client without a session sends it again."""
 
@@ -116,10 +120,10 @@ class _SlowPost:
             raise Maybe("the first attempt may have changed the version") from error
 
 
-async def overtake_a_controller(scene: Scene, *, arrives: bool) -> None:
+async def race_two_controllers(scene: DrillContext, *, arrives: bool) -> None:
     """While a controller posts a move, another one moves the shard there and back. If the post has arrived, the groups
     must refuse the late steps of the first. If not, it must notice that, and post again."""
-    shard, target = await _a_move(scene)
+    shard, target = await _prepare_move(scene)
     source = (await scene.controller.current())[0].shards[shard]
 
     async def there_and_back() -> None:
@@ -128,18 +132,18 @@ async def overtake_a_controller(scene: Scene, *, arrives: bool) -> None:
         await scene.controller.move(shard, source)
 
     slow = scene.cluster._controller().controller
-    slow.records.store = _SlowPost(slow.records.store, there_and_back, arrives=arrives)
+    slow.records.store = _DelayedConfigStore(slow.records.store, there_and_back, arrives=arrives)
     num = await slow.move(shard, target)
     config, _ = await scene.controller.current()
     assert config.shards[shard] == (source if arrives else target), (
         f"a lost post counts as change {num}, and has moved nothing"
     )
-    assert await has(scene.cluster, "drill")
+    assert await has_key(scene.cluster, "drill")
 
 
-async def move_before_an_expiry(scene: Scene) -> None:
+async def move_before_an_expiry(scene: DrillContext) -> None:
     """A key moves, and nobody writes it again. It must expire at its new group."""
-    move, kv = await _a_move(scene), scene.cluster.client()
+    move, kv = await _prepare_move(scene), scene.cluster.client()
     await kv.put("{drill}expires", b"", ttl=TTL_S)
     await scene.controller.move(*move)
     await trio.sleep(TTL_S + 0.5)
@@ -149,21 +153,21 @@ async def move_before_an_expiry(scene: Scene) -> None:
     assert gone, "a key that has moved does not expire"
 
 
-async def flood_behind_a_watcher(scene: Scene) -> None:
+async def resume_watch_after_overflow(scene: DrillContext) -> None:
     """While a watcher is away, a key changes, and then more others than a peer remembers. It must learn of that key."""
-    kv, watcher = scene.cluster.client(), Watcher()
+    kv, watcher = scene.cluster.client(), MirroringWatcher()
     for flooded in (False, True):
-        await replace_item(kv, scene.rng)
+        await replace_watched_key(kv, scene.rng)
         if flooded:
-            await flood(kv)
+            await overflow_watch_history(kv)
         watcher.connect(kv)
         await watcher.catch_up(kv)
 
 
-async def snapshot_before_a_flush(scene: Scene) -> None:
+async def snapshot_before_a_flush(scene: DrillContext) -> None:
     """A follower gets a snapshot while its last write is only in memory. Nothing of that may get into the new state."""
     cluster = scene.cluster
-    group, number, other = await _roles(scene)
+    group, number, other = await _group_leader_follower(scene)
     leader, follower = group.peers[number].node, group.peers[other]
     node = follower.node
 
@@ -174,43 +178,43 @@ async def snapshot_before_a_flush(scene: Scene) -> None:
     await caught_up()
     node.limits = replace(node.limits, flush_idle_s=60.0)
     node.maintenance.due = None
-    await create(cluster, "{drill}before")
+    await create_key(cluster, "{drill}before")
     await caught_up()
     with group._world.cut(between([follower.host.name], group.names.values())):
         leader.limits = replace(leader.limits, log_bytes=1, keep_bytes=0)
-        await create(cluster, "{drill}after")
+        await create_key(cluster, "{drill}after")
         while leader.core.state.sendable_after <= node.core.state.log.last.index:
             await trio.sleep(0.05)
     await caught_up()
     for peer in group.peers.values():
-        scene.ledger.hashed(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
+        scene.ledger.check_state_hash(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
 
 
-async def put_back_behind_a_write(scene: Scene) -> None:
+async def roll_back_past_a_write(scene: DrillContext) -> None:
     """A follower starts from a copy of its disks that lacks a write. It must notice that, and be filled again."""
-    group, _, peer = await _roles(scene)
-    copy = OldCopy(_nemesis(scene), group, peer)
-    await create(scene.cluster, "drill")
+    group, _, peer = await _group_leader_follower(scene)
+    copy = DiskRollback(_new_nemesis(scene), group, peer)
+    await create_key(scene.cluster, "drill")
     await trio.sleep(group._config.heartbeat_s)
-    assert await copy.put_back(), "the peer was not put back"
+    assert await copy.roll_back(), "the peer was not put back"
     await group._world._until(lambda: group.peers[peer].node.core.state.electable, 0.05)
-    copy.filled()
+    copy.mark_caught_up()
 
 
-async def damage_the_only_copy(scene: Scene) -> None:
+async def damage_the_only_copy(scene: DrillContext) -> None:
     """Only the leader and one follower have a write. The leader crashes, and the follower's entry is damaged."""
-    group, _, peer = await _roles(scene)
-    await create(scene.cluster, "{drill}before")
+    group, _, peer = await _group_leader_follower(scene)
+    await create_key(scene.cluster, "{drill}before")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(damaged_in_need, _nemesis(scene), group, peer, 0.2)
+        nursery.start_soon(corrupt_entry_of_bare_majority, _new_nemesis(scene), group, peer, 0.2)
         await trio.sleep(0.01)
-        await create(scene.cluster, "drill")
-    assert await has(scene.cluster, "drill"), "a write is lost"
+        await create_key(scene.cluster, "drill")
+    assert await has_key(scene.cluster, "drill"), "a write is lost"
 
 
-async def freeze_as_a_write(scene: Scene) -> None:
+async def send_freeze_as_client(scene: DrillContext) -> None:
     """A client sends the freeze that the next change would send, to the leader that would take it. It must be refused."""
-    shard, target = await _a_move(scene)
+    shard, target = await _prepare_move(scene)
     config, _ = await scene.controller.current()
     source, host = scene.cluster.group(config.shards[shard]), scene.cluster._client_host()
     host.role = Role.WRITE
@@ -219,22 +223,24 @@ async def freeze_as_a_write(scene: Scene) -> None:
     reply = await caller.call(Method.WRITE, [0, 0, 0, 0, encode_command(freeze)], deadline_s=None)
     is_refused = "is sent as MOVE" in str(reply)  # tidy: this tests the message
     assert is_refused, f"group {source._gid} took a freeze as a write: {reply}"
-    assert await has(scene.cluster, "drill")
+    assert await has_key(scene.cluster, "drill")
 
 
-async def write_before_the_last_leave(scene: Scene) -> None:
+async def write_before_the_last_leave(scene: DrillContext) -> None:
     """All groups are empty when they are to leave, but a key is written before the change is posted. It must stay."""
     slow = scene.cluster._controller().controller
-    slow.records.store = _SlowPost(slow.records.store, partial(create, scene.cluster, "drill"), arrives=False)
+    slow.records.store = _DelayedConfigStore(
+        slow.records.store, partial(create_key, scene.cluster, "drill"), arrives=False
+    )
     with suppress(Refused):
         await slow.leave(scene.alive)
     assert (await scene.controller.current())[0].groups, "the last group has left with a key"
-    assert await has(scene.cluster, "drill")
+    assert await has_key(scene.cluster, "drill")
 
 
-async def lose_a_reply_before_a_move(scene: Scene) -> None:
+async def lose_a_reply_before_a_move(scene: DrillContext) -> None:
     """The source adds to a counter, and its reply is lost. The client sends it again to the target, which must know it."""
-    shard, target = await _a_move(scene)
+    shard, target = await _prepare_move(scene)
     source = scene.cluster.group((await scene.controller.current())[0].shards[shard])
     host = scene.cluster._client_host()
     kv, sums = scene.cluster.client(host), []
@@ -251,9 +257,9 @@ async def lose_a_reply_before_a_move(scene: Scene) -> None:
     assert sums == [1, 2], f"two additions of 1 gave {sums}"
 
 
-async def overwrite_waiting_writes(scene: Scene) -> None:
+async def overwrite_waiting_writes(scene: DrillContext) -> None:
     """Writes wait at a leader that is cut off. The next leader puts others in their place, whose replies are not theirs."""
-    group, old, _ = await _roles(scene)
+    group, old, _ = await _group_leader_follower(scene)
     node = group.peers[old].node
     outcomes: list[OperationOutcome] = []
     with group._world.cut(between([group.names[old]], group.names.values())):
@@ -261,17 +267,17 @@ async def overwrite_waiting_writes(scene: Scene) -> None:
             node.submit(plain(encode_command(Put(b"{drill}lost", b"", None))), outcomes.append)
             await trio.sleep(0.01)
         for number in range(WAITING):
-            await create(scene.cluster, f"{{drill}}{number}")
+            await create_key(scene.cluster, f"{{drill}}{number}")
     await group._world._until(lambda: len(outcomes) == WAITING, 0.05)
     assert not any(isinstance(one, Applied) for one in outcomes), (
         f"writes that were overwritten got replies: {outcomes}"
     )
 
 
-async def read_at_a_new_leader(scene: Scene) -> None:
+async def read_at_a_new_leader(scene: DrillContext) -> None:
     """A leader is cut off when only it knows that a write is committed. The next one is asked before it knows that, too."""
-    group, old, _ = await _roles(scene)
-    await create(scene.cluster, "{drill}before")
+    group, old, _ = await _group_leader_follower(scene)
+    await create_key(scene.cluster, "{drill}before")
     world, written = group._world, trio.Event()
     with ExitStack() as stack:
 
@@ -291,25 +297,25 @@ async def read_at_a_new_leader(scene: Scene) -> None:
     assert code_in(reply) is Code.OK, f"a new leader does not show an acknowledged write: {reply}"
 
 
-Moment = Callable[[Scene], Awaitable[object]]
+Race = Callable[[DrillContext], Awaitable[object]]
 
-THREE_PEERS: dict[str, Moment] = {
+THREE_PEERS: dict[str, Race] = {
     "a snapshot comes before a flush": snapshot_before_a_flush,
-    "a follower is put back behind a write": put_back_behind_a_write,
+    "a follower is put back behind a write": roll_back_past_a_write,
     "the only copy of a write is damaged": damage_the_only_copy,
     "waiting writes are overwritten": overwrite_waiting_writes,
     "a new leader is asked at once": read_at_a_new_leader,
 }
 """The drills that need groups of three."""
 
-MOMENTS: dict[str, Moment] = {
+RACES: dict[str, Race] = {
     "a change is cancelled after its install": cancel_after_the_install,
-    "a controller is overtaken after its post": partial(overtake_a_controller, arrives=True),
-    "a controller is overtaken before its post": partial(overtake_a_controller, arrives=False),
+    "a controller is overtaken after its post": partial(race_two_controllers, arrives=True),
+    "a controller is overtaken before its post": partial(race_two_controllers, arrives=False),
     "a key expires after its move": move_before_an_expiry,
-    "a watcher returns after thousands of writes": flood_behind_a_watcher,
-    "a writer sends a freeze": freeze_as_a_write,
-    "wrong pages are copied without controller peers": copy_wrong_pages,
+    "a watcher returns after thousands of writes": resume_watch_after_overflow,
+    "a writer sends a freeze": send_freeze_as_client,
+    "wrong pages are copied without controller peers": send_corrupt_pages,
     "a waiting change is cancelled without controller peers": cancel_a_waiting_change,
     "a key is written while the last group leaves": write_before_the_last_leave,
     "a reply is lost before a move": lose_a_reply_before_a_move,
@@ -318,12 +324,12 @@ MOMENTS: dict[str, Moment] = {
 }
 
 
-def moment_of(shape: Shape) -> str:
+def choose_race(shape: SimParameters) -> str:
     """The drill of a world, or "". Worlds over TCP cost enough without one."""
-    return "" if shape.tcp else sub_rng(shape.seed, "trait", "bad moment").choice(list(MOMENTS))
+    return "" if shape.tcp else sub_rng(shape.seed, "trait", "bad moment").choice(list(RACES))
 
 
-async def play_moment(world: SimWorld, what: str, hosts: count[int], *, strict: bool = True) -> None:
+async def run_race(world: SimWorld, what: str, hosts: count[int], *, strict: bool = True) -> None:
     """Play a drill, in a world whose network is reliable. `hosts` numbers its clients. See `Ledger` for `strict`."""
     rng, ledger = world.rng("bad moment"), Ledger(exactly_once=True, strict=strict)
     world._disk_conditions = DiskConditions()
@@ -333,7 +339,7 @@ async def play_moment(world: SimWorld, what: str, hosts: count[int], *, strict: 
         replicas=3 if what in THREE_PEERS else rng.choice((1, 1, 3)),
         shards=rng.choice((1, 4)),
         limits=NodeLimits(behind_bytes=0),
-        machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
+        machine_of=lambda shards, gid: RecordingMachine(shards, gid, ledger),
     )
     cluster._hosts = hosts
     gids = list(GIDS[: 3 if what in THREE_GROUPS else 2])
@@ -344,7 +350,7 @@ async def play_moment(world: SimWorld, what: str, hosts: count[int], *, strict: 
     controller = cluster._controller().controller
     await controller.init_config({gid: cluster._servers(gid) for gid in gids})
     try:
-        played = await MOMENTS[what](Scene(cluster, controller, ledger, gids, rng))
+        played = await RACES[what](DrillContext(cluster, controller, ledger, gids, rng))
     finally:  # a dead peer is also why a drill does not end
         for group in cluster._raft_groups():
             for _, error in group._died:

@@ -17,11 +17,11 @@ from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.raftlog import features
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.remote.changes import Dropped, Goal, joined, left, reach
-from shardkv.tools.recovery.copies import Source
+from shardkv.tools.cluster.remote.changes import Dropped, Goal, join_goal, leave_goal, reach_goal
+from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.counter_clients import Program
-from shardkv.tools.simulate.phases.deployment import LOOK_S, Site, copy_of
+from shardkv.tools.simulate.phases.counter_clients import CounterClient
+from shardkv.tools.simulate.phases.deployment import POLL_S, Deployment, recovery_source
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
@@ -30,7 +30,7 @@ RECOVERIES, GROUPS = "two operators recover a group", "two operators add and rem
 SHARDS = 6
 KEYS = [next(key for n in count() if shard_of(key := b"k%d" % n, SHARDS) == shard) for shard in range(SHARDS)]
 
-Copy = tuple[Source | None, bytes | None]
+Copy = tuple[RecoverySource | None, bytes | None]
 """A source and the value of its keys. Two Nones stand for `--empty`."""
 
 
@@ -38,7 +38,7 @@ class FalseReport(AssertionError):
     """A command has told its operator something that is not true."""
 
 
-def drill_of(seed: int) -> str:
+def choose_operator_drill(seed: int) -> str:
     """That of a world, or "" if it has none."""
     return sub_rng(seed, "trait", "two operators").choice((RECOVERIES, GROUPS, ""))
 
@@ -52,7 +52,7 @@ class TwoOperators:
         world._disk_conditions = DiskConditions()
         level = self._rng.choice((features.RECORDED_REQUESTS - 1, LEVEL, LEVEL, LEVEL))
         cluster = SimCluster(world, replicas=1, shards=SHARDS, service=True, level=level)
-        self._site = Site(beside, self._rng, cluster, first_machine=1000)
+        self._site = Deployment(beside, self._rng, cluster, first_machine=1000)
         self._kv = cluster.client()
         self._written = b""
         self._cancelled = False
@@ -60,17 +60,17 @@ class TwoOperators:
         """Each with the last change that was posted before it, and the last one in force after it."""
         self._dropped: list[bytes] = []
 
-    async def play(self, what: str) -> None:
+    async def run(self, what: str) -> None:
         """Raises `FalseReport` and `WriteLost`."""
         site = self._site
         gids = [site.add_group() for _ in range(2)]
-        await site.control().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
+        await site.controller_client().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
         with ExitStack() as stack:
-            await (self._recoveries(stack) if what == RECOVERIES else self._groups())
+            await (self._race_recoveries(stack) if what == RECOVERIES else self._race_group_changes())
         for group in site.cluster._raft_groups():
             group.crash()
 
-    async def _together(self, *operators: Callable[[], Awaitable[None]]) -> None:
+    async def _run_concurrently(self, *operators: Callable[[], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
             for operator in operators:
                 nursery.start_soon(operator)
@@ -80,12 +80,12 @@ class TwoOperators:
                 self._site.controllers.start(leader)
 
     async def _until_no_change_runs(self) -> None:
-        while (await self._site.control().routing(deadline_s=None)).next is not None:
-            await trio.sleep(LOOK_S)
+        while (await self._site.controller_client().routing(deadline_s=None)).next is not None:
+            await trio.sleep(POLL_S)
 
     # --- `shardkv recover 2` -----------------------------------------------------------------------------------------
 
-    async def _recoveries(self, stack: ExitStack) -> None:
+    async def _race_recoveries(self, stack: ExitStack) -> None:
         rng, group = self._rng, self._site.cluster.group(2)
         copies: list[Copy] = [(None, None)]
 
@@ -93,21 +93,21 @@ class TwoOperators:
             group.start()
             self._written += b"+"
             await self._kv.put_many(dict.fromkeys(KEYS, self._written), check=True)
-            copies.append((copy_of(group, 0, SHARDS, stack), self._written))
+            copies.append((recovery_source(group, 0, SHARDS, stack), self._written))
 
         await write_and_copy()
         group.crash()
         with suppress(Refused):  # the other operator starts the group while this one reads the question
             await self._recover(rng.choice(copies), write_and_copy)
         group.crash()
-        await self._together(*(partial(self._try_to_recover, rng.choice(copies)) for _ in range(2)))
-        if 2 in (await self._site.control().query(deadline_s=None)).groups:  # nobody may be stuck
+        await self._run_concurrently(*(partial(self._try_to_recover, rng.choice(copies)) for _ in range(2)))
+        if 2 in (await self._site.controller_client().query(deadline_s=None)).groups:  # nobody may be stuck
             await self._cancel()
             await self._until_no_change_runs()
         for copy in rng.sample(copies, len(copies)):
             with suppress(Refused):
                 await self._recover(copy, trio.lowlevel.checkpoint)
-        if 2 in (await self._site.control().query(deadline_s=None)).groups:
+        if 2 in (await self._site.controller_client().query(deadline_s=None)).groups:
             raise FalseReport("no recovery is accepted after the cancel")
 
     async def _try_to_recover(self, copy: Copy) -> None:
@@ -121,10 +121,10 @@ class TwoOperators:
     async def _cancel(self) -> None:
         self._cancelled = True
         with suppress(Refused):
-            await self._site.control().cancel(deadline_s=None)
+            await self._site.controller_client().cancel(deadline_s=None)
 
     async def _recover(self, copy: Copy, question: Callable[[], Awaitable[None]]) -> None:
-        (source, value), control, announced = copy, self._site.control(), self._written
+        (source, value), control, announced = copy, self._site.controller_client(), self._written
         wall_ms = partial(self._world._wall_ms, "operator")
         recovery = Recovery(control, [2], [source] if source else [], empty=not source, silence_s=0.5, wall_ms=wall_ms)
         if plan := await recovery.plan():
@@ -142,23 +142,23 @@ class TwoOperators:
 
     # --- `shardkv group add 2` and `shardkv group remove 2` ----------------------------------------------------------
 
-    async def _groups(self) -> None:
-        program = Program("program", self._site.cluster.client(deadline_s=10), self._rng)
+    async def _race_group_changes(self) -> None:
+        program = CounterClient("program", self._site.cluster.client(deadline_s=10), self._rng)
         await program.write_all()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(program.run)
-            await self._together(self._add_and_remove, self._add_and_remove, self._slow_down)
+            await self._run_concurrently(self._add_and_remove, self._add_and_remove, self._stall_changes)
             await self._until_no_change_runs()
             nursery.cancel_scope.cancel()
         await program.write_all()
-        history = await self._site.control().history(deadline_s=None)
+        history = await self._site.controller_client().history(deadline_s=None)
         for said, goal, first, last in self._successes:
             if not any(goal.holds_in(past.config) for past in history[first - 1 : max(first, last)]):
                 raise FalseReport(f"group 2 has {said}, says a command, but the earlier change {first} undoes that")
         if late := [past.config.num for past in history if past.request in self._dropped]:
             raise FalseReport(f"change {late[0]} was carried out, although its command has called it dropped")
 
-    async def _slow_down(self) -> None:
+    async def _stall_changes(self) -> None:
         """Changes wait for a group that is down."""
         group = self._site.cluster.group(1)
         await trio.sleep(self._rng.uniform(0, 0.5))
@@ -167,8 +167,8 @@ class TwoOperators:
         group.start()
 
     async def _add_and_remove(self) -> None:
-        rng, control, requests = self._rng, self._site.control(), []
-        goals = {"joined": joined(control, 2, self._site.cluster._servers(2)), "left": left(control, 2)}
+        rng, control, requests = self._rng, self._site.controller_client(), []
+        goals = {"joined": join_goal(control, 2, self._site.cluster._servers(2)), "left": leave_goal(control, 2)}
 
         async def ask(goal: Goal, request: bytes, deadline_s: float) -> int:
             requests.append(request)
@@ -179,7 +179,7 @@ class TwoOperators:
             goal, before = goals[said], await control.routing(deadline_s=None)
             with trio.move_on_after(rng.choice((0.05, 0.3, 2.0))), suppress(Maybe, Refused, Unavailable):
                 try:
-                    await reach(goal._replace(ask=partial(ask, goal)), rng.choice((0.3, 10.0)))
+                    await reach_goal(goal._replace(ask=partial(ask, goal)), rng.choice((0.3, 10.0)))
                 except Dropped:
                     self._dropped.append(requests[-1])
                     continue
@@ -187,6 +187,6 @@ class TwoOperators:
                 self._successes.append((said, goal, (before.next or before.current).num, last))
 
 
-async def play_operators(beside: SimCluster, what: str) -> None:
+async def run_operator_drill(beside: SimCluster, what: str) -> None:
     """Start a cluster, and play this drill on it."""
-    await TwoOperators(beside).play(what)
+    await TwoOperators(beside).run(what)

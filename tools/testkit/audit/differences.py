@@ -13,11 +13,11 @@ from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import hard_copies, read_boot, read_intent
 from shardkv.raftlog.types import ZERO, Entry, LogId
 from shardkv.store.engine import ReadTxn
-from shardkv.tools.inspect.text.formatting import position
-from shardkv.tools.testkit.audit.facts import Facts, members_words, mode_words, vote_facts
+from shardkv.tools.inspect.text.formatting import format_position
+from shardkv.tools.testkit.audit.facts import Facts, format_membership, format_voting_mode, vote_facts
 
 
-def differing(found: Facts, expected: Facts) -> Iterator[str]:
+def fact_differences(found: Facts, expected: Facts) -> Iterator[str]:
     """Describe the facts that both sides have, with different values."""
     for name, words in expected.items():
         if found.get(name, words) != words:
@@ -32,21 +32,21 @@ def entries_between(log: LogView, above: int, upto: int) -> Sequence[Entry]:
 def core_differences(restarted: CoreState, live: CoreState) -> Iterator[str]:
     """Compare the core that a start would build with the one that runs."""
     if live.durability.hard_durable:
-        yield from differing(_hard_facts(restarted), _hard_facts(live))
+        yield from fact_differences(_hard_state_facts(restarted), _hard_state_facts(live))
     if restarted.needs_snapshot and not live.needs_snapshot:
         yield "it would have no state"
     stable = live.durability.stable
     if restarted.log.last.index < stable or (_is_saved(live) and restarted.log.last != live.log.last):
-        yield f"its log would end at {position(restarted.log.last)}, not at {position(live.stable_id())}"
+        yield f"its log would end at {format_position(restarted.log.last)}, not at {format_position(live.stable_id())}"
     elif restarted.commit > live.commit:
         yield f"it would take entry {restarted.commit} for committed, but knows that only of entry {live.commit}"
     else:
         base, last = max(restarted.log.base.index, live.log.base.index), max(stable, restarted.commit)
-        yield from differing(_base_facts(restarted.log, base), _base_facts(live.log, base))
+        yield from fact_differences(_log_base_facts(restarted.log, base), _log_base_facts(live.log, base))
         pairs = zip(entries_between(restarted.log, base, last), entries_between(live.log, base, last), strict=True)
-        yield from (f"its entry {position(known.id)} would differ" for stored, known in pairs if stored != known)
+        yield from (f"its entry {format_position(known.id)} would differ" for stored, known in pairs if stored != known)
         if _is_saved(live) and restarted.membership != live.membership:
-            yield f"its members would be {members_words(restarted.membership)}, not {members_words(live.membership)}"
+            yield f"its members would be {format_membership(restarted.membership)}, not {format_membership(live.membership)}"
 
 
 def record_differences(log: ReadTxn, live: CoreState, highest: LogId) -> Iterator[str]:
@@ -57,9 +57,9 @@ def record_differences(log: ReadTxn, live: CoreState, highest: LogId) -> Iterato
     if len(copies) != 2 or copies[0] != copies[1]:
         yield "it would not have two equal copies of its term and vote"
     elif copies[0].highest < highest:
-        yield f"a repair would not know that it has once stored entry {position(highest)}"
+        yield f"a repair would not know that it has once stored entry {format_position(highest)}"
     elif _is_saved(live) and live.log.last != live.log.base and copies[0].log_end not in right_ends:
-        yield f"a repair would not know that its log has reached {position(live.log.last)}"
+        yield f"a repair would not know that its log has reached {format_position(live.log.last)}"
     if read_intent(log) is not None:
         yield "it would take a finished installation of a snapshot for unfinished"
     if (starts := read_boot(log)) != live.boot:
@@ -70,13 +70,13 @@ def _is_saved(core: CoreState) -> bool:
     return core.durability.in_flight is None and core.durability.dirty is None
 
 
-def _hard_facts(core: CoreState) -> Facts:
+def _hard_state_facts(core: CoreState) -> Facts:
     hard = core.hard(core.commit)
-    return vote_facts(hard) | {"mode": mode_words(hard)}
+    return vote_facts(hard) | {"mode": format_voting_mode(hard)}
 
 
-def _base_facts(log: LogView, index: int) -> Facts:
+def _log_base_facts(log: LogView, index: int) -> Facts:
     return {
         f"term at entry {index}": str(log.term_at(index)),
-        f"members at entry {index}": members_words(log.membership_at(index)),
+        f"members at entry {index}": format_membership(log.membership_at(index)),
     }

@@ -13,7 +13,7 @@ from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.types import Entry, HardState, LogId, Member, Membership, Mode
 from shardkv.store.engine import ReadTxn
-from shardkv.tools.inspect.text.formatting import position
+from shardkv.tools.inspect.text.formatting import format_position
 
 Facts = dict[str, str]
 
@@ -36,14 +36,14 @@ class RaftFields(NamedTuple):
     def facts(self) -> Facts:
         """Describe all fields."""
         return vote_facts(self.hard) | {
-            "members": members_words(self.members),
-            "last entry": position(self.last),
+            "members": format_membership(self.members),
+            "last entry": format_position(self.last),
             "commit index": str(self.hard.commit),
-            "committed members": members_words(self.committed_members),
-            "entries": f"{len(self.entries)} after {position(self.base)} (checksum {_checksum(self.entries):08x})",
-            "highest entry ever stored": position(self.hard.highest),
-            "mode": mode_words(self.hard),
-            "snapshot": "none" if self.snapshot is None else position(self.snapshot),
+            "committed members": format_membership(self.committed_members),
+            "entries": f"{len(self.entries)} after {format_position(self.base)} (checksum {_checksum(self.entries):08x})",
+            "highest entry ever stored": format_position(self.hard.highest),
+            "mode": format_voting_mode(self.hard),
+            "snapshot": "none" if self.snapshot is None else format_position(self.snapshot),
         }
 
 
@@ -52,9 +52,11 @@ def vote_facts(hard: HardState) -> Facts:
     return {"term": str(hard.term), "vote": "none" if hard.vote is None else f"peer {hard.vote}"}
 
 
-def mode_words(hard: HardState) -> str:
+def format_voting_mode(hard: HardState) -> str:
     """Say whether the peer may vote."""
-    return f"recovering to {position(hard.recover_to)}" if hard.mode is Mode.RECOVERING else hard.mode.name.lower()
+    return (
+        f"recovering to {format_position(hard.recover_to)}" if hard.mode is Mode.RECOVERING else hard.mode.name.lower()
+    )
 
 
 def state_facts(machine: StateMachine, view: ReadTxn, time_ms: int, members: Membership) -> Facts:
@@ -66,21 +68,21 @@ def state_facts(machine: StateMachine, view: ReadTxn, time_ms: int, members: Mem
     return {
         "state after the replay": state,
         "time after the replay": f"{time_ms} ms",
-        "members after the replay": members_words(members),
+        "members after the replay": format_membership(members),
     }
 
 
 def snapshot_facts(at: LogId, members: Membership, state_hash: bytes | None, time_ms: int) -> Facts:
     """Describe a state as state/ stores it."""
     facts = {
-        "state's position": position(at),
-        "state's members": members_words(members),
+        "state's position": format_position(at),
+        "state's members": format_membership(members),
         "state's time": f"{time_ms} ms",
     }
     return facts if state_hash is None else facts | {"state's hash": state_hash.hex()}
 
 
-def same_machine(machine: StateMachine) -> VersionedMachine | None:
+def new_machine_like(machine: StateMachine) -> VersionedMachine | None:
     """Return a new machine of the same kind, or None for a user's own, whose `apply` may have side effects."""
     if type(machine) is GroupMachine:
         return GroupMachine(machine._shards)
@@ -90,18 +92,18 @@ def same_machine(machine: StateMachine) -> VersionedMachine | None:
 def _checksum(entries: Sequence[Entry]) -> int:
     checksum = 0
     for entry in entries:
-        heading = f"{position(entry.id)} {entry.kind.name} {entry.time_ms} {entry.level}"
+        heading = f"{format_position(entry.id)} {entry.kind.name} {entry.time_ms} {entry.level}"
         checksum = crc32(entry.data, crc32(heading.encode(), checksum))
     return checksum
 
 
-def members_words(members: Membership) -> str:
+def format_membership(members: Membership) -> str:
     """Describe a membership."""
     details = [f"level {members.level}", f"next id {members.next_id}"]
     details += [f"peer {one.id} added at {one.address!r}" for one in members.additions]
-    learners = f" and the learners {_peers(members.learners)}" if members.learners else ""
-    return f"the voters {_peers(members.voters)}{learners} ({', '.join(details)})"
+    learners = f" and the learners {_format_peers(members.learners)}" if members.learners else ""
+    return f"the voters {_format_peers(members.voters)}{learners} ({', '.join(details)})"
 
 
-def _peers(members: Sequence[Member]) -> str:
+def _format_peers(members: Sequence[Member]) -> str:
     return f"[{', '.join(f'{one.id} on disk {one.incarnation}' for one in members)}]"

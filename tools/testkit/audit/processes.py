@@ -22,7 +22,7 @@ from shardkv.store.directory import has_owner
 from shardkv.store.engine import Engine, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.processes import LockHeld, is_locked, take_lock
-from shardkv.tools.testkit.audit.results import Check, Result, Results
+from shardkv.tools.testkit.audit.results import AuditResults, LiveCheck, RestartResult
 
 FILE = f"{RUN_FOLDER}/audit"
 AUDIT_MODULE = "shardkv.tools.testkit.audit.restart"
@@ -36,7 +36,7 @@ class AuditFile:
         self._path = folder / FILE
         self._lock: int | None = None
         self._read_bytes = 0
-        self._results = Results()
+        self._results = AuditResults()
 
     def open(self) -> None:
         """Have each start from now on audited. Do nothing if that is so already, also for another object."""
@@ -46,7 +46,7 @@ class AuditFile:
                 self._lock = take_lock(self._path)
                 self._read_bytes = os.fstat(self._lock).st_size  # a copied directory brings another test's results
 
-    def renew(self) -> None:
+    def relock(self) -> None:
         """Lock the file again if the test has deleted it, or has replaced the directory by a copy."""
         if self._lock is not None:
             with suppress(OSError):  # the start that follows says what is wrong with the directory
@@ -54,7 +54,7 @@ class AuditFile:
                     self.close()
                     self.open()
 
-    def results(self) -> Results:
+    def results(self) -> AuditResults:
         """Return what the peers have reported so far."""
         if self._lock is not None:
             *lines, _unfinished = os.pread(self._lock, os.fstat(self._lock).st_size, self._read_bytes).split(b"\n")
@@ -62,7 +62,7 @@ class AuditFile:
                 self._read_bytes += len(line) + 1
                 with suppress(ValueError):  # a full disk has cut the line
                     fields = json.loads(line)
-                    self._results.add(Check(**fields) if isinstance(fields, dict) else Result(*fields))
+                    self._results.add(LiveCheck(**fields) if isinstance(fields, dict) else RestartResult(*fields))
         return self._results
 
     def close(self) -> None:
@@ -83,12 +83,12 @@ def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) 
     from shardkv.tools.testkit.audit.restart import begin_audit  # an ordinary start must not load the disk reader
 
     with ExitStack() as stack:
-        log = _open_if_sound(stack, settings.directory / "log", LOG_TABLES)
-        state = _open_if_sound(stack, settings.directory / "state", state_tables(machine.tables))
-        return begin_audit(settings.name, log, state, machine, partial(_append, path))
+        log = _open_if_intact(stack, settings.directory / "log", LOG_TABLES)
+        state = _open_if_intact(stack, settings.directory / "state", state_tables(machine.tables))
+        return begin_audit(settings.name, log, state, machine, partial(_append_result, path))
 
 
-def _open_if_sound(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engine | None:
+def _open_if_intact(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engine | None:
     """Open a database without changing a byte. Return None if reading it could kill this process."""
     with suppress(StoreError, OSError):
         if not has_owner(path) and check_pages(path) is None:
@@ -96,8 +96,8 @@ def _open_if_sound(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engin
     return None
 
 
-def _append(path: Path, result: Result | Check) -> None:
-    fields = result._asdict() if isinstance(result, Check) else result
+def _append_result(path: Path, result: RestartResult | LiveCheck) -> None:
+    fields = result._asdict() if isinstance(result, LiveCheck) else result
     # One write, because all peers share the file. It is not created again after the test has removed it.
     with suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND), "wb", buffering=0) as file:
         file.write(f"{json.dumps(fields)}\n".encode())

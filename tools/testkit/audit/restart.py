@@ -20,11 +20,18 @@ from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.storage import went_back
 from shardkv.raftlog.types import ZERO, HardState, LogId, Mode
 from shardkv.store.engine import Engine
-from shardkv.tools.inspect.text.formatting import position
-from shardkv.tools.testkit.audit.facts import Facts, RaftFields, mode_words, same_machine, state_facts, vote_facts
-from shardkv.tools.testkit.audit.results import Report, Result
+from shardkv.tools.inspect.text.formatting import format_position
+from shardkv.tools.testkit.audit.facts import (
+    Facts,
+    RaftFields,
+    format_voting_mode,
+    new_machine_like,
+    state_facts,
+    vote_facts,
+)
+from shardkv.tools.testkit.audit.results import ReportResult, RestartResult
 from shardkv.tools.testkit.audit.running import RunningAudit, TrialStart
-from shardkv.tools.testkit.audit.stored import UNREADABLE, Stored, in_term_of, read_stored, replay
+from shardkv.tools.testkit.audit.stored import UNREADABLE, DiskContents, hard_state_for_log_end, read_stored, replay
 
 NO_LOG, ENDED = "log/ was unreadable", "the peer ended in its start"
 DAMAGED_LOG, LOST_STATE = "log/ was damaged", "state/ was damaged or lost"
@@ -37,7 +44,7 @@ def begin_audit(
     log: Engine | None,
     state: Engine | None,
     machine: StateMachine,
-    report: Report,
+    report: ReportResult,
     trial_start: TrialStart | None = None,
 ) -> OnStarted:
     """Read the disk of a peer that is about to start, and return the function to call with its node.
@@ -54,24 +61,24 @@ def begin_audit(
 
 
 def _read_before_start(
-    peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: Report
+    peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: ReportResult
 ) -> OnStarted:
     stored = None
     with suppress(*UNREADABLE):
         stored = None if log is None else read_stored(log, state)
     if stored is None:
-        report(Result(peer, "not", NO_LOG, is_update=False))
+        report(RestartResult(peer, "not", NO_LOG, is_update=False))
         return no_audit
     if stored.starts == 0:  # a new disk has nothing to recover
         return no_audit
-    report(Result(peer, "not", ENDED, is_update=False))
-    return _Restart(peer, stored, _expected_states(stored, state, machine), report).compare
+    report(RestartResult(peer, "not", ENDED, is_update=False))
+    return _RestartAudit(peer, stored, _expected_states(stored, state, machine), report).compare
 
 
-class _Restart:
+class _RestartAudit:
     """One restart, from the moment at which its disk has been read."""
 
-    def __init__(self, peer: str, before: Stored, states: dict[LogId, Facts], report: Report) -> None:
+    def __init__(self, peer: str, before: DiskContents, states: dict[LogId, Facts], report: ReportResult) -> None:
         self._peer = peer
         self._before = before
         self._states = states
@@ -82,7 +89,7 @@ class _Restart:
 
     def compare(self, node: Node) -> None:
         """Compare the node with the disk as it was and as it is, and wait for the end of its replay."""
-        rsm, running = node.rsm, _running_fields(node)
+        rsm, running = node.rsm, _live_raft_fields(node)
         self._start = node.core.state.boot
         after = read_stored(node.log.engine, rsm.writer.engine)
         # The peer may have found damage in a record that the audit does not read.
@@ -91,29 +98,29 @@ class _Restart:
         self._compare_with_new_disk(running, after)
         if self._gap:  # the repaired disk says what there is to replay
             self._states = _expected_states(after, rsm.writer.engine, rsm.machine)
-        if same_machine(rsm.machine) is None or rsm.sessions_max != SESSIONS_MAX:
-            self._tell(OWN_MACHINE)
+        if new_machine_like(rsm.machine) is None or rsm.sessions_max != SESSIONS_MAX:
+            self._report_result(OWN_MACHINE)
         elif not self._states:
-            self._tell(LOST_STATE)
+            self._report_result(LOST_STATE)
         else:
-            self._tell(NO_REPLAY)
+            self._report_result(NO_REPLAY)
             self._await_replay(rsm, running.last)
 
     def _compare_with_old_disk(self, running: RaftFields, was_emptied: bool) -> None:
         before = self._before
         if before.starts is not None:
-            self._note({"earlier starts": str(before.starts)}, {"earlier starts": str(self._start - 1)})
+            self._record_differences({"earlier starts": str(before.starts)}, {"earlier starts": str(self._start - 1)})
         if before.raft is None:
-            self._gap, expected = DAMAGED_LOG, vote_facts(in_term_of(before.hard, running.last))
+            self._gap, expected = DAMAGED_LOG, vote_facts(hard_state_for_log_end(before.hard, running.last))
             self._check_lost_entries(running)
         elif was_emptied and before.is_installing:  # only the lost state knew whether the log had to be replaced
-            self._gap, expected = LOST_STATE, vote_facts(in_term_of(before.hard, running.last))
+            self._gap, expected = LOST_STATE, vote_facts(hard_state_for_log_end(before.hard, running.last))
         elif was_emptied:
             self._gap = LOST_STATE
             expected = {name: words for name, words in before.raft.facts().items() if name not in DEPEND_ON_STATE}
         else:
             expected = before.raft.facts()
-        self._note(expected, running.facts())
+        self._record_differences(expected, running.facts())
 
     def _check_lost_entries(self, running: RaftFields) -> None:
         """Check that a peer whose repair has cut entries will not vote before it has them again."""
@@ -124,13 +131,13 @@ class _Restart:
         waits_for_them = hard.mode is Mode.RECOVERING and hard.recover_to >= reached
         if not (waits_for_them or went_back(hard) or hard.mode is Mode.FORMING):
             self._differences["lost entries"] = (
-                f"the log had reached {position(reached)}, but the peer's ends at {position(running.last)}, "
-                f"and its mode is {mode_words(hard)}"
+                f"the log had reached {format_position(reached)}, but the peer's ends at {format_position(running.last)}, "
+                f"and its mode is {format_voting_mode(hard)}"
             )
 
-    def _compare_with_new_disk(self, running: RaftFields, after: Stored) -> None:
+    def _compare_with_new_disk(self, running: RaftFields, after: DiskContents) -> None:
         if after.raft is not None:
-            self._note(after.raft.facts(), running.facts(), "after the start the disk has")
+            self._record_differences(after.raft.facts(), running.facts(), "after the start the disk has")
         elif after.is_installing is not None:  # a start does not need the damaged record of a dropped installation
             self._differences["log"] = "the peer runs, but its start has left damaged or missing entries on the disk"
         if after.is_installing:
@@ -145,24 +152,24 @@ class _Restart:
                 rsm.on_applied = None
             if not was_replaced and (expected := self._states.get(rsm.applied)):
                 with suppress(*UNREADABLE):  # the test has damaged the state meanwhile
-                    self._note(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
-                    self._tell()
+                    self._record_differences(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
+                    self._report_result()
 
         rsm.on_applied = compare_state
         compare_state()
 
-    def _note(self, disk: Facts, peer: Facts, disk_has: str = "the disk had") -> None:
+    def _record_differences(self, disk: Facts, peer: Facts, disk_has: str = "the disk had") -> None:
         for name, words in disk.items():
             if peer[name] != words:
                 self._differences.setdefault(name, f"{disk_has} {words}, but the peer has {peer[name]}")
 
-    def _tell(self, gap: str = "") -> None:
+    def _report_result(self, gap: str = "") -> None:
         gap = self._gap or gap
         differences = [f"{name}: {text}" for name, text in self._differences.items()]
-        self._report(Result(self._peer, "partly" if gap else "fully", gap, differences, self._start))
+        self._report(RestartResult(self._peer, "partly" if gap else "fully", gap, differences, self._start))
 
 
-def _running_fields(node: Node) -> RaftFields:
+def _live_raft_fields(node: Node) -> RaftFields:
     core, log = node.core.state, node.core.state.log
     return RaftFields(
         HardState(core.term, core.vote, core.commit, core.mode, core.recover_to, core.highest),
@@ -174,9 +181,9 @@ def _running_fields(node: Node) -> RaftFields:
     )
 
 
-def _expected_states(stored: Stored, state: Engine | None, machine: StateMachine) -> dict[LogId, Facts]:
+def _expected_states(stored: DiskContents, state: Engine | None, machine: StateMachine) -> dict[LogId, Facts]:
     """Return the result of `replay`, or nothing if the disk does not determine the state."""
-    own_copy = same_machine(machine)
+    own_copy = new_machine_like(machine)
     if own_copy is None or state is None or stored.raft is None or stored.raft.snapshot is None:
         return {}
     try:

@@ -13,7 +13,7 @@ SHOWN_MAX = 3
 """How many wrong restarts a failure describes. One bug usually spoils them all."""
 
 
-class Result(NamedTuple):
+class RestartResult(NamedTuple):
     """How far the audit of a peer's latest start has come. `gap` says why it is not complete.
 
     A peer can die at any step. So it sends a result before it opens its disk, and then updates that one.
@@ -27,7 +27,7 @@ class Result(NamedTuple):
     is_update: bool = True
 
 
-class Check(NamedTuple):
+class LiveCheck(NamedTuple):
     """One comparison of a running peer with its disk. `skipped` says why it could not be made."""
 
     peer: str
@@ -36,17 +36,17 @@ class Check(NamedTuple):
     difference: str = ""
 
 
-Report = Callable[[Result | Check], None]
+ReportResult = Callable[[RestartResult | LiveCheck], None]
 
 
-class Results:
+class AuditResults:
     """One result for each restart, in their order, and the counts of the checks of running peers."""
 
     def __init__(self) -> None:
-        self.restarts: list[Result] = []
+        self.restarts: list[RestartResult] = []
         self.checks: Counter[tuple[str, str]] = Counter()
         """By ("checked", subject) and ("skipped", reason)."""
-        self._failed_checks: list[Check] = []
+        self._failed_checks: list[LiveCheck] = []
         self._latest: dict[str, int] = {}
         self._reported: set[int] = set()
         self._skipped: dict[str, str] = {}
@@ -54,10 +54,10 @@ class Results:
         self._skipped_before: dict[str, str] = {}
         """The same for the run that its latest restart has to bring back."""
 
-    def add(self, result: Result | Check) -> None:
+    def add(self, result: RestartResult | LiveCheck) -> None:
         """Record a check or a new restart, or update the latest restart of its peer."""
         peer = result.peer
-        if isinstance(result, Check):
+        if isinstance(result, LiveCheck):
             self._add_check(result)
         elif result.is_update and peer in self._latest:
             # Without those checks, the disk and the restarted peer may agree on something wrong.
@@ -71,7 +71,7 @@ class Results:
             self._latest[peer] = len(self.restarts)
             self.restarts.append(result)
 
-    def _add_check(self, check: Check) -> None:
+    def _add_check(self, check: LiveCheck) -> None:
         self.checks[("skipped", check.skipped) if check.skipped else ("checked", check.subject)] += 1
         self._skipped[check.peer] = self._skipped.get(check.peer) or check.skipped
         if check.difference:

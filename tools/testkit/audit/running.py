@@ -26,9 +26,14 @@ from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_
 from shardkv.raftlog.types import ZERO, HardState, InitialState, LogId, Membership
 from shardkv.store.engine import Engine, EngineFenced, StoreError
 from shardkv.store.failpoints import DurableStep
-from shardkv.tools.testkit.audit.differences import core_differences, differing, entries_between, record_differences
-from shardkv.tools.testkit.audit.facts import Facts, same_machine, snapshot_facts
-from shardkv.tools.testkit.audit.results import Check, Report, Subject
+from shardkv.tools.testkit.audit.differences import (
+    core_differences,
+    entries_between,
+    fact_differences,
+    record_differences,
+)
+from shardkv.tools.testkit.audit.facts import Facts, new_machine_like, snapshot_facts
+from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, Subject
 
 TrialStart = Callable[[Engine, Engine], InitialState]
 """Runs the real start on a copy of log/ and state/. A real peer has none: it would reach the failpoints of `crash_at`."""
@@ -40,7 +45,7 @@ ROWS_MAX = 64
 LONG_LOG, DAMAGED = f"the log had over {LOG_BYTES_MAX >> 10} KiB", "the running peer's disk was damaged"
 
 
-class _Storing(NamedTuple):
+class _PendingWrite(NamedTuple):
     """What a flush or an installation is writing. A row is a table, a key, and a payload or None for a deletion."""
 
     facts: Facts
@@ -50,7 +55,7 @@ class _Storing(NamedTuple):
 class RunningAudit:
     """The `Observer` of one node. It reports each check, and stops after the first difference."""
 
-    def __init__(self, peer: str, node: Node, report: Report, trial_start: TrialStart | None) -> None:
+    def __init__(self, peer: str, node: Node, report: ReportResult, trial_start: TrialStart | None) -> None:
         self._peer, self._node, self._report, self._trial_start = peer, node, report, trial_start
         self._live = live = node.core.state
         self._has_stopped = self._is_damaged = self._was_long = False
@@ -58,7 +63,7 @@ class RunningAudit:
         self._acknowledged = 0, 0
         self._highest = ZERO
         """The greatest entry that has been durable in this run."""
-        self._storing: dict[DurableStep, _Storing] = {}
+        self._storing: dict[DurableStep, _PendingWrite] = {}
         self._situation: object = None
         self._counts: Counter[str] = Counter()
 
@@ -67,14 +72,14 @@ class RunningAudit:
         for _, to, message in envelopes:
             match message:
                 case AppendReply(match=int(index)) | HeartbeatReply(match=index) if index:
-                    self._acknowledging(message.term, index)
+                    self._check_acknowledgement(message.term, index)
                 case SnapshotReply(installed=True):
-                    self._acknowledging(message.term, message.snapshot[1].index)
+                    self._check_acknowledgement(message.term, message.snapshot[1].index)
                 case RequestVote(pre=False) | VoteReply(granted=True, pre=False):
                     self._voted = message.term, self._live.me if type(message) is RequestVote else to
                     self._check("promises", "as it sends a vote", self._broken_promises(message.term, 0))
 
-    def _acknowledging(self, term: int, index: int) -> None:
+    def _check_acknowledgement(self, term: int, index: int) -> None:
         if (term, index) > self._acknowledged:
             self._acknowledged = term, index
             durable = self._live.durability
@@ -89,18 +94,20 @@ class RunningAudit:
         # Only a bug compacts beyond the state, and the check of that compaction reports it.
         members = log.membership_at(max(rsm.applied.index, log.base.index))
         # The flush has just computed this hash, so the call reads and writes nothing new.
-        state_hash = rsm.state_hash() if same_machine(rsm.machine) else None
+        state_hash = rsm.state_hash() if new_machine_like(rsm.machine) else None
         facts = snapshot_facts(rsm.applied, members, state_hash, rsm.time_ms)
         layers = rsm.overlay.frozen.items()
         rows = [(table, *row) for table, layer in layers for row in islice(layer.writes.items(), ROWS_MAX)]
-        self._storing[FLUSH] = _Storing(facts, rows)
+        self._storing[FLUSH] = _PendingWrite(facts, rows)
         # Only a simulated disk is sure to have the old state still.
         if self._trial_start is not None and state_hash and self._is_sampled("replay"):
-            self._check_unless_long("states", f"at {FLUSH.begin.name} and a replay", self._replay_differences(facts))
+            self._check_unless_long_log(
+                "states", f"at {FLUSH.begin.name} and a replay", self._replay_differences(facts)
+            )
 
     def installing(self, at: LogId, membership: Membership, state_hash: bytes, time_ms: int) -> None:
         """Remember what this installation must store."""
-        self._storing[FLIP] = _Storing(snapshot_facts(at, membership, state_hash, time_ms))
+        self._storing[FLIP] = _PendingWrite(snapshot_facts(at, membership, state_hash, time_ms))
 
     def committed(self, step: DurableStep) -> None:
         """Read back what a start would find after this commit."""
@@ -118,7 +125,7 @@ class RunningAudit:
             live.log.bytes > LOG_BYTES_MAX and not self._was_long
         )  # a crash may come before the next sample
         if is_readable and (self._is_sampled(moment) or has_become_long):
-            self._check_unless_long("logs", moment, self._log_differences())
+            self._check_unless_long_log("logs", moment, self._log_differences())
 
     def _is_sampled(self, event: str) -> bool:
         """Choose the 1st, 2nd, 8th, 32nd, 128th... event of its kind since anything happened other than a plain append.
@@ -134,10 +141,10 @@ class RunningAudit:
         count = self._counts[event] = self._counts[event] + 1
         return count == 1 or (count.bit_count() == 1 and count.bit_length() % 2 == 0)
 
-    def _check_unless_long(self, subject: Subject, moment: str, differences: Iterator[str]) -> None:
+    def _check_unless_long_log(self, subject: Subject, moment: str, differences: Iterator[str]) -> None:
         if self._live.log.bytes > LOG_BYTES_MAX:
             self._was_long = True
-            self._report(Check(self._peer, subject, skipped=LONG_LOG))
+            self._report(LiveCheck(self._peer, subject, skipped=LONG_LOG))
         else:
             self._check(subject, moment, differences)
 
@@ -145,14 +152,14 @@ class RunningAudit:
         if self._has_stopped:
             return
         if self._is_damaged:
-            self._report(Check(self._peer, subject, skipped=DAMAGED))
+            self._report(LiveCheck(self._peer, subject, skipped=DAMAGED))
             return
         try:
             wrong = "; ".join([*differences][:3])  # to the end, which closes their transactions
         except Exception as error:  # noqa: BLE001  # tidy: it would end only this peer, and the test might pass
             wrong = f"its start would fail or repair the disk: {type(error).__name__}: {error}"
         if not wrong:
-            self._report(Check(self._peer, subject))
+            self._report(LiveCheck(self._peer, subject))
             return
         try:
             _read_all_records(self._node.log.engine, self._node.rsm.writer.engine)
@@ -160,10 +167,10 @@ class RunningAudit:
             self._has_stopped = True  # the peer is dead, and nothing that it sends will arrive
         except StoreError:  # a bad checksum may be the test's doing, and the peer must find it by itself
             self._is_damaged = True
-            self._report(Check(self._peer, subject, skipped=DAMAGED))
+            self._report(LiveCheck(self._peer, subject, skipped=DAMAGED))
         else:
             self._has_stopped = True
-            self._report(Check(self._peer, subject, difference=f"after a crash {moment}, {wrong}"))
+            self._report(LiveCheck(self._peer, subject, difference=f"after a crash {moment}, {wrong}"))
 
     def _broken_promises(self, term: int, index: int) -> Iterator[str]:
         with self._node.log.engine.read() as txn:
@@ -195,13 +202,13 @@ class RunningAudit:
                 yield from core_differences(restarted, live)
                 yield from record_differences(log_txn, live, self._highest)
 
-    def _state_differences(self, storing: _Storing) -> Iterator[str]:
+    def _state_differences(self, storing: _PendingWrite) -> Iterator[str]:
         live = self._node.rsm
         # A hash with the peer's own machine would take its pending writes away. Opening the state does not call it.
-        machine = same_machine(live.machine)
+        machine = new_machine_like(live.machine)
         with closing(Rsm(machine or live.machine, live.writer)) as restarted:
             state_hash = restarted.state_hash() if machine else None
-            yield from differing(_facts_of(restarted, state_hash), storing.facts)
+            yield from fact_differences(_rsm_facts(restarted, state_hash), storing.facts)
             if state_hash and read_applied(restarted.overlay)[2] != state_hash:
                 yield "the hash that state/ records would not be that of its rows"
             for table, key, payload in storing.rows:
@@ -211,13 +218,13 @@ class RunningAudit:
     def _replay_differences(self, expected: Facts) -> Iterator[str]:
         """Find state that only the peer's memory has, by applying the unflushed entries to the stored state."""
         live, log = self._node.rsm, self._live.log
-        if machine := same_machine(live.machine):
+        if machine := new_machine_like(live.machine):
             with closing(Rsm(machine, live.writer, sessions_max=live.sessions_max)) as restarted:
                 restarted.apply(entries_between(log, restarted.applied.index, live.applied.index), log.membership_at)
-                yield from differing(_facts_of(restarted, restarted.state_hash()), expected)
+                yield from fact_differences(_rsm_facts(restarted, restarted.state_hash()), expected)
 
 
-def _facts_of(rsm: Rsm, state_hash: bytes | None) -> Facts:
+def _rsm_facts(rsm: Rsm, state_hash: bytes | None) -> Facts:
     return snapshot_facts(rsm.applied, rsm.membership, state_hash, rsm.time_ms)
 
 

@@ -23,14 +23,14 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError
-from shardkv.tools.inspect.disk.stored_state import Player
+from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.testkit.audit.facts import Facts, RaftFields, state_facts
 
 UNREADABLE = (StoreError, CodecError, OSError)
 
 
 @dataclass
-class Stored:
+class DiskContents:
     """What a disk holds. A part that is damaged is None."""
 
     hard: HardState
@@ -42,10 +42,10 @@ class Stored:
     raft: RaftFields | None = None
 
 
-def read_stored(log: Engine, state: Engine | None) -> Stored:
+def read_stored(log: Engine, state: Engine | None) -> DiskContents:
     """Read a peer's disk. `state` is None if it cannot be opened. Raise `StoreError` if not even the vote is readable."""
     with log.read() as txn:
-        stored = Stored(read_hard(txn))
+        stored = DiskContents(read_hard(txn))
         if state is not None:
             with suppress(*UNREADABLE), state.read() as meta:
                 stored.applied = read_applied(meta)[0]
@@ -74,7 +74,7 @@ def _raft_fields(log: ReadTxn, hard: HardState, applied: LogId) -> RaftFields:
     if commit > last.index:
         raise CorruptLog("committed entries are missing")
     return RaftFields(
-        replace(in_term_of(hard, last), commit=commit, highest=max(hard.highest, last)),
+        replace(hard_state_for_log_end(hard, last), commit=commit, highest=max(hard.highest, last)),
         base,
         entries,
         _members_after(members, entries),
@@ -83,7 +83,7 @@ def _raft_fields(log: ReadTxn, hard: HardState, applied: LogId) -> RaftFields:
     )
 
 
-def in_term_of(hard: HardState, last: LogId) -> HardState:
+def hard_state_for_log_end(hard: HardState, last: LogId) -> HardState:
     """Return the hard state of a peer whose log ends at `last`: a snapshot can reach the disk before its term does."""
     return replace(hard, term=last.term, vote=None) if last.term > hard.term else hard
 
@@ -98,10 +98,10 @@ def replay(raft: RaftFields, state: Engine, machine: VersionedMachine) -> dict[L
     with state.read() as meta:
         slot, time_ms, applied = read_slot(meta), read_time(meta), read_applied(meta)[0]
     states = {}
-    with closing(Player(machine, SlotEngine(state, machine.tables, slot), applied)) as player:
+    with closing(Replayer(machine, SlotEngine(state, machine.tables, slot), applied)) as player:
         for index, members in ((raft.hard.commit, raft.committed_members), (raft.last.index, raft.members)):
             for entry in raft.entries[player.at.index - raft.base.index : index - raft.base.index]:
-                player.play(entry)
+                player.apply_entry(entry)
                 if entry.kind is EntryKind.COMMAND:
                     time_ms = max(time_ms, entry.time_ms)
             states[player.at] = state_facts(machine, player.view, time_ms, members)

@@ -22,7 +22,7 @@ from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.check_crashes.folder import is_in
+from shardkv.tools.testkit.check_crashes.folder import is_in_folder
 from shardkv.tools.testkit.check_crashes.source_lines import source_line
 from shardkv.tools.testkit.check_crashes.strace_parser import BUFFERED
 
@@ -88,18 +88,18 @@ class BufferedWrites:
             return ""
         buffer.__dict__[_PATH] = ""  # or text would count again when it is passed on
         path = os.readlink(f"/proc/self/fd/{raw.fileno()}")
-        return os.path.relpath(path, self._folder) if is_in(self._folder, path) else ""
+        return os.path.relpath(path, self._folder) if is_in_folder(self._folder, path) else ""
 
-    def announcement(self, moment: str, file: object) -> Iterator[int]:
+    def announce_point(self, moment: str, file: object) -> Iterator[int]:
         """Count a write of the hook's caller. Return an iterator that announces its point, if it has one, from C code."""
-        point, messages = self._count(moment) if self.is_armed else None, []
+        point, messages = self._count_write(moment) if self.is_armed else None, []
         if point and self._chosen in (None, point):
             messages.append(ANNOUNCEMENT + json.dumps([self.path_of(file), point]).encode())
             if self._chosen:
                 self.remove()
         return map(partial(os.write, self._marks), messages)
 
-    def _count(self, moment: str) -> WritePoint | None:
+    def _count_write(self, moment: str) -> WritePoint | None:
         self._writes += moment == AFTER
         if self._writes > MOST_WRITES:
             self.remove()
@@ -129,12 +129,12 @@ class _WriteHook:
         if file is None or not self._writes.path_of(file):
             return self._original.__get__(file, owner)
         method = MethodType(self._function, file)
-        [*_] = self._writes.announcement(BEFORE, file)  # in `file.write(compute())`, this interrupts `compute`
+        [*_] = self._writes.announce_point(BEFORE, file)  # in `file.write(compute())`, this interrupts `compute`
         return method
 
     def _write(self, file: object, /, *args: object, **keywords: object) -> object:
         written = self._original(file, *args, **keywords)
-        [*_] = self._writes.announcement(AFTER, file)
+        [*_] = self._writes.announce_point(AFTER, file)
         return written
 
 

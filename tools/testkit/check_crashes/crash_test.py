@@ -17,19 +17,19 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_times, read_tree, write_tree
-from shardkv.tools.testkit.check_crashes.forks import DIES, HANGS, Forks
+from shardkv.tools.testkit.check_crashes.forks import DIES, HANGS, ForkRunner
 from shardkv.tools.testkit.check_crashes.functions import (
-    Failure,
+    ForkFailure,
     Function,
     Misuse,
     call,
     has_busy_threads,
-    refusal,
-    requires,
+    refusal_error,
+    requires_argument,
 )
-from shardkv.tools.testkit.check_crashes.inherited_state import Memory
+from shardkv.tools.testkit.check_crashes.inherited_state import InheritedState
 from shardkv.tools.testkit.check_crashes.injector import Injector
-from shardkv.tools.testkit.check_crashes.replay import Owed, Replay
+from shardkv.tools.testkit.check_crashes.replay import Acknowledged, Replay
 from shardkv.tools.testkit.check_crashes.side_effects import CROSSED
 from shardkv.tools.testkit.check_crashes.source_lines import mark_lines
 from shardkv.tools.testkit.check_crashes.strace_parser import (
@@ -37,39 +37,39 @@ from shardkv.tools.testkit.check_crashes.strace_parser import (
     LINE,
     READY,
     RETURNED,
-    CheckWatcher,
-    Watcher,
-    first_mark,
+    CheckTraceParser,
+    TraceParser,
+    open_files_mark,
 )
 from shardkv.tools.testkit.powercut.disk import BEGIN, Mark
 from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace
-from shardkv.tools.testkit.world.in_process_check import NOT_STRICT, Exited, takes_returned
+from shardkv.tools.testkit.world.in_process_check import NOT_STRICT, CleanExit, takes_returned_flag
 
 WATCHED_CHECKS = 10
 """So many checks run under strace at most, until one has looked at the folder."""
 ACKNOWLEDGE = "Write `action(acknowledge)`, call `acknowledge(value)` in it, and write `check(returned, acknowledged)`"
 ACTION, RECOVERY = "setup or the action", "the recovery"
-W = TypeVar("W", bound=Watcher)
+W = TypeVar("W", bound=TraceParser)
 Marker = Callable[[str], None]
 
 
-class State(NamedTuple):
+class StateAfterFault(NamedTuple):
     """The files that a fault has left (`tree`), and what the program had promised by then (`owed`).
 
     The program had acknowledged the first `owed.acknowledged` of the `values`.
     """
 
     tree: Tree
-    owed: Owed
+    owed: Acknowledged
     values: list[object]
 
 
 @dataclass
-class Run:
+class RecordedRun:
     """The record of one run of the action or of the recovery. `who` says which of the two."""
 
     who: str
-    start: State
+    start: StateAfterFault
     end: Replay
     values: list[object]
     injector: Injector | None
@@ -82,20 +82,20 @@ class Run:
     """Remarks on the buffered writes that got no point."""
     ending: str = ""
     """How the run has ended after an injected fault. Empty if the function returned normally."""
-    hang: Failure | None = None
+    hang: ForkFailure | None = None
 
     @property
-    def watcher(self) -> Watcher:
-        """Return the `Watcher` that has parsed this run's trace of system calls."""
-        return self.end.watcher
+    def parser(self) -> TraceParser:
+        """Return the `TraceParser` that has parsed this run's trace of system calls."""
+        return self.end.parser
 
     @property
     def has_threads(self) -> bool:
         """Return whether more than one thread or process has changed files in this run."""
-        return len(self.watcher.threads) > 1
+        return len(self.parser.threads) > 1
 
 
-class _Probe(NamedTuple):
+class _TraceHandle(NamedTuple):
     """A fork's access to its own recording: the trace's path, and a file for writing marks into it."""
 
     trace: Path
@@ -106,10 +106,10 @@ class _Probe(NamedTuple):
 
 
 @dataclass
-class Trial:
+class CrashTest:
     """The folder is moved aside already, and `before` is what it held."""
 
-    forks: Forks
+    forks: ForkRunner
     before: Tree
     action: Function
     check: Function
@@ -123,14 +123,16 @@ class Trial:
         self.warnings: dict[str, None] = {}
         self.real = [self.before]
         """The folder before `setup`, after it, and after the action. Files take their times from these."""
-        self._memory, self._random = Memory(self.check), random.getstate()
-        self._arguments = 2 if requires(self.check, 1, "acknowledged") else int(takes_returned(self.check))
+        self._memory, self._random = InheritedState(self.check), random.getstate()
+        self._arguments = (
+            2 if requires_argument(self.check, 1, "acknowledged") else int(takes_returned_flag(self.check))
+        )
         self._written, self._opened, self._exits = set[str](), set[str](), set[str]()
         self._changed_by_checks, self._checks, self._has_looked = set[int](), 0, False
 
     # --- in the forks ----------------------------------------------------------------------------------------------------
 
-    def _program(self, who: str, injector: Injector | None, names_lines: bool, probe: _Probe) -> list[object]:
+    def _run_program(self, who: str, injector: Injector | None, names_lines: bool, probe: _TraceHandle) -> list[object]:
         """Returns which of the check's variables it has changed, what it raised after a fault, what was not tried, the
         times of the files after `setup`, and the bounds on buffered writes that it has reached."""
         self._memory.clear_caches()
@@ -141,7 +143,7 @@ class Trial:
                 call(self.runner, self.setup)
                 times = {} if injector and injector.fault else read_times(self.forks.folder)
             changed = self._memory.changed(self._memory.first)
-            arguments = [partial(_acknowledge, probe.mark)] if requires(self.action, 0, "acknowledge") else []
+            arguments = [partial(_acknowledge, probe.mark)] if requires_argument(self.action, 0, "acknowledge") else []
             function = partial(call, self.runner, self.action, *arguments)
         probe.mark(READY)
         if names_lines:
@@ -156,9 +158,9 @@ class Trial:
                 probe.mark(RETURNED)
             changed += self._memory.changed(self._memory.first)
             gaps += ["what threads do after the action returns (join them in it)"] if has_busy_threads() else []
-        return [changed, raised, gaps, times, injector.bounds() if injector else []]
+        return [changed, raised, gaps, times, injector.coverage_gaps() if injector else []]
 
-    def _check(self, owed: Owed, values: list[object]) -> list[int | str]:
+    def _check(self, owed: Acknowledged, values: list[object]) -> list[int | str]:
         """Returns the positions of the variables that it has changed, and a remark if it has ended with `sys.exit(0)`."""
         self._memory.clear_caches()
         if self.recover:
@@ -167,31 +169,31 @@ class Trial:
         arguments = owed.returned, values[: owed.acknowledged]
         if (result := call(self.runner, self.check, *arguments[: self._arguments])) is False:
             raise AssertionError("the check returned False")
-        if not isinstance(result, bool | Exited | None):
+        if not isinstance(result, bool | CleanExit | None):
             raise Misuse(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
-        return [*self._memory.changed(was), *([result.remark] if isinstance(result, Exited) else [])]
+        return [*self._memory.changed(was), *([result.remark] if isinstance(result, CleanExit) else [])]
 
     # --- in the test -----------------------------------------------------------------------------------------------------
 
-    def record_action(self, kinds: Sequence[str]) -> Run:
+    def record_action(self, kinds: Sequence[str]) -> RecordedRun:
         """Run the user's action once without a fault, record its file calls, and run the user's check on the result. Also
         list the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
         if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
             raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE}")
-        run = self._record(ACTION, State(self.before, Owed(), []), kinds)
+        run = self._record(ACTION, StateAfterFault(self.before, Acknowledged(), []), kinds)
         if not run.end.has_changed:
-            raise refusal(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
+            raise refusal_error(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         if run.times:
-            ready = next(at for at, step in enumerate(run.watcher.steps) if step.action == Mark(READY))
-            tree = Replay(run.watcher, Owed(), set()).to(ready).tree()
+            ready = next(at for at, step in enumerate(run.parser.steps) if step.action == Mark(READY))
+            tree = Replay(run.parser, Acknowledged(), set()).advance_to(ready).tree()
             self.real.append({name: one._replace(times_ns=run.times.get(name)) for name, one in tree.items()})
         self.real.append(read_tree(self.forks.folder))
         if bool(run.values) != (self._arguments == 2):
             what = "the check does not take the values" if run.values else "the action acknowledged nothing"
-            self._doubt(f"{what}. {ACKNOWLEDGE}")
-        failure = self.check_state(State(tree := run.end.tree(), run.end.owed, run.values))
-        self._doubt_variables(run.changed)
+            self._warn_or_refuse(f"{what}. {ACKNOWLEDGE}")
+        failure = self.check_state(StateAfterFault(tree := run.end.tree(), run.end.owed, run.values))
+        self._flag_changed_variables(run.changed)
         if failure:
             text = (
                 f"the check fails in a new process, although the action returned and no write was lost: {failure.title}"
@@ -200,13 +202,13 @@ class Trial:
         self._written = {name for name, entry in tree.items() if entry.inode in run.end.written}
         return run
 
-    def record_recovery(self, state: State, kinds: Sequence[str]) -> Run:
+    def record_recovery(self, state: StateAfterFault, kinds: Sequence[str]) -> RecordedRun:
         """Run the user's recovery function on the files of `state` without a fault, and record its file calls. Also list
         the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
         return self._record(RECOVERY, state, kinds)
 
-    def _record(self, who: str, start: State, kinds: Sequence[str]) -> Run:
+    def _record(self, who: str, start: StateAfterFault, kinds: Sequence[str]) -> RecordedRun:
         __tracebackhide__ = True
         injector = None
         if "interrupt" in kinds or "disk-full" in kinds:
@@ -215,7 +217,7 @@ class Trial:
         trees = read_tree(self.forks.folder), run.end.tree()
         real, told = ({(name, one[name].content) for name in one} for one in trees)
         for name in sorted(name for name, _ in real ^ told if not name.endswith(SHARED_FILES)):
-            raise refusal(
+            raise refusal_error(
                 f"{name!r} is not as the recording says. It was changed by a process that the action did not start, by "
                 "an unknown call, or by two writes at the same moment"
             )
@@ -225,29 +227,31 @@ class Trial:
             run.gaps.add(
                 "the modes of files during the action, because something unrecorded, such as an ACL, has set one"
             )
-            run.watcher.forget_modes()
-            run.end = Replay(run.watcher, start.owed, set()).to(len(run.watcher.steps))
+            run.parser.forget_modes()
+            run.end = Replay(run.parser, start.owed, set()).advance_to(len(run.parser.steps))
         return run
 
-    def rerun(self, run: Run, injector: Injector, *, names_lines: bool) -> Run:
+    def rerun(self, run: RecordedRun, injector: Injector, *, names_lines: bool) -> RecordedRun:
         """Repeat a recorded run from the same files, with the fault of `injector`. The folder stays as the run leaves it.
         With `names_lines`, the source line of each file call is recorded too."""
         __tracebackhide__ = True
         return self._run(run.who, run.start, injector, names_lines=names_lines)
 
-    def _run(self, who: str, start: State, injector: Injector | None, *, names_lines: bool) -> Run:
+    def _run(self, who: str, start: StateAfterFault, injector: Injector | None, *, names_lines: bool) -> RecordedRun:
         __tracebackhide__ = True
         write_tree(self.forks.folder, start.tree, *self.real)
-        result, watcher = self._traced(
-            partial(self._program, who, injector, names_lines), start.tree, Watcher, who, injector
+        result, watcher = self._run_traced(
+            partial(self._run_program, who, injector, names_lines), start.tree, TraceParser, who, injector
         )
         is_struck = bool(injector and injector.struck)
-        if isinstance(result, Failure) and not (is_struck and result.cause in (DIES, HANGS)):
+        if isinstance(result, ForkFailure) and not (is_struck and result.cause in (DIES, HANGS)):
             raise _error_without_a_fault(who, result, injector)
         marks = [one.action.text for one in watcher.steps if one.moment is BEGIN and isinstance(one.action, Mark)]
         values = [*start.values, *(literal_eval(text[1:]) for text in marks if text[0] == ACKNOWLEDGED)]
-        run = Run(who, start, Replay(watcher, start.owed, set()).to(len(watcher.steps)), values, injector)
-        if not isinstance(result, Failure):
+        run = RecordedRun(
+            who, start, Replay(watcher, start.owed, set()).advance_to(len(watcher.steps)), values, injector
+        )
+        if not isinstance(result, ForkFailure):
             run.changed, raised, gaps, run.times, run.bounds = result
             run.ending, run.gaps = raised and f"raise {raised}", {*gaps, *(injector.gaps if injector else ())}
         elif result.cause == HANGS:
@@ -258,9 +262,9 @@ class Trial:
             run.gaps.add("what child processes do after the action returns (wait for them in it)")
         return run
 
-    def _traced(
+    def _run_traced(
         self,
-        function: Callable[[_Probe], object],
+        function: Callable[[_TraceHandle], object],
         tree: Tree,
         kind: type[W],
         who: str,
@@ -271,31 +275,33 @@ class Trial:
                 os.environ["TMPDIR"] = tempfile.tempdir = scratch
             if injector:
                 injector.connect(probe.marks.fileno())
-            probe.mark(first_mark())
+            probe.mark(open_files_mark())
             return function(probe)
 
         __tracebackhide__ = True
         with ExitStack() as stack:
             trace = Path(stack.enter_context(tempfile.NamedTemporaryFile(prefix="trace-")).name)
-            probe, scratch = _Probe(trace, stack.enter_context(Path(os.devnull).open("wb", 0))), ""
+            probe, scratch = _TraceHandle(trace, stack.enter_context(Path(os.devnull).open("wb", 0))), ""
             if injector and injector.fault:  # after a fault, even a correct program may leave a temporary file
                 scratch = stack.enter_context(tempfile.TemporaryDirectory())
             watcher = kind(self.forks.folder, tree, probe.marks.fileno())
             result = self.forks.record(marked, trace, probe.marks.fileno(), kind.also, injector)
             try:
-                if not isinstance(result, Failure) or (injector and injector.struck):
+                if not isinstance(result, ForkFailure) or (injector and injector.struck):
                     watcher.read(trace)
             except BadTrace as error:
-                raise refusal(str(error)) from None
-        for escape in watcher.escapes()[:1]:
+                raise refusal_error(str(error)) from None
+        for escape in watcher.outside_changes()[:1]:
             if injector and injector.fault and injector.struck:
                 fault = injector.fault.describe(injector.struck) if self.strict else injector.fault.kind
-                self._doubt(f"{who} {escape} after a fault ({fault}). That is outside of the folder, and is not undone")
+                self._warn_or_refuse(
+                    f"{who} {escape} after a fault ({fault}). That is outside of the folder, and is not undone"
+                )
             elif not (injector and injector.fault) or self.strict:
-                self._doubt(f"{who} {escape}. That is outside of the folder, so no power cut undoes it")
+                self._warn_or_refuse(f"{who} {escape}. That is outside of the folder, so no power cut undoes it")
         return result, watcher
 
-    def check_state(self, state: State) -> Failure | None:
+    def check_state(self, state: StateAfterFault) -> ForkFailure | None:
         """Write the files of `state` into the folder, and run the user's recovery and check on them in a new forked
         process. Return the failure, or None if the check passes."""
         __tracebackhide__ = True
@@ -305,9 +311,9 @@ class Trial:
         if self._has_looked or self._checks > WATCHED_CHECKS:
             result = self.forks.run(check)
         else:
-            result, watcher = self._traced(lambda _: check(), state.tree, CheckWatcher, "the check")
+            result, watcher = self._run_traced(lambda _: check(), state.tree, CheckTraceParser, "the check")
             self._has_looked, self._opened = watcher.has_looked, watcher.opened
-        if isinstance(result, Failure):
+        if isinstance(result, ForkFailure):
             if result.ends_test:
                 raise result.error()
             return result
@@ -325,36 +331,38 @@ class Trial:
         __tracebackhide__ = True
         is_unread = not has_failed and bool(self._written) and not self._written & self._opened
         if not self._has_looked and not has_failed:
-            self._doubt(f"the check never looked at a file in {self.forks.folder}. Let it read from the disk")
+            self._warn_or_refuse(f"the check never looked at a file in {self.forks.folder}. Let it read from the disk")
         if is_unread and self._memory.can_cache:
             name = min(self._written)
-            self._doubt(f"the check did not open {name!r}, so a cache may have answered. Make new objects in it")
+            self._warn_or_refuse(
+                f"the check did not open {name!r}, so a cache may have answered. Make new objects in it"
+            )
         return (["the check opened no file that the action wrote"] if is_unread else []) + sorted(self._exits)
 
-    def _doubt_variables(self, changed: list[int]) -> None:
+    def _flag_changed_variables(self, changed: list[int]) -> None:
         __tracebackhide__ = True
         for at in changed:
             variable = self._memory.variables[at]
             if variable.is_direct or at not in self._changed_by_checks:  # otherwise it is a cache that gets filled anew
-                self._doubt(
+                self._warn_or_refuse(
                     f"the check uses `{variable.name}`, which setup or the action has changed in another process, so the "
                     "check sees the old value. Make new objects in the check; pass it values with `action(acknowledge)` and "
                     "`check(returned, acknowledged)`",
                     is_certain=variable.is_near,
                 )
 
-    def _doubt(self, text: str, *, is_certain: bool = True) -> None:
+    def _warn_or_refuse(self, text: str, *, is_certain: bool = True) -> None:
         __tracebackhide__ = True
         if self.strict and is_certain:
-            raise refusal(f"{text}. {NOT_STRICT}")
+            raise refusal_error(f"{text}. {NOT_STRICT}")
         self.warnings[text] = None
 
 
-def _error_without_a_fault(who: str, failure: Failure, injector: Injector | None) -> BaseException:
+def _error_without_a_fault(who: str, failure: ForkFailure, injector: Injector | None) -> BaseException:
     """Return the exception for a run that has failed before any fault struck."""
     error: BaseException
     if failure.side_effect == CROSSED and not failure.ends_test:
-        error = refusal(f"{who} cannot be judged. {CROSSED}")
+        error = refusal_error(f"{who} cannot be judged. {CROSSED}")
         error.__cause__ = failure.error()
         return error
     if failure.cause == DIES:

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
-from shardkv.tools.testkit.check_crashes.functions import refusal
+from shardkv.tools.testkit.check_crashes.functions import refusal_error
 from shardkv.tools.testkit.powercut.disk import SOCKET, make_link
 from shardkv.tools.testkit.powercut.program import FILES_BYTES_MAX
 
@@ -36,12 +36,12 @@ Tree = dict[str, Entry]
 """By relative path. A directory comes before what is in it."""
 
 
-def is_in(folder: Path | str, path: str) -> bool:
+def is_in_folder(folder: Path | str, path: str) -> bool:
     """Whether the path is the folder, or below it."""
     return f"{path}/".startswith(f"{str(folder).rstrip('/')}/")
 
 
-def descriptors() -> dict[int, str]:
+def open_descriptors() -> dict[int, str]:
     """What this process has open."""
     found = {}
     for number in os.listdir("/proc/self/fd"):
@@ -51,43 +51,43 @@ def descriptors() -> dict[int, str]:
 
 
 @contextmanager
-def borrowed(folder: Path) -> Iterator[Tree]:
+def moved_aside(folder: Path) -> Iterator[Tree]:
     """Yields what the folder holds. During the block, another directory is at its path."""
     __tracebackhide__ = True
     lock = Path(f"{folder}.before-crashes")
     aside = lock / folder.name
     if lock.exists():
         back = f"Your files are in {aside}: put that in the folder's place. Then remove" if aside.exists() else "Remove"
-        raise refusal(f"another call uses {folder}, or was killed. {back} the empty {lock}")
+        raise refusal_error(f"another call uses {folder}, or was killed. {back} the empty {lock}")
     if not folder.is_dir():
         raise ValueError(f"check_crashes: folder must be a directory that exists, like tmp_path, not {str(folder)!r}")
     _refuse_if_in_use(folder)
     try:
         before, mode, undo = read_tree(folder), folder.stat().st_mode, ExitStack()
     except PermissionError as error:
-        raise refusal(f"{error.filename} cannot be read, and each state needs a copy of it") from None
+        raise refusal_error(f"{error.filename} cannot be read, and each state needs a copy of it") from None
     for name in (name for name, entry in before.items() if entry.content == SOCKET):
-        raise refusal(f"{folder / name} is a socket, whose server a copy would lack. Start the server in `setup`")
-    with _terminating_in_order():
+        raise refusal_error(f"{folder / name} is a socket, whose server a copy would lack. Start the server in `setup`")
+    with _raise_on_termination():
         try:
-            with _uninterrupted():
+            with _defer_signals():
                 try:
                     lock.mkdir()
                     undo.callback(lock.rmdir)
                     folder.rename(aside)
                 except OSError as error:
-                    raise refusal(
+                    raise refusal_error(
                         f"{folder} cannot be moved aside ({error.strerror}). Use a folder inside it"
                     ) from None
                 undo.pop_all()
-                undo.callback(_put_back, folder, aside, before, mode)
+                undo.callback(_restore_folder, folder, aside, before, mode)
             yield before
         finally:
-            with _uninterrupted():
+            with _defer_signals():
                 undo.close()
 
 
-def _put_back(folder: Path, aside: Path, before: Tree, mode: int) -> None:
+def _restore_folder(folder: Path, aside: Path, before: Tree, mode: int) -> None:
     """Restore the user's original `folder` from the place `aside` to which it was moved for the test.
 
     A program that prunes the folder's neighbours may have deleted files there. These are written again from `before`, their
@@ -108,20 +108,20 @@ class _Terminated(BaseException):
     """Raised on SIGTERM or SIGHUP, so that the user's folder is restored before the process ends."""
 
 
-def _terminate(number: int, _: object) -> None:
+def _raise_terminated(number: int, _: object) -> None:
     raise _Terminated(number)
 
 
 def restore_signals() -> None:
-    """Give SIGTERM and SIGHUP their default action back, if `borrowed` has replaced it. Each forked process calls this
+    """Give SIGTERM and SIGHUP their default action back, if `moved_aside` has replaced it. Each forked process calls this
     first."""
     for number in _ENDINGS:
-        if signal.getsignal(number) is _terminate:
+        if signal.getsignal(number) is _raise_terminated:
             signal.signal(number, signal.SIG_DFL)
 
 
 @contextmanager
-def _terminating_in_order() -> Iterator[None]:
+def _raise_on_termination() -> Iterator[None]:
     """While the block runs, turn a SIGTERM or SIGHUP that would end the process at once into an exception. The block's
     cleanup then runs before the process ends. This works only in the main thread."""
     if threading.current_thread() is not threading.main_thread():
@@ -130,7 +130,7 @@ def _terminating_in_order() -> Iterator[None]:
     try:
         for number in _ENDINGS:
             if signal.getsignal(number) is signal.SIG_DFL:
-                signal.signal(number, _terminate)
+                signal.signal(number, _raise_terminated)
         yield
     except _Terminated as error:
         restore_signals()
@@ -141,7 +141,7 @@ def _terminating_in_order() -> Iterator[None]:
 
 
 @contextmanager
-def _uninterrupted() -> Iterator[None]:
+def _defer_signals() -> Iterator[None]:
     """Ctrl-C, pytest-timeout and `_ENDINGS` strike after the block."""
     numbers = (
         (signal.SIGINT, signal.SIGALRM, *_ENDINGS) if threading.current_thread() is threading.main_thread() else ()
@@ -156,18 +156,20 @@ def _uninterrupted() -> Iterator[None]:
 def _refuse_if_in_use(folder: Path) -> None:
     def held() -> list[str]:
         maps = os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
-        paths = (*descriptors().values(), *(line.split(maxsplit=5)[-1] for line in maps))
-        return [path for path in paths if is_in(folder, path)]
+        paths = (*open_descriptors().values(), *(line.split(maxsplit=5)[-1] for line in maps))
+        return [path for path in paths if is_in_folder(folder, path)]
 
     __tracebackhide__ = True
     code = [str(vars(module).get("__file__")) for module in list(sys.modules.values()) if type(module) is ModuleType]
     for needed in (os.path.realpath(tempfile.gettempdir()), sys.prefix, *code):
-        if is_in(folder, needed):
-            raise refusal(f"{folder} holds {needed}, which Python needs. Give the data a folder of its own")
+        if is_in_folder(folder, needed):
+            raise refusal_error(f"{folder} holds {needed}, which Python needs. Give the data a folder of its own")
     if held():
         gc.collect()
         for path in held():
-            raise refusal(f"{path} is open in the test. Close it; open it in `setup` or the action, and in `check`")
+            raise refusal_error(
+                f"{path} is open in the test. Close it; open it in `setup` or the action, and in `check`"
+            )
 
 
 def read_tree(folder: Path) -> Tree:
@@ -176,7 +178,7 @@ def read_tree(folder: Path) -> Tree:
     for path in paths:
         status = path.lstat()
         if (size_bytes := size_bytes + status.st_size) > FILES_BYTES_MAX:
-            raise refusal(f"{folder} has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
+            raise refusal_error(f"{folder} has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
         content: bytes | str | None = None
         if stat.S_ISDIR(status.st_mode):
             paths += sorted(path.iterdir())
@@ -187,7 +189,7 @@ def read_tree(folder: Path) -> Tree:
         elif stat.S_ISREG(status.st_mode):
             content = path.read_bytes()
         else:
-            raise refusal(f"{path} is not a file, a directory or a symbolic link")
+            raise refusal_error(f"{path} is not a file, a directory or a symbolic link")
         times_ns = status.st_atime_ns, status.st_mtime_ns
         tree[str(path.relative_to(folder))] = Entry(content, status.st_ino, stat.S_IMODE(status.st_mode), times_ns)
     return tree

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 import sniffio
 import trio
 
-from shardkv.tools.testkit.check_crashes.side_effects import side_effect_behind
+from shardkv.tools.testkit.check_crashes.side_effects import explain_side_effect
 from shardkv.tools.testkit.world.base.current import NotSimulated
-from shardkv.tools.testkit.world.in_process_check import exited, is_failure
-from shardkv.tools.testkit.world.sweeps.sweep import Ending
+from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_failure
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 Function = Callable[..., object]
 OUR_FILES = __file__.removesuffix("functions.py")
@@ -37,12 +37,12 @@ class Misuse(TypeError):
     """A mistake in the test, whatever is on the disk."""
 
 
-def refusal(text: str) -> NotSimulated:
+def refusal_error(text: str) -> NotSimulated:
     """The error for a test that cannot be judged."""
     return NotSimulated(f"check_crashes: {text}")
 
 
-def requires(function: Function, position: int, name: str) -> bool:
+def requires_argument(function: Function, position: int, name: str) -> bool:
     """Whether the function needs an argument there. A decorator may supply some itself, so behind one the name decides."""
     for wrapped in (False, True):
         with suppress(ValueError, IndexError):
@@ -60,7 +60,7 @@ def call(runner: asyncio.Runner | None, function: Function, *args: object) -> ob
     except SystemExit as error:
         if os.getpid() != pid:  # a fork of the program must really end
             raise
-        return exited(error)
+        return as_clean_exit(error)
 
 
 def _call(runner: asyncio.Runner | None, function: Function, *args: object) -> object:
@@ -103,7 +103,7 @@ def forget_event_loops() -> None:
     signal.set_wakeup_fd(-1)
 
 
-class Failure(NamedTuple):
+class ForkFailure(NamedTuple):
     """How a fork has failed, in values that JSON has."""
 
     title: str
@@ -117,21 +117,21 @@ class Failure(NamedTuple):
     """How `check_crashes` itself may have caused it."""
 
     @classmethod
-    def of(cls, error: BaseException) -> Failure:
+    def of(cls, error: BaseException) -> ForkFailure:
         """In the fork."""
-        ending, told = Ending.of(error), traceback.TracebackException.from_exception(error)
+        ending, told = RunOutcome.of(error), traceback.TracebackException.from_exception(error)
         told.stack[:] = [frame for frame in told.stack if not frame.filename.startswith(OUR_FILES)]
-        classes = [_label(kind) for kind in type(error).__mro__]
+        classes = [_class_id(kind) for kind in type(error).__mro__]
         ends_test = isinstance(error, NotSimulated | Misuse) or not is_failure(error)
         stack = "".join(told.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
-        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, side_effect_behind(error))
+        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, explain_side_effect(error))
 
     def error(self) -> BaseException:
         """In the test: an exception of the same class, or of the nearest base class that a message is enough for."""
         kinds = [BaseException]
         for kind in kinds:
             kinds += type.__subclasses__(kind)
-        known = {_label(kind): kind for kind in kinds if kind not in (Misuse, SystemExit, BaseException)}
+        known = {_class_id(kind): kind for kind in kinds if kind not in (Misuse, SystemExit, BaseException)}
         error: BaseException = RuntimeError(self.title)
         for label in self.classes:
             with suppress(Exception):  # tidy: only the fork has imported the class, or it takes other arguments
@@ -142,5 +142,5 @@ class Failure(NamedTuple):
         return error
 
 
-def _label(kind: type) -> str:
+def _class_id(kind: type) -> str:
     return f"{kind.__qualname__} {id(kind)}"  # a class has the same id in a fork

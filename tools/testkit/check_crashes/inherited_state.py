@@ -9,9 +9,9 @@ from functools import _lru_cache_wrapper, partial
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.check_crashes.source_lines import is_own
-from shardkv.tools.testkit.world.base.module_state import ModuleState, _names
-from shardkv.tools.testkit.world.base.user_code import is_tool
+from shardkv.tools.testkit.check_crashes.source_lines import is_user_code
+from shardkv.tools.testkit.world.base.module_state import ModuleState, _names_in_code
+from shardkv.tools.testkit.world.base.user_code import is_stdlib_or_tool
 from shardkv.tools.testkit.world.files.cache_detection import can_cache
 
 
@@ -26,7 +26,7 @@ class Variable(NamedTuple):
     """False if that function is in another module than the check."""
 
 
-class Memory(ModuleState):
+class InheritedState(ModuleState):
     """The variables that a check names, also through the user's functions that it calls. It is made before any fork."""
 
     def __init__(self, check: Callable[..., object]) -> None:
@@ -37,11 +37,11 @@ class Memory(ModuleState):
         for variable in self.variables:
             if id(value := variable.read()) not in seen:
                 seen[id(value)] = value
-                self.variables += self._named_by(value, variable)
-        own = [one for one in seen.values() if type(one) is FunctionType and self._is_own(one.__module__)]
+                self.variables += self._variables_of(value, variable)
+        own = [one for one in seen.values() if type(one) is FunctionType and self._is_user_module(one.__module__)]
         self.can_cache = can_cache(*(function.__code__ for function in own))
         caches = [one for one in (*gc.get_objects(), *seen.values()) if type(one) is _lru_cache_wrapper]
-        self.caches = [one for one in caches if one.cache_info().currsize and not _is_of_a_tool(one)]
+        self.caches = [one for one in caches if one.cache_info().currsize and not _is_tool_cache(one)]
         self.variables = [one for one in self.variables if type(one.read()) not in (FunctionType, ModuleType)]
         self.first = self.fingerprints()
 
@@ -64,34 +64,34 @@ class Memory(ModuleState):
         """Positions in `variables`."""
         return [at for at, now in enumerate(self.fingerprints()) if now != since[at]]
 
-    def _named_by(self, thing: Any, by: Variable) -> Iterator[Variable]:
+    def _variables_of(self, thing: Any, by: Variable) -> Iterator[Variable]:
         kind, parts = type(thing), {}
         if kind is FunctionType:
-            yield from self._in_function(thing, by)
+            yield from self._variables_of_function(thing, by)
         elif kind is partial:
             parts = {by.name: thing.func, "the arguments of partial": (thing.args, thing.keywords)}
         elif kind in (MethodType, BuiltinMethodType):
             parts = {"self": thing.__self__, by.name: getattr(thing, "__func__", None)}
         elif kind in (_lru_cache_wrapper, staticmethod, classmethod):
             parts = {by.name: thing.__wrapped__}
-        elif callable(thing) and self._is_own(kind.__module__):
+        elif callable(thing) and self._is_user_module(kind.__module__):
             parts = {by.name: kind.__call__}
         yield from (by._replace(name=name, read=partial(parts.get, name)) for name in parts)
 
-    def _in_function(self, function: FunctionType, by: Variable) -> Iterator[Variable]:
+    def _variables_of_function(self, function: FunctionType, by: Variable) -> Iterator[Variable]:
         code, space = function.__code__, function.__globals__
-        if not is_own(space, code.co_filename) and (self._home is not None or hasattr(function, "__wrapped__")):
+        if not is_user_code(space, code.co_filename) and (self._home is not None or hasattr(function, "__wrapped__")):
             yield by._replace(read=partial(vars(function).get, "__wrapped__"))
             return
         is_direct = self._home is None or (space is self._home and bool(code.co_freevars))
         self._home = self._home or space
-        names, cells = _names(code), zip(code.co_freevars, function.__closure__ or (), strict=True)
+        names, cells = _names_in_code(code), zip(code.co_freevars, function.__closure__ or (), strict=True)
         defaults = dict(
             zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
         )
         defaults |= function.__kwdefaults__ or {}
         found = [
-            *(by._replace(name=name, read=partial(_content, cell)) for name, cell in cells),
+            *(by._replace(name=name, read=partial(_cell_contents, cell)) for name, cell in cells),
             *(by._replace(name=name, read=partial(defaults.get, name)) for name in defaults),
             *(
                 Variable(name, partial(space.get, name), is_direct, space is self._home)
@@ -102,37 +102,39 @@ class Memory(ModuleState):
             found.append(by._replace(name="self", read=partial(space.get, method.__qualname__.partition(".")[0])))
         yield from found
         for one in found:
-            for owner in self._owners(one.read()):
+            for owner in self._attribute_owners(one.read()):
                 for name in sorted(names.others & vars(owner).keys()):
                     yield one._replace(name=f"{one.name}.{name}", read=partial(vars(owner).get, name))
 
-    def _owners(self, thing: Any) -> list[Any]:
+    def _attribute_owners(self, thing: Any) -> list[Any]:
         """The user's modules, functions and classes in which an attribute of this is looked up."""
         if type(thing) is ModuleType:
-            return [thing] if self._is_own(thing.__name__) else []
+            return [thing] if self._is_user_module(thing.__name__) else []
         owners = [thing] if type(thing) is FunctionType else (thing if isinstance(thing, type) else type(thing)).__mro__
-        return [owner for owner in owners if self._is_own(owner.__module__)]
+        return [owner for owner in owners if self._is_user_module(owner.__module__)]
 
-    def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:
+    def _summary_and_children(self, thing: Any) -> tuple[Any, Iterable[Any]]:
         """Also what tests note progress in: events, futures, mocks and arrays."""
         kind = type(thing)
         if kind is _lru_cache_wrapper:
             return kind, ()
         if kind.__module__ == "unittest.mock":
             return len(getattr(thing, "mock_calls", ())), ()
-        if not self._is_own(kind.__module__):
+        if not self._is_user_module(kind.__module__):
             for method in ("is_set", "done", "qsize", "tobytes"):
                 if hasattr(kind, method):
                     with suppress(Exception):  # tidy: any library may have a method of that name
                         return hash(getattr(thing, method)()), ()
-        return super()._parts(thing)
+        return super()._summary_and_children(thing)
 
 
-def _content(cell: Any) -> Any:
+def _cell_contents(cell: Any) -> Any:
     with suppress(ValueError):  # it has no value yet
         return cell.cell_contents
 
 
-def _is_of_a_tool(cache: Any) -> bool:
+def _is_tool_cache(cache: Any) -> bool:
     function = getattr(cache, "__wrapped__", None)
-    return type(function) is FunctionType and is_tool(function.__module__ or "", function.__code__.co_filename)
+    return type(function) is FunctionType and is_stdlib_or_tool(
+        function.__module__ or "", function.__code__.co_filename
+    )

@@ -24,12 +24,12 @@ from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.buffered import ANNOUNCEMENT, BufferedWrites, WritePoint
 from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
-from shardkv.tools.testkit.check_crashes.folder import is_in
+from shardkv.tools.testkit.check_crashes.folder import is_in_folder
 from shardkv.tools.testkit.check_crashes.functions import Misuse, noted_errors
-from shardkv.tools.testkit.check_crashes.seccomp import Request, install_filter, receive
+from shardkv.tools.testkit.check_crashes.seccomp import InterceptedCall, install_filter, receive
 from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.base.user_code import TOOLS
-from shardkv.tools.testkit.world.sweeps.sweep import Ending
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 NO_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
 NOT_JOINED = "the exit during a thread's work: this Python does not wait for a thread whose join() was interrupted"
@@ -79,7 +79,7 @@ class FileCall(NamedTuple):
         return f"{self.verb} {path} ({self.size_bytes} bytes)" if self.size_bytes > 1 else f"{self.verb} {path}"
 
 
-class Fault(NamedTuple):
+class FileCallFault(NamedTuple):
     """One fault to inject at a file call.
 
     `kind` is "interrupt" (SIGINT) or "disk-full". `number` selects the call, counted from 0 among those that this kind can
@@ -108,7 +108,7 @@ class Fault(NamedTuple):
         return f"disk-full: {call} stores only {call.size_bytes // 2}{then[self.fails]}"
 
 
-def calls_for(kind: str, calls: list[FileCall]) -> list[FileCall]:
+def calls_affected_by(kind: str, calls: list[FileCall]) -> list[FileCall]:
     """Return the calls that this kind of fault can affect: all for "interrupt", and those that need disk space for
     "disk-full"."""
     return [call for call in calls if kind == "interrupt" or call.needs_space]
@@ -122,7 +122,7 @@ class Injector:
     `lists_writes` the points at buffered writes too.
     """
 
-    def __init__(self, folder: Path, fault: Fault | None = None, *, lists_writes: bool = False) -> None:
+    def __init__(self, folder: Path, fault: FileCallFault | None = None, *, lists_writes: bool = False) -> None:
         self.fault, self._folder = fault, str(folder)
         self.calls: list[FileCall] = []
         self.write_points: list[WritePoint] = []
@@ -159,7 +159,7 @@ class Injector:
         if point or self._lists_writes:  # in other runs, a signal could find the hooks in place
             self._writes = BufferedWrites(self._folder, marks, point)
 
-    def bounds(self) -> list[str]:
+    def coverage_gaps(self) -> list[str]:
         """In the forked process, after `run`, say which buffered writes got no point."""
         return self._writes.remarks() if self._writes else []
 
@@ -185,10 +185,10 @@ class Injector:
         except BaseException as error:  # tidy: a program may answer a fault with any exception
             if not self._flags[_STRUCK] or os.getpid() != pid or isinstance(error, NotSimulated | Misuse):
                 raise
-            raised = Ending.of(error).error
+            raised = RunOutcome.of(error).error
         if self.fault and self._flags[_STRUCK]:
             if raised or self.fault.kind == "interrupt":
-                gaps, self.due_handlers = _end_as_python_does(runner), handlers
+                gaps, self.due_handlers = _run_interpreter_shutdown(runner), handlers
             noted_errors.clear()
         return raised, gaps
 
@@ -209,10 +209,10 @@ class Injector:
         elif request := receive(self._listener):
             call = None
             with suppress(OSError, OverflowError, struct.error):  # a bad descriptor or address; the kernel reports it
-                call = self._describe(request, position) if self._flags[_ARMED] else None
-            request.answer(self._decide(request, call, pid) if call else None)
+                call = self._parse_file_call(request, position) if self._flags[_ARMED] else None
+            request.answer(self._record_and_inject(request, call, pid) if call else None)
 
-    def _describe(self, request: Request, position: int) -> FileCall | None:
+    def _parse_file_call(self, request: InterceptedCall, position: int) -> FileCall | None:
         name, arguments, size_bytes = request.name, request.arguments, 0
         if name in _ON_PATHS:
             verb, path = _ON_PATHS[name][0], _path(request)
@@ -221,19 +221,19 @@ class Injector:
             if (flags & os.O_CREAT and is_new) or flags & os.O_TMPFILE == os.O_TMPFILE:  # type: ignore[attr-defined, unused-ignore]
                 verb = "create"
             needs_space = verb == "create" or (verb in ("mkdir", "link") and is_new)
-            is_inside = is_in(self._folder, path) and not (path == self._folder and verb == "mkdir")
+            is_inside = is_in_folder(self._folder, path) and not (path == self._folder and verb == "mkdir")
         else:
             verb, path = _ON_DESCRIPTORS.get(name, "write"), os.readlink(f"/proc/{request.thread}/fd/{arguments[0]}")
             if name == "write" and path == os.devnull:
                 return _announced_write(request, position)
-            if (is_inside := is_in(self._folder, path)) and verb == "write":
+            if (is_inside := is_in_folder(self._folder, path)) and verb == "write":
                 size_bytes = sum(size for _, size in _buffers(request))
             needs_space = verb in ("fsync", "allocate") or size_bytes > 0
         if not is_inside:
             return None
         return FileCall(verb, os.path.relpath(path, self._folder), needs_space, size_bytes, request.thread, position)
 
-    def _decide(self, request: Request, call: FileCall, pid: int) -> int | None:
+    def _record_and_inject(self, request: InterceptedCall, call: FileCall, pid: int) -> int | None:
         """Record an intercepted system call on a file, and inject the fault if this is the call chosen for it. `request` is
         the blocked call, `call` describes it, and `pid` is the program's process group, which an interrupt is sent to.
         Return the result that the program shall see (a byte count or a negative errno), or None to let the kernel carry out
@@ -245,7 +245,7 @@ class Injector:
                 _interrupt(request, pid)
             return None
         self.calls.append(call)
-        if not (fault := self.fault) or fault.point or not calls_for(fault.kind, [call]):
+        if not (fault := self.fault) or fault.point or not calls_affected_by(fault.kind, [call]):
             return None
         if self.struck:
             if call.verb == "write" and call.path == self._fails_next:
@@ -270,22 +270,22 @@ class Injector:
         return result
 
 
-def _announced_write(request: Request, position: int) -> FileCall | None:
+def _announced_write(request: InterceptedCall, position: int) -> FileCall | None:
     """Return the buffered write that an intercepted write to /dev/null announces, if it does."""
     _, address, size_bytes, *_ = request.arguments
-    if request.memory(address, min(size_bytes, len(ANNOUNCEMENT))) != ANNOUNCEMENT:
+    if request.read_memory(address, min(size_bytes, len(ANNOUNCEMENT))) != ANNOUNCEMENT:
         return None
-    path, fields = json.loads(request.memory(address, size_bytes).removeprefix(ANNOUNCEMENT))
+    path, fields = json.loads(request.read_memory(address, size_bytes).removeprefix(ANNOUNCEMENT))
     point = WritePoint(*fields)
     return FileCall(f"buffered write {point.turn} to", path, False, 0, request.thread, position, point)
 
 
-def _path(request: Request) -> str:
+def _path(request: InterceptedCall) -> str:
     """Return the real, absolute path that an intercepted system call refers to. Only `open` and `truncate` follow a
     symbolic link at the end of the path."""
     verb, directory, path_argument = _ON_PATHS[request.name]
     base, thread = _AT_FDCWD if directory is None else ctypes.c_int(request.arguments[directory]).value, request.thread
-    text = os.fsdecode(request.memory(request.arguments[path_argument], 4096).partition(b"\0")[0])
+    text = os.fsdecode(request.read_memory(request.arguments[path_argument], 4096).partition(b"\0")[0])
     path = Path(f"/proc/{thread}/cwd" if base == _AT_FDCWD else f"/proc/{thread}/fd/{base}", text)
     if path.is_relative_to("/proc/self"):
         path = Path(f"/proc/{thread}", path.relative_to("/proc/self"))
@@ -294,25 +294,25 @@ def _path(request: Request) -> str:
     return os.path.normpath(Path(os.path.realpath(path.parent), path.name))
 
 
-def _open_flags(request: Request) -> int:
+def _open_flags(request: InterceptedCall) -> int:
     if request.name == "openat2":
-        return int(struct.unpack("Q", request.memory(request.arguments[2], 8))[0])
+        return int(struct.unpack("Q", request.read_memory(request.arguments[2], 8))[0])
     return os.O_CREAT if request.name == "creat" else request.arguments[1 if request.name == "open" else 2]
 
 
-def _buffers(request: Request) -> list[tuple[int, int]]:
+def _buffers(request: InterceptedCall) -> list[tuple[int, int]]:
     """Return the address and size of each buffer that an intercepted write wants to store, in the memory of the calling
     process."""
     _, address, count, *_ = request.arguments
     if "v" not in request.name:
         return [(address, count)]
-    return list(struct.iter_unpack("QQ", request.memory(address, 16 * min(count, 1024))))
+    return list(struct.iter_unpack("QQ", request.read_memory(address, 16 * min(count, 1024))))
 
 
-def _write_a_part(request: Request, size_bytes: int) -> int:
-    data = b"".join(request.memory(*buffer) for buffer in _buffers(request))[:size_bytes]
+def _write_a_part(request: InterceptedCall, size_bytes: int) -> int:
+    data = b"".join(request.read_memory(*buffer) for buffer in _buffers(request))[:size_bytes]
     offset = ctypes.c_long(request.arguments[3]).value if request.name.startswith("p") else -1
-    descriptor = request.duplicate()
+    descriptor = request.duplicate_fd()
     try:
         if request.name == "pwritev2" and request.arguments[5]:  # some builds of Python have no pwritev2
             return os.pwritev(descriptor, [data], offset, request.arguments[5])
@@ -321,7 +321,7 @@ def _write_a_part(request: Request, size_bytes: int) -> int:
         os.close(descriptor)
 
 
-def _interrupt(request: Request, pid: int) -> None:
+def _interrupt(request: InterceptedCall, pid: int) -> None:
     """Send SIGINT to the whole process group `pid`, as Ctrl-C in a terminal does, while the system call `request` waits."""
     with suppress(OSError, IndexError):
         os.killpg(pid, signal.SIGINT)
@@ -332,7 +332,7 @@ def _interrupt(request: Request, pid: int) -> None:
             os.sched_yield()
 
 
-def _end_as_python_does(runner: asyncio.Runner | None) -> list[str]:
+def _run_interpreter_shutdown(runner: asyncio.Runner | None) -> list[str]:
     """Do what Python does when a program exits: close the event loop, shut executors down and join non-daemon threads.
     `runner` is the asyncio runner of the program under test, if it has one. Return remarks for the test's summary on what
     could not be tested: there is one if Python did not wait for a thread."""

@@ -13,37 +13,37 @@ from random import Random
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.folder import Entry, Tree
-from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED, READY, Watcher
+from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED, READY, TraceParser
 from shardkv.tools.testkit.powercut import disk as tape
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED, TOO_MUCH
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import (
     PAGE_BYTES,
     SWEPT_VERSIONS,
-    Change,
     Directory,
+    DirectoryTree,
     File,
-    Link,
-    Names,
+    NameChange,
     Node,
+    Symlink,
 )
-from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates, Unsynced
+from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates, UnsyncedChanges
 
-CHANGES = (tape.Write, tape.Resize, tape.Names, tape.Chmod)
+CHANGES = (tape.Write, tape.Resize, tape.NameChanges, tape.Chmod)
 
 
-class Owed(NamedTuple):
+class Acknowledged(NamedTuple):
     """Whether the action had returned, and how many values it had acknowledged."""
 
     returned: bool = False
     acknowledged: int = 0
 
 
-def points(watcher: Watcher) -> list[int]:
+def crash_points(watcher: TraceParser) -> list[int]:
     """The numbers of the steps before which the power is cut. The end comes first; then the source lines take turns."""
     steps = watcher.steps
     first = steps.index(next(step for step in steps if step.action == tape.Mark(READY))) + 1
-    cuts = [at for at in range(first, len(steps)) if _ends_states(steps[at]) or _changes(steps[at])]
+    cuts = [at for at in range(first, len(steps)) if _is_sync_or_ack(steps[at]) or _is_change(steps[at])]
     Random(0).shuffle(cuts)
     seen, turn = Counter[tuple[str, type]](), {}
     for at in cuts:
@@ -52,11 +52,11 @@ def points(watcher: Watcher) -> list[int]:
     return [len(steps), *sorted(cuts, key=turn.__getitem__)]
 
 
-def _changes(step: tape.Step) -> bool:
+def _is_change(step: tape.Step) -> bool:
     return step.moment is tape.BEGIN and isinstance(step.action, CHANGES)
 
 
-def _ends_states(step: tape.Step) -> bool:
+def _is_sync_or_ack(step: tape.Step) -> bool:
     """A change only adds states. So it is enough to list all before a sync ends, and before a promise."""
     if step.moment is tape.BEGIN:
         return isinstance(step.action, tape.Mark)
@@ -66,52 +66,52 @@ def _ends_states(step: tape.Step) -> bool:
 class Replay:
     """The disk after the first `cut` steps. It adds to `gaps` what it leaves out."""
 
-    def __init__(self, watcher: Watcher, owed: Owed, gaps: set[str]) -> None:
-        self.watcher, self.owed, self.cut, self._gaps = watcher, owed, 0, gaps
+    def __init__(self, watcher: TraceParser, owed: Acknowledged, gaps: set[str]) -> None:
+        self.parser, self.owed, self.cut, self._gaps = watcher, owed, 0, gaps
         self.has_changed = self._is_ready = False
         self.written: set[int] = set()
         """The inodes of the files that were written since `READY`."""
-        self._names, self._log = Names(), CallLog()
+        self._names, self._log = DirectoryTree(), CallLog()
         self._nodes: dict[int | None, Node] = {tape.ROOT: self._names.root}
         self._paths: dict[int | None, str] = {tape.ROOT: "."}
-        self._when: dict[tuple[int, tape.Moment], int] = {}
+        self._when: dict[tuple[int, tape.CallPhase], int] = {}
         self._name_calls: dict[int, int] = {}
         self._since_sync: dict[File, list[tape.Step]] = {}
         self._modes: dict[Node, int | None] = {}
         self._remarks: list[str] = []
         self._half: list[tuple[int, str, int | None]] = []
 
-    def to(self, cut: int) -> Replay:
+    def advance_to(self, cut: int) -> Replay:
         """Only forwards."""
-        for step in self.watcher.steps[self.cut : cut]:
-            self._take(step)
-        self.cut, self._unsynced = cut, Unsynced(self._names)
+        for step in self.parser.steps[self.cut : cut]:
+            self._apply_step(step)
+        self.cut, self._unsynced = cut, UnsyncedChanges(self._names)
         return self
 
-    def _take(self, step: tape.Step) -> None:
+    def _apply_step(self, step: tape.Step) -> None:
         begins, action = step.moment is tape.BEGIN, step.action
         self._when.setdefault((step.call, step.moment), len(self._when))
         if self._is_ready and begins and not isinstance(action, tape.Sync | tape.Chmod):
-            self.has_changed |= _changes(step)
+            self.has_changed |= _is_change(step)
             self._gaps.update([ONE_SIDED] if self._names.unsynced_targets else [])
         match action:
-            case tape.New(node, True, _, mode) if begins:
+            case tape.NewNode(node, True, _, mode) if begins:
                 self._nodes[node] = Directory()
                 self._modes[self._nodes[node]] = mode
-            case tape.New(node, _, target, mode) if begins:
+            case tape.NewNode(node, _, target, mode) if begins:
                 self._paths[node] = "a file without a name"
-                self._nodes[node] = Link(target) if target else File(most_versions=SWEPT_VERSIONS)
+                self._nodes[node] = Symlink(target) if target else File(most_versions=SWEPT_VERSIONS)
                 self._modes[self._nodes[node]] = mode
             case tape.Chmod(node, mode) if begins:
-                self._say(step, f"chmod {self._paths[node]} ({mode:o})")
+                self._log_call(step, f"chmod {self._paths[node]} ({mode:o})")
                 self._modes[self._nodes[node]] = mode
-            case tape.Write() | tape.Resize() if begins or _ends_states(step):
-                self._change(step, action)
-            case tape.Names() if begins:
-                self._name(step, action)
+            case tape.Write() | tape.Resize() if begins or _is_sync_or_ack(step):
+                self._change_file(step, action)
+            case tape.NameChanges() if begins:
+                self._change_names(step, action)
             case tape.Sync(node) if not begins:
                 began = self._when[step.call, tape.BEGIN]
-                self._say(step, f"fsync {self._paths[node]}")
+                self._log_call(step, f"fsync {self._paths[node]}")
                 self._sync(self._nodes[node], lambda call: self._when.get((call, tape.END), began) < began)
             case tape.Mark(text) if begins and text == READY:
                 for file in list(self._since_sync):
@@ -119,16 +119,16 @@ class Replay:
                 self._names.sync_all()
                 self._log, self._is_ready, self.written = CallLog(), True, set()
             case tape.Mark(text) if begins and text[0] == ACKNOWLEDGED:
-                self._say(step, f"acknowledge {text[1:41]}")
-                self.owed = Owed(self.owed.returned, self.owed.acknowledged + 1)
+                self._log_call(step, f"acknowledge {text[1:41]}")
+                self.owed = Acknowledged(self.owed.returned, self.owed.acknowledged + 1)
             case tape.Mark() if begins:
                 self._log.add("return", None)
-                self.owed = Owed(True, self.owed.acknowledged)
+                self.owed = Acknowledged(True, self.owed.acknowledged)
 
-    def _say(self, step: tape.Step, text: str) -> None:
-        self._log.add(text if text.isprintable() else repr(text), self.watcher.lines.get(step.call))
+    def _log_call(self, step: tape.Step, text: str) -> None:
+        self._log.add(text if text.isprintable() else repr(text), self.parser.lines.get(step.call))
 
-    def remark(self, text: str) -> None:
+    def add_remark(self, text: str) -> None:
         """Insert a line of text into the report's list of file calls, at the present position. It is shown even if many
         calls follow."""
         self._remarks += [*self._log.lines(), f"      {text}"]
@@ -138,16 +138,16 @@ class Replay:
         """Return the report's lines for the file calls that have been replayed so far."""
         return [*self._remarks, *self._log.lines()]
 
-    def _change(self, step: tape.Step, action: tape.Write | tape.Resize) -> None:
+    def _change_file(self, step: tape.Step, action: tape.Write | tape.Resize) -> None:
         file, path = self._nodes[action.file], self._paths[action.file]
         assert isinstance(file, File)
         if isinstance(action, tape.Write) and step.moment is tape.BEGIN:
-            self._say(step, f"write {path}")
-            self._log.wrote(file, action.offset, action.data)
+            self._log_call(step, f"write {path}")
+            self._log.note_write(file, action.offset, action.data)
             self.written.add(id(file))
         elif isinstance(action, tape.Resize) and action.size_bytes != file.size_bytes:
-            self._say(step, f"truncate {path}")
-            self._log.resizes(file, action.size_bytes)
+            self._log_call(step, f"truncate {path}")
+            self._log.note_resize(file, action.size_bytes)
         self._apply(file, [step])
 
     def _apply(self, file: File, steps: list[tape.Step]) -> None:
@@ -158,7 +158,7 @@ class Replay:
             elif isinstance(step.action, tape.Write) and step.action.data:
                 file.write(step.action.offset, step.action.data, synced=step.moment is tape.END)
 
-    def _name(self, step: tape.Step, action: tape.Names) -> None:
+    def _change_names(self, step: tape.Step, action: tape.NameChanges) -> None:
         named = [*((action.directory, name, node) for name, node in action.names), *self._half]
         self._half = named if action.other is not None and not self._half else []
         if self._half:  # a rename between directories comes as two steps
@@ -167,7 +167,7 @@ class Replay:
         for where, name, node in named:
             directory = self._nodes[where]
             assert isinstance(directory, Directory)
-            changes.append(Change(directory, name, self._nodes.get(node)))
+            changes.append(NameChange(directory, name, self._nodes.get(node)))
             paths.append(os.path.normpath(f"{self._paths[where]}/{name}"))
         self._paths[node] = paths[-1]
         self._names.change(*changes)
@@ -176,8 +176,8 @@ class Replay:
             verb = "rename"
         else:
             verb = "create" if node else "remove"
-        self._say(step, f"{verb} {' -> '.join(paths)}")
-        self._log.named(self._names.count)
+        self._log_call(step, f"{verb} {' -> '.join(paths)}")
+        self._log.note_name_change(self._names.count)
 
     def _sync(self, node: Node, covers: Callable[[int], bool]) -> None:
         """A sync does not cover what another thread did while it ran."""
@@ -191,14 +191,14 @@ class Replay:
                 node.size_bytes = sizes[0]
                 self._apply(node, [step for step in steps if covers(step.call)])
             else:
-                self._log.synced(node)
+                self._log.note_sync(node)
             node.sync()
             steps.clear()
             self._apply(node, late)
 
     def states(self) -> Iterator[Any]:
         """Those of this point, always in the same order. None is the one in which nothing is lost."""
-        if self.cut < len(self.watcher.steps) and not _ends_states(self.watcher.steps[self.cut]):
+        if self.cut < len(self.parser.steps) and not _is_sync_or_ack(self.parser.steps[self.cut]):
             yield None
             return
         states = DiskStates(self._unsynced, Random(0))
@@ -207,7 +207,7 @@ class Replay:
 
     def tree(self, state: DiskState | None = None) -> Tree:
         """What this state leaves."""
-        files = self._unsynced.left(state) if state else {}
+        files = self._unsynced.surviving_content(state) if state else {}
         names = {node: dict(node.durable) for node in self._unsynced.nodes if isinstance(node, Directory)}
         for at, changes in enumerate(self._unsynced.calls):
             for change in () if state and at in state.lost else changes:
@@ -217,7 +217,7 @@ class Replay:
             content: bytes | str | None = None
             if isinstance(node, Directory):
                 nodes += [(f"{path}/{name}", inner) for name, inner in sorted(names[node].items())]
-            elif isinstance(node, Link):
+            elif isinstance(node, Symlink):
                 content = node.target
             else:
                 size_bytes, pages = files.get(node, (node.size_bytes, {}))
@@ -228,11 +228,13 @@ class Replay:
 
     def explain(self, state: DiskState | None) -> tuple[int, list[str]]:
         """How many calls this state has lost, and the calls until the cut, for people."""
-        left = self._unsynced.left(state) if state else {}
+        left = self._unsynced.surviving_content(state) if state else {}
         was = {file: copy(file) for file in left}
         for file, (size_bytes, pages) in left.items():
             file.size_bytes, file.pages = size_bytes, file.pages | pages
-        self._log.judge({call for at, call in enumerate(self._names.pending) if state and at in state.lost}, was)
+        self._log.mark_lost_calls(
+            {call for at, call in enumerate(self._names.pending) if state and at in state.lost}, was
+        )
         for file, old in was.items():
             file.size_bytes, file.pages = old.size_bytes, old.pages
         return self._log.lost, [*self.calls(), "      -- power cut --"]
@@ -244,11 +246,11 @@ class KillReplay(Replay):
     Here a state is the number of bytes of that write that were stored, or None.
     """
 
-    def __init__(self, watcher: Watcher, owed: Owed, gaps: set[str]) -> None:
+    def __init__(self, watcher: TraceParser, owed: Acknowledged, gaps: set[str]) -> None:
         super().__init__(watcher, owed, set())  # the limits of the disk model do not matter here
 
     def _next_write(self) -> tape.Write | None:
-        for step in self.watcher.steps[self.cut : self.cut + 1]:
+        for step in self.parser.steps[self.cut : self.cut + 1]:
             if step.moment is tape.BEGIN and isinstance(step.action, tape.Write):
                 return step.action
         return None
@@ -275,7 +277,7 @@ class KillReplay(Replay):
         the lines for the file calls up to the kill."""
         if not (state and (write := self._next_write())):
             return 0, [*self.calls(), "      -- kill --"]
-        path, line = self._paths[write.file], self.watcher.lines.get(self.watcher.steps[self.cut].call)
+        path, line = self._paths[write.file], self.parser.lines.get(self.parser.steps[self.cut].call)
         text = (
             f"write {path if path.isprintable() else repr(path)} ({state} of {len(write.data)} bytes at {write.offset})"
         )

@@ -5,13 +5,13 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from shardkv.tools.testkit.check_crashes.crash_test import Trial
+from shardkv.tools.testkit.check_crashes.crash_test import CrashTest
 from shardkv.tools.testkit.check_crashes.folder import write_tree
-from shardkv.tools.testkit.check_crashes.sweeps import FaultSweep, InterruptSweep, KillSweep, PowerCutSweep, Sweep
-from shardkv.tools.testkit.world.base.current import playing
-from shardkv.tools.testkit.world.in_process_check import SHOWN, keep_only
+from shardkv.tools.testkit.check_crashes.sweeps import BaseSweep, FaultSweep, InterruptSweep, KillSweep, PowerCutSweep
+from shardkv.tools.testkit.world.base.current import active
+from shardkv.tools.testkit.world.in_process_check import SHOWN, replace_kept_folder
 
-KINDS: dict[str, tuple[type[Sweep], str]] = {
+KINDS: dict[str, tuple[type[BaseSweep], str]] = {
     "crash": (PowerCutSweep, "a power cut"),
     "kill": (KillSweep, "a kill"),
     "interrupt": (InterruptSweep, "an interrupt (Ctrl-C)"),
@@ -21,7 +21,7 @@ KINDS: dict[str, tuple[type[Sweep], str]] = {
 NOT_COMBINED = "left out: a kill and a restart, and then a power cut"
 
 
-def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
+def run_sweeps(trial: CrashTest, kinds: tuple[str, ...]) -> str:
     """Run one crash test on real files: try each of the `kinds` of fault ("crash" for a power cut, "kill", "interrupt" or
     "disk-full") at many points of the user's program.
 
@@ -39,27 +39,27 @@ def judge(trial: Trial, kinds: tuple[str, ...]) -> str:
     if "crash" in kinds and "kill" in kinds:  # two lines with "all" could be taken for all their combinations
         lines[kinds.index("crash")] += f"; {NOT_COMBINED}"
     summary = "\n".join(lines)
-    playing.summaries.append((summary, not failed and all(sweep.is_whole for sweep in sweeps.values())))
+    active.summaries.append((summary, not failed and all(sweep.is_exhaustive for sweep in sweeps.values())))
     if not failed:
         return summary
     lines = []
     for sweep in failed:
-        lines += _explain(trial, sweep)
+        lines += _format_failures(trial, sweep)
         if sweep.kind == "crash":
             kill = sweeps.get("kill") or KillSweep(trial, "kill")
             try:
                 if "kill" not in sweeps:
                     kill.run(action)
-                lines += [_about_a_kill(kill), ""]
+                lines += [_format_kill_result(kill), ""]
             except Exception as error:  # noqa: BLE001  # tidy: the advice must not replace the verdict
                 lines += [f'A kill could not be tried ({type(error).__name__}). To see why, pass kinds="kill".', ""]
     raise AssertionError("\n".join([*lines, summary])) from failed[0].causes()[0].failure.error()
 
 
-def _explain(trial: Trial, sweep: Sweep) -> list[str]:
+def _format_failures(trial: CrashTest, sweep: BaseSweep) -> list[str]:
     causes, lines = sweep.causes(), []
     for failed in causes[:SHOWN]:
-        keep_only(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
+        replace_kept_folder(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
         write_tree(Path(copy, "folder"), failed.tree, *trial.real)
         lines += [failed.failure.title, *(f"  {line}" for line in failed.calls)]
         lines += [f"  a copy of that folder: {copy}/folder", ""]
@@ -67,7 +67,7 @@ def _explain(trial: Trial, sweep: Sweep) -> list[str]:
     return [*lines, *(f"also: {failed.failure.title}" for failed in causes[SHOWN:])]
 
 
-def _about_a_kill(kill: Sweep) -> str:
+def _format_kill_result(kill: BaseSweep) -> str:
     if kill.failures:
         title = kill.causes()[0].failure.title
         return f'The program does not survive a kill either ({title}). Fix that first; kinds="kill" tests only that.'

@@ -14,7 +14,7 @@ import struct
 from contextlib import suppress
 from typing import NamedTuple
 
-from shardkv.tools.testkit.check_crashes.functions import refusal
+from shardkv.tools.testkit.check_crashes.functions import refusal_error
 
 _EVERYWHERE = {"openat2": 437}
 _X86_64 = _EVERYWHERE | {
@@ -92,7 +92,7 @@ def install_filter() -> int:
     from which another process takes these calls with `receive`."""
     needs = 'the kinds "interrupt" and "disk-full" need'
     if not _ARCH or struct.calcsize("P") != 8:
-        raise refusal(f"{needs} a 64-bit Python on one of {', '.join(_MACHINES)}")
+        raise refusal_error(f"{needs} a 64-bit Python on one of {', '.join(_MACHINES)}")
     count = len(_NAMES)
     code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 0, count + 1, _ARCH), (_LOAD, 0, 0, 0)]
     code += [(_JUMP_IF_EQUAL, count - at, 0, number) for at, number in enumerate(_NAMES)]
@@ -105,14 +105,14 @@ def install_filter() -> int:
         return _syscall(_SECCOMP, _SET_MODE_FILTER, _NEW_LISTENER | _WAIT_KILLABLE_RECV, ctypes.addressof(program))
     except OSError as error:
         if error.errno == errno.EBUSY:
-            raise refusal(
+            raise refusal_error(
                 f"{needs} a seccomp listener, but Linux allows only one, and this process has inherited one (from a "
                 'sandbox, a container runtime or WSL2). Run the test elsewhere, or use only "kill" and "crash"'
             ) from None
-        raise refusal(f"{needs} seccomp's user notification of Linux 5.19 or later: {error.strerror}") from None
+        raise refusal_error(f"{needs} seccomp's user notification of Linux 5.19 or later: {error.strerror}") from None
 
 
-class Request(NamedTuple):
+class InterceptedCall(NamedTuple):
     """An intercepted system call of another process. The calling thread is blocked until `answer` is called."""
 
     listener: int
@@ -128,7 +128,7 @@ class Request(NamedTuple):
         with suppress(FileNotFoundError):  # the thread was killed
             fcntl.ioctl(self.listener, _SEND, _RESPONSE.pack(self.id, *fields))
 
-    def memory(self, address: int, size_bytes: int) -> bytes:
+    def read_memory(self, address: int, size_bytes: int) -> bytes:
         """Read `size_bytes` at `address` from the memory of the calling process. The result is shorter if it reaches a page
         that is not mapped."""
         with open(f"/proc/{self.thread}/mem", "rb", 0) as file:
@@ -139,7 +139,7 @@ class Request(NamedTuple):
         with open(f"/proc/{self.thread}/status", "rb", 0) as file:
             return file.read(4096).partition(f"\n{field}:".encode())[2].split()[0].decode()
 
-    def duplicate(self) -> int:
+    def duplicate_fd(self) -> int:
         """Return a copy, in this process, of the file descriptor that is the system call's first argument. The copy shares
         its file position with the original."""
         process = _syscall(_PIDFD_OPEN, int(self.status("Tgid")), 0)  # some builds of Python lack os.pidfd_open
@@ -149,11 +149,11 @@ class Request(NamedTuple):
             os.close(process)
 
 
-def receive(listener: int) -> Request | None:
+def receive(listener: int) -> InterceptedCall | None:
     """Take the next intercepted system call from the seccomp descriptor `listener`. Return None if a signal has withdrawn
     the call."""
     try:
         fields = _NOTIFICATION.unpack(fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size)))
     except (FileNotFoundError, InterruptedError):
         return None
-    return Request(listener, fields[0], fields[1], _NAMES[fields[3]], list(fields[6:]))
+    return InterceptedCall(listener, fields[0], fields[1], _NAMES[fields[3]], list(fields[6:]))

@@ -20,7 +20,7 @@ WITHDRAWN = (
 )
 
 
-def side_effect_behind(error: BaseException) -> str:
+def explain_side_effect(error: BaseException) -> str:
     """Return the explanation that fits `error` or an exception that has led to it, or ""."""
     errors = [error]
     for one in errors:
@@ -28,11 +28,11 @@ def side_effect_behind(error: BaseException) -> str:
             return CROSSED
         if isinstance(one, InterruptedError):
             return WITHDRAWN
-        causes = one.exceptions if isinstance(one, BaseExceptionGroup) else [one.__cause__, _context(one)]
+        causes = one.exceptions if isinstance(one, BaseExceptionGroup) else [one.__cause__, _error_context(one)]
         errors += [cause for cause in causes if cause is not None and cause not in errors]
     return ""
 
 
-def _context(error: BaseException) -> BaseException | None:
+def _error_context(error: BaseException) -> BaseException | None:
     # `shutil.move` copies in its handler of EXDEV. An OSError there, such as a missing source, is the program's own.
     return None if isinstance(error, OSError) else error.__context__

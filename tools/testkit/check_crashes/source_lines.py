@@ -18,35 +18,35 @@ from typing import Any
 
 from shardkv.tools.testkit.check_crashes.functions import OUR_FILES
 from shardkv.tools.testkit.check_crashes.strace_parser import ANONYMOUS
-from shardkv.tools.testkit.world.base.user_code import Line, is_installed, is_tool
+from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed, is_stdlib_or_tool
 
 
-def is_own(space: dict[str, Any], file: str) -> bool:
+def is_user_code(space: dict[str, Any], file: str) -> bool:
     """Whether code with these globals is the user's."""
-    return not (is_tool(space.get("__name__") or "", file) or is_installed(file))
+    return not (is_stdlib_or_tool(space.get("__name__") or "", file) or is_installed(file))
 
 
 @cache
 def _is_traced(module: str, file: str) -> bool:
     # The hooks on buffered writes make named tuples. Tracing those would keep a hook's frame alive, and its file open.
-    return not (is_tool(module, file) or module.startswith("namedtuple_"))
+    return not (is_stdlib_or_tool(module, file) or module.startswith("namedtuple_"))
 
 
-def _calls_the_program(file: str) -> bool:
+def _is_harness_file(file: str) -> bool:
     return file.startswith(OUR_FILES) and file != f"{OUR_FILES}buffered.py"  # whose hooks the program calls
 
 
 def source_line(frame: FrameType | None, number: int) -> str:
     """Return the source line to show for a file call that was made at line `number` of `frame`: the innermost line that
     belongs neither to Python nor to a test tool. If that is in an installed package, the user's calling line is added."""
-    lines: list[Line] = []
-    while frame is not None and not _calls_the_program(frame.f_code.co_filename):
+    lines: list[SourceLine] = []
+    while frame is not None and not _is_harness_file(frame.f_code.co_filename):
         file = frame.f_code.co_filename
-        if is_own(frame.f_globals, file):
-            lines.append(Line(frame.f_code, number))
+        if is_user_code(frame.f_globals, file):
+            lines.append(SourceLine(frame.f_code, number))
             break
-        if not lines and not is_tool(frame.f_globals.get("__name__") or "", file):
-            lines.append(Line(frame.f_code, number))
+        if not lines and not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", file):
+            lines.append(SourceLine(frame.f_code, number))
         if frame := frame.f_back:
             number = frame.f_lineno
     return ", from ".join(map(str, lines))

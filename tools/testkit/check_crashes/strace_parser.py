@@ -1,4 +1,4 @@
-"""Reads the trace of a fork: `powercut`'s watcher, with source lines, symbolic links and inherited descriptors."""
+"""Reads the trace of a fork: `powercut`'s parser, with source lines, symbolic links and inherited descriptors."""
 
 from __future__ import annotations
 
@@ -12,10 +12,18 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.tools.testkit.check_crashes.folder import Tree, descriptors
-from shardkv.tools.testkit.powercut.disk import Action, Chmod, Mark, Moment, New, Resize, Step, Write
+from shardkv.tools.testkit.check_crashes.folder import Tree, open_descriptors
+from shardkv.tools.testkit.powercut.disk import Action, CallPhase, Chmod, Mark, NewNode, Resize, Step, Write
 from shardkv.tools.testkit.powercut.program import FILES_BYTES_MAX
-from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace, Call, _Open, _Process, _Watcher, calls
+from shardkv.tools.testkit.powercut.recording import (
+    SHARED_FILES,
+    BadTrace,
+    Syscall,
+    _OpenFile,
+    _Process,
+    _RecordingBuilder,
+    parse_syscalls,
+)
 
 INHERITED, LINE, READY, ACKNOWLEDGED, RETURNED, BUFFERED, NOTE, EXITING = "ILRAEBNX"
 """The first character of a mark. After `READY`, the program is crashed. After `EXITING`, its `atexit` handlers run."""
@@ -23,10 +31,10 @@ ANONYMOUS = b"MAP_ANONYMOUS"
 """The flag of an `mmap` that has no file. Python makes such calls whenever its stack grows."""
 
 
-def first_mark() -> str:
+def open_files_mark() -> str:
     """What the fork has open. The test cannot tell, because libraries close descriptors when a process forks."""
     return INHERITED + json.dumps(
-        [(number, path, os.get_inheritable(number)) for number, path in descriptors().items()]
+        [(number, path, os.get_inheritable(number)) for number, path in open_descriptors().items()]
     )
 
 
@@ -53,24 +61,24 @@ def _umask() -> int:
         return int(file.read(4096).partition(b"\nUmask:")[2].split()[0], 8)
 
 
-def _mode(call: Call) -> int:
+def _mode(call: Syscall) -> int:
     """Return the permission mode that a system call passes: the last argument that strace prints in octal, or 0o666. The
-    trial later compares the result with the real file."""
+    crash test later compares the result with the real file."""
     found = re.findall(r"\b0[0-7]{2,}\b", call.arguments.rpartition('"')[2])
     return int(found[-1], 8) & 0o7777 if found else 0o666
 
 
 def _with_mode(actions: list[Action], mode: int | None) -> list[Action]:
-    return [replace(one, mode=mode) if isinstance(one, New) and not one.target else one for one in actions]
+    return [replace(one, mode=mode) if isinstance(one, NewNode) and not one.target else one for one in actions]
 
 
-class Watcher(_Watcher):
+class TraceParser(_RecordingBuilder):
     """The fork writes its marks to the descriptor `marks`."""
 
     also: tuple[str, ...] = ("sendto", "sendmsg", "umask", "chmod", "fchmod", "fchmodat", "fchmodat2")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
-        super().__init__(str(folder), None, _Process(str(folder), {marks: _Open(marks=True)}, umask=_umask()))
+        super().__init__(str(folder), None, _Process(str(folder), {marks: _OpenFile(marks=True)}, umask=_umask()))
         self.lines: dict[int, str] = {}
         """By call."""
         self.positions: dict[int, int] = {}
@@ -85,27 +93,31 @@ class Watcher(_Watcher):
         self._mapped: set[int | None] = set()
         logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
         self._output = {getattr(one, "baseFilename", "") for one in logs}
-        self.steps += [Step(-1, moment, action) for action in self._existing(before) for moment in Moment]
+        self.steps += [
+            Step(-1, moment, action) for action in self._create_existing_files(before) for moment in CallPhase
+        ]
 
-    def _existing(self, before: Tree) -> list[Action]:
+    def _create_existing_files(self, before: Tree) -> list[Action]:
         actions, nodes = list[Action](), dict[int, int]()
         for name, (content, inode, mode, _) in before.items():
             path = f"{self._root}/{name}"
             if inode in nodes:
-                actions += self._name(path, nodes[inode])
+                actions += self._link_node(path, nodes[inode])
                 continue
-            actions += _with_mode(self._make(path, content is None, content if isinstance(content, str) else ""), mode)
+            actions += _with_mode(
+                self._create_at(path, content is None, content if isinstance(content, str) else ""), mode
+            )
             if isinstance(content, bytes):
                 nodes[inode] = self._nodes
-                actions += self._written(_Open(self._nodes), 0, content)
+                actions += self._write_actions(_OpenFile(self._nodes), 0, content)
         return actions
 
     def read(self, trace: Path) -> None:
         """Raises `BadTrace`."""
         threads = {}
-        for begins, call in self._in_real_order(calls(_lines(trace, self.positions))):
+        for begins, call in self._in_real_order(parse_syscalls(_lines(trace, self.positions))):
             count = len(self.steps)
-            self.take(begins, call)
+            self.add_call(begins, call)
             if begins and len(self.steps) > count:
                 threads[call.number] = call.thread
                 if self.steps[-1].action not in (Mark(READY), Mark(RETURNED)):
@@ -115,7 +127,7 @@ class Watcher(_Watcher):
         self.lines = {call: self.line_at(thread, self.positions[call]) for call, thread in threads.items()}
         if max(self._sizes.values(), default=0) > FILES_BYTES_MAX:
             raise BadTrace(f"a file has over {FILES_BYTES_MAX >> 20} MiB, and is written once for each state")
-        self.steps = [one for one in self.steps if not self._is_rebuilt(one.action)]
+        self.steps = [one for one in self.steps if not self._changes_mapped_file(one.action)]
 
     def line_at(self, thread: int, position: int) -> str:
         """Return the source line that `thread` was running at this `position` of the trace, or "". For a child process or a
@@ -125,25 +137,25 @@ class Watcher(_Watcher):
                 return marked[at - 1][1]
         return ""
 
-    def _in_real_order(self, moments: Iterator[tuple[bool, Call]]) -> Iterator[tuple[bool, Call]]:
+    def _in_real_order(self, moments: Iterator[tuple[bool, Syscall]]) -> Iterator[tuple[bool, Syscall]]:
         """A trace does not tell which of two overlapping appends came first, but the file does. So a write begins just
         before its end, after those whose bytes are before its own."""
-        waiting: list[Call] = []
+        waiting: list[Syscall] = []
         for begins, call in moments:
             if begins and call.name in ("write", "writev") and self._file_of(call).node:
                 waiting.append(call)
                 continue
             while call in waiting:
-                first = call if len(waiting) == 1 else next(filter(self._is_next, [call, *waiting]), call)
+                first = call if len(waiting) == 1 else next(filter(self._is_next_write, [call, *waiting]), call)
                 waiting.remove(first)
                 yield True, first
             yield begins, call
         yield from ((True, call) for call in waiting)
 
-    def _file_of(self, write: Call) -> _Open:
-        return self._processes.get(write.thread, self._first).files.get(write.descriptor(), _Open())
+    def _file_of(self, write: Syscall) -> _OpenFile:
+        return self._processes.get(write.thread, self._first).files.get(write.descriptor(), _OpenFile())
 
-    def _is_next(self, write: Call) -> bool:
+    def _is_next_write(self, write: Syscall) -> bool:
         opened = self._file_of(write)
         if opened.node and Path(opened.path).is_file():
             with suppress(OSError), open(opened.path, "rb", 0) as file:
@@ -151,40 +163,40 @@ class Watcher(_Watcher):
                 return file.read(write.result) == b"".join(write.strings())[: write.result]
         return True
 
-    def _is_rebuilt(self, action: Action) -> bool:
+    def _changes_mapped_file(self, action: Action) -> bool:
         """The states of `SHARED_FILES` would only crowd out others."""
         return isinstance(action, Write | Resize) and action.file in self._mapped
 
-    def escapes(self) -> list[str]:
+    def outside_changes(self) -> list[str]:
         """What the program has changed outside of the folder. Temporary files that are gone again do not count."""
-        return self._describe_escapes(*(self._before_exit or (self.outside, self._escapes)))
+        return self._format_outside_changes(*(self._before_exit or (self.outside, self._escapes)))
 
-    def escapes_at_exit(self) -> bool:
-        """Return whether the `atexit` handlers have changed something outside of the folder. `escapes` omits that."""
-        return self._describe_escapes(self.outside, self._escapes) != self.escapes()
+    def changes_outside_at_exit(self) -> bool:
+        """Return whether the `atexit` handlers have changed something outside of the folder. `outside_changes` omits that."""
+        return self._format_outside_changes(self.outside, self._escapes) != self.outside_changes()
 
-    def _describe_escapes(self, written: set[str], others: list[str]) -> list[str]:
+    def _format_outside_changes(self, written: set[str], others: list[str]) -> list[str]:
         paths = [path for path in sorted(written - self._output) if path[0] == "/" and "__pycache__" not in path]
         return [*(f"wrote {path}" for path in paths if Path(path).is_file()), *others]
 
-    def _on_symlink(self, call: Call) -> list[Action]:
+    def _on_symlink(self, call: Syscall) -> list[Action]:
         self._created.add(path := self._path(replace(call, arguments=call.arguments.partition(", ")[2])))
-        return self._make(path, False, os.fsdecode(call.strings()[0]))
+        return self._create_at(path, False, os.fsdecode(call.strings()[0]))
 
-    def _on_umask(self, call: Call) -> None:
+    def _on_umask(self, call: Syscall) -> None:
         self._process.umask = _mode(call)
 
-    def _on_open(self, call: Call) -> list[Action]:
+    def _on_open(self, call: Syscall) -> list[Action]:
         actions = super()._on_open(call)
-        is_new = any(isinstance(one, New) for one in actions)
+        is_new = any(isinstance(one, NewNode) for one in actions)
         return _with_mode(actions, _mode(call) & ~self._process.umask) if is_new else actions
 
-    def _on_mkdir(self, call: Call) -> list[Action]:
+    def _on_mkdir(self, call: Syscall) -> list[Action]:
         return _with_mode(super()._on_mkdir(call), _mode(call) & ~self._process.umask)
 
-    def _on_chmod(self, call: Call) -> list[Action]:
+    def _on_chmod(self, call: Syscall) -> list[Action]:
         path = f"/proc/self/fd/{call.descriptor()}" if call.name == "fchmod" else self._path(call)
-        node = self._paths.get(path) or self._reopened(path).node
+        node = self._paths.get(path) or self._file_of_fd_path(path).node
         return [Chmod(node, _mode(call))] if node and node not in self.targets else []
 
     def forget_modes(self) -> None:
@@ -193,21 +205,21 @@ class Watcher(_Watcher):
         steps = (step for step in self.steps if not isinstance(step.action, Chmod))
         self.steps = [replace(step, action=_with_mode([step.action], None)[0]) for step in steps]
 
-    def _on_unlink(self, call: Call) -> list[Action]:
+    def _on_unlink(self, call: Syscall) -> list[Action]:
         path = self._path(call)
         is_known = self._is_inside(path) or path in self._created or path in self.outside
         if not is_known and "AT_REMOVEDIR" not in call.arguments:
             self._escapes.append(f"removed {path}")
         return super()._on_unlink(call)
 
-    def _on_mmap(self, call: Call) -> None:
+    def _on_mmap(self, call: Syscall) -> None:
         super()._on_mmap(call)
         opened = self._process.files.get(int(call.arguments.split(", ")[4]))
         if opened and opened.path.endswith(SHARED_FILES) and "PROT_WRITE" in call.arguments:
             self._mapped.add(opened.node)
 
-    def _on_write(self, call: Call) -> list[Action]:
-        opened = self._process.files.get(call.descriptor(), _Open())
+    def _on_write(self, call: Syscall) -> list[Action]:
+        opened = self._process.files.get(call.descriptor(), _OpenFile())
         if opened.path.startswith("socket:") and opened.path not in self._output:
             self._escapes.append("sent data to a socket that the test has opened")
         if not opened.marks:
@@ -218,7 +230,7 @@ class Watcher(_Watcher):
             self.notes.clear()
         elif text[0] == INHERITED:
             for number, path, is_kept in json.loads(text[1:]):
-                self._process.set(number, _Open(path=path, marks=number == call.descriptor()), not is_kept)
+                self._process.set(number, _OpenFile(path=path, marks=number == call.descriptor()), not is_kept)
                 if number in (1, 2):
                     self._output.add(path)
         elif text[0] == LINE:
@@ -239,10 +251,10 @@ class Watcher(_Watcher):
     _on_writev = _on_sendto = _on_sendmsg = _on_write
 
 
-class CheckWatcher(Watcher):
+class CheckTraceParser(TraceParser):
     """What a check looks at. It is not crashed, so it may do what the model lacks."""
 
-    also = (*Watcher.also, "%file")
+    also = (*TraceParser.also, "%file")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
         super().__init__(folder, before, marks)
@@ -251,14 +263,14 @@ class CheckWatcher(Watcher):
 
     def read(self, trace: Path) -> None:
         """Failed calls count too: a check may look for a file that is not there."""
-        for begins, call in calls(_lines(trace, {}), failed=True):
+        for begins, call in parse_syscalls(_lines(trace, {}), failed=True):
             with suppress(BadTrace):
                 if call.result >= 0:
-                    self.take(begins, call)
+                    self.add_call(begins, call)
                 if begins and any(word in call.name for word in ("open", "stat", "access", "readlink", "rename")):
-                    self._look(call)
+                    self._record_read(call)
 
-    def _look(self, call: Call) -> None:
+    def _record_read(self, call: Syscall) -> None:
         self._process = self._processes.get(call.thread, self._first)
         if any(call.strings()[:1]):
             path, opens = self._path(call), call.name.startswith(("open", "rename"))  # read under its new name

@@ -14,12 +14,12 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.check_crashes.crash_test import Run, State, Trial
+from shardkv.tools.testkit.check_crashes.crash_test import CrashTest, RecordedRun, StateAfterFault
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
 from shardkv.tools.testkit.check_crashes.forks import HANGS
-from shardkv.tools.testkit.check_crashes.functions import Failure, refusal
-from shardkv.tools.testkit.check_crashes.injector import Fault, FileCall, Injector, calls_for
-from shardkv.tools.testkit.check_crashes.replay import KillReplay, Owed, Replay, points
+from shardkv.tools.testkit.check_crashes.functions import ForkFailure, refusal_error
+from shardkv.tools.testkit.check_crashes.injector import FileCall, FileCallFault, Injector, calls_affected_by
+from shardkv.tools.testkit.check_crashes.replay import Acknowledged, KillReplay, Replay, crash_points
 from shardkv.tools.testkit.check_crashes.side_effects import KILLED
 from shardkv.tools.testkit.world.sweeps.sweep import AFTER_A_FAILURE
 
@@ -40,12 +40,12 @@ class FailedState(NamedTuple):
     """
 
     size: tuple[int, int]
-    failure: Failure
+    failure: ForkFailure
     calls: list[str]
     tree: Tree
 
 
-class Sweep(ABC):
+class BaseSweep(ABC):
     """The base of all sweeps, which collects the failures of the check. Subclasses produce the faults.
 
     `trial` runs the user's functions, and `kind` names the kind of fault, such as "kill".
@@ -53,7 +53,7 @@ class Sweep(ABC):
 
     unit = "disk state"
 
-    def __init__(self, trial: Trial, kind: str) -> None:
+    def __init__(self, trial: CrashTest, kind: str) -> None:
         self.trial, self.kind = trial, kind
         self.failures = Counter[str]()
         self._smallest: dict[str, FailedState] = {}
@@ -61,12 +61,12 @@ class Sweep(ABC):
         self._seen, self._remarks = set[bytes](), set[str]()
         self._recoveries = 0
         """How many recoveries got a second fault."""
-        self._passed: list[Callable[[], tuple[State, list[str]]]] = []
+        self._passed: list[Callable[[], tuple[StateAfterFault, list[str]]]] = []
         """The states that have passed the check, from which a recovery can be run with a second fault. Each function builds
         one state, and returns it with the file calls that led to it."""
 
     @abstractmethod
-    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+    def _sweep(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         """Try at most `runs` faults at different points of `run`, one recorded execution of the program under test, and
         note each fault after which the user's check of the files fails.
 
@@ -74,7 +74,7 @@ class Sweep(ABC):
         for what happened before the recovery; otherwise it is empty.
         """
 
-    def run(self, action: Run) -> None:
+    def run(self, action: RecordedRun) -> None:
         """Try this sweep's kind of fault at many points of `action`, the recorded execution of the user's function under
         test, and note the failures of the user's check of the files.
 
@@ -106,7 +106,7 @@ class Sweep(ABC):
             self._recoveries += 1
         self._is_sample |= self._recoveries < len(self._passed)
 
-    def _note(self, failed: FailedState) -> None:
+    def _record_failure(self, failed: FailedState) -> None:
         self.failures[cause := failed.failure.cause] += 1
         self._smallest[cause] = min(self._smallest.get(cause, failed), failed, key=lambda candidate: candidate.size)
 
@@ -116,7 +116,7 @@ class Sweep(ABC):
         return sorted(self._smallest.values(), key=lambda failed: failed.size)
 
     @property
-    def is_whole(self) -> bool:
+    def is_exhaustive(self) -> bool:
         """Return whether the sweep has tried every possible fault, and not only a sample or a part."""
         return not self._is_sample and not self._gaps
 
@@ -124,14 +124,14 @@ class Sweep(ABC):
         """Return one line that says how many states or runs were tried, in how many the check failed, and what was left
         out. It includes the `remarks`."""
         tried = f"{self._count} {self.unit}{'' if self._count == 1 else 's'}"
-        if self.is_whole:
+        if self.is_exhaustive:
             tried = f"all {tried}"
         elif self._is_sample:
             tried = f"a sample of {tried}"
         if self._has_threads:
             tried += " of one order of the threads and processes"
         if self._recoveries:
-            faults = "crashes" if self.unit == Sweep.unit else "faults"
+            faults = "crashes" if self.unit == BaseSweep.unit else "faults"
             tried += f", with {faults} in {self._recoveries} of {len(self._passed)} recoveries"
         parts = [tried]
         if self.failures:
@@ -143,16 +143,16 @@ class Sweep(ABC):
         )
 
 
-class PowerCutSweep(Sweep):
+class PowerCutSweep(BaseSweep):
     """A sweep of the states that a power cut can leave, built from one recording."""
 
     replay: type[Replay] = Replay
 
-    def _again(self, run: Run, cut: int, loss: Any) -> tuple[State, list[str]]:
-        replay = self.replay(run.watcher, run.start.owed, set()).to(cut)
-        return State(replay.tree(loss), replay.owed, run.values), replay.explain(loss)[1]
+    def _rebuild_state(self, run: RecordedRun, cut: int, loss: Any) -> tuple[StateAfterFault, list[str]]:
+        replay = self.replay(run.parser, run.start.owed, set()).advance_to(cut)
+        return StateAfterFault(replay.tree(loss), replay.owed, run.values), replay.explain(loss)[1]
 
-    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+    def _sweep(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         """Run the user's check on at most `runs` of the states in which a power cut can leave the files during `run`, one
         recorded execution of the program under test. If that is a recovery after a first fault, `earlier` has the report's
         lines for what happened before it.
@@ -161,19 +161,19 @@ class PowerCutSweep(Sweep):
         checks for its next states. The point after the program's last system call on files gets a larger share.
         """
         __tracebackhide__ = True
-        waiting, most, end = dict.fromkeys(points(run.watcher), 0), 2, len(run.watcher.steps)
-        if not earlier:  # the trial has checked the state in which the action returned and nothing is lost
-            self._seen.add(_key(run.end.tree(), run.end.owed))
-            self._passed.append(partial(self._again, run, end, None))
+        waiting, most, end = dict.fromkeys(crash_points(run.parser), 0), 2, len(run.parser.steps)
+        if not earlier:  # `trial` has checked the state in which the action returned and nothing is lost
+            self._seen.add(_state_key(run.end.tree(), run.end.owed))
+            self._passed.append(partial(self._rebuild_state, run, end, None))
             self._count, runs = 1, runs - 1
         while waiting:
-            replay = self.replay(run.watcher, run.start.owed, self._gaps)
+            replay = self.replay(run.parser, run.start.owed, self._gaps)
             for_the_end = runs // 4 if end in waiting else 0
             share = min(most, max((runs - for_the_end) // len(waiting), 1))
             for cut in sorted(islice(waiting, max(runs - for_the_end, 1))):
                 left, done = max(share, for_the_end) if cut == end else share, waiting.pop(cut)
-                for at, loss in islice(enumerate(replay.to(cut).states()), done, None):
-                    if (key := _key(tree := replay.tree(loss), replay.owed)) in self._seen:
+                for at, loss in islice(enumerate(replay.advance_to(cut).states()), done, None):
+                    if (key := _state_key(tree := replay.tree(loss), replay.owed)) in self._seen:
                         continue
                     if not runs or HANGS in self.failures:
                         self._is_sample = True
@@ -183,13 +183,15 @@ class PowerCutSweep(Sweep):
                         break
                     self._seen.add(key)
                     self._count, runs, left = self._count + 1, runs - 1, left - 1
-                    if failure := self.trial.check_state(State(tree, replay.owed, run.values)):
+                    if failure := self.trial.check_state(StateAfterFault(tree, replay.owed, run.values)):
                         if not self.failures:  # a smaller state may fail, too
                             runs, left = min(runs, 2 * AFTER_A_FAILURE), AFTER_A_FAILURE
                         lost, calls = replay.explain(loss)
-                        self._note(FailedState((lost, cut), failure, [*earlier, *calls, *_notes(run)], tree))
+                        self._record_failure(
+                            FailedState((lost, cut), failure, [*earlier, *calls, *_side_effect_notes(run)], tree)
+                        )
                     elif self.trial.recover and not earlier:
-                        self._passed.append(partial(self._again, run, cut, loss))
+                        self._passed.append(partial(self._rebuild_state, run, cut, loss))
             most *= 4
 
 
@@ -202,22 +204,22 @@ class KillSweep(PowerCutSweep):
     replay = KillReplay
 
 
-class FaultSweep(Sweep):
+class FaultSweep(BaseSweep):
     """A sweep of interrupts or full disks. It runs the program again for each fault, so that its error handlers run."""
 
     unit = "run"
 
-    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+    def _sweep(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         __tracebackhide__ = True
         assert run.injector is not None
-        faults = self._faults(run, calls_for(self.kind, run.injector.calls))
+        faults = self._faults(run, calls_affected_by(self.kind, run.injector.calls))
         self._try_each(run, faults, runs, earlier)
         if not self._count:
             what = "write, create, mkdir or fsync" if self.kind == "disk-full" else "file call"
             why = "the file calls differ from run to run" if faults else f"the action makes no {what} in the folder"
-            raise refusal(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
+            raise refusal_error(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
 
-    def _try_each(self, run: Run, faults: list[Fault], runs: int, earlier: list[str]) -> None:
+    def _try_each(self, run: RecordedRun, faults: list[FileCallFault], runs: int, earlier: list[str]) -> None:
         """Repeat `run` with each of the first `runs` faults, and note the outcomes."""
         __tracebackhide__ = True
         for fault in faults:
@@ -229,7 +231,7 @@ class FaultSweep(Sweep):
             assert struck.injector is not None
             self._gaps |= struck.gaps
             self._has_threads |= struck.has_threads
-            if struck.watcher.escapes_at_exit():
+            if struck.parser.changes_outside_at_exit():
                 self._remarks.add(ESCAPES_AT_EXIT)
             if not struck.injector.struck:
                 if not struck.injector.gaps:
@@ -240,25 +242,25 @@ class FaultSweep(Sweep):
             if failure:
                 if not self.failures:
                     runs = min(runs, AFTER_A_FAILURE)
-                failed = FailedState((0, self._count), failure, [*earlier, *_explain(struck, line)], state.tree)
-                self._note(self._with_lines(run, fault, failed, earlier, line))
-            elif self.trial.recover and not earlier and (key := _key(state.tree, state.owed)) not in self._seen:
+                failed = FailedState((0, self._count), failure, [*earlier, *_format_calls(struck, line)], state.tree)
+                self._record_failure(self._add_source_lines(run, fault, failed, earlier, line))
+            elif self.trial.recover and not earlier and (key := _state_key(state.tree, state.owed)) not in self._seen:
                 self._seen.add(key)
-                self._passed.append(partial(_same, state, _explain(struck, line)))
+                self._passed.append(partial(_stored_state, state, _format_calls(struck, line)))
 
-    def _planned_line(self, run: Run, struck: Run, fault: Fault) -> str:
+    def _planned_line(self, run: RecordedRun, struck: RecordedRun, fault: FileCallFault) -> str:
         """Return the source line of `fault` in `run`. If `struck` took another course, note that gap and return ""."""
         if fault.point:
             return fault.point.line
         assert run.injector and struck.injector
-        planned = calls_for(self.kind, run.injector.calls)[: fault.number + 1]
-        made = calls_for(self.kind, struck.injector.calls)[: fault.number + 1]
+        planned = calls_affected_by(self.kind, run.injector.calls)[: fault.number + 1]
+        made = calls_affected_by(self.kind, struck.injector.calls)[: fault.number + 1]
         if [call.verb for call in planned] != [call.verb for call in made]:
             self._gaps.add(DIFFERS)
             return ""
-        return _line(run, planned[-1])
+        return _source_line_of(run, planned[-1])
 
-    def _faults(self, run: Run, calls: list[FileCall]) -> list[Fault]:
+    def _faults(self, run: RecordedRun, calls: list[FileCall]) -> list[FileCallFault]:
         """Return every fault that can be injected into `calls`, the system calls on files that the program under test made
         in the recorded execution `run`, in the order in which to try them. The order alternates between the source lines
         that made the calls and between ways to fail, so that a short sample has some of each."""
@@ -267,21 +269,25 @@ class FaultSweep(Sweep):
         order = random.Random(0).sample(range(len(calls)), len(calls))
         seen, turns = Counter[tuple[str, str]](), {}
         for index in order:
-            seen[place := (_line(run, calls[index]), calls[index].verb)] += 1
+            seen[place := (_source_line_of(run, calls[index]), calls[index].verb)] += 1
             for at, way in enumerate(ways + short if calls[index].size_bytes > 1 else ways):
-                turns[Fault(self.kind, index, *way)] = seen[place], at, index
+                turns[FileCallFault(self.kind, index, *way)] = seen[place], at, index
         return sorted(turns, key=turns.__getitem__)
 
-    def _try(self, run: Run, fault: Fault, *, names_lines: bool) -> tuple[Run, State, Failure | None]:
+    def _try(
+        self, run: RecordedRun, fault: FileCallFault, *, names_lines: bool
+    ) -> tuple[RecordedRun, StateAfterFault, ForkFailure | None]:
         __tracebackhide__ = True
         folder = self.trial.forks.folder
         struck = self.trial.rerun(run, Injector(folder, fault), names_lines=names_lines)
-        state = State(read_tree(folder), struck.end.owed, struck.values)
+        state = StateAfterFault(read_tree(folder), struck.end.owed, struck.values)
         if struck.injector is None or not struck.injector.struck:
             return struck, state, None
         return struck, state, struck.hang or self.trial.check_state(state)
 
-    def _with_lines(self, run: Run, fault: Fault, failed: FailedState, earlier: list[str], line: str) -> FailedState:
+    def _add_source_lines(
+        self, run: RecordedRun, fault: FileCallFault, failed: FailedState, earlier: list[str], line: str
+    ) -> FailedState:
         """Return the failure `failed` with the program's source lines added to its report, where they are missing and worth
         another run.
 
@@ -299,18 +305,18 @@ class FaultSweep(Sweep):
         struck, state, failure = self._try(run, fault, names_lines=True)
         if not failure or failure.cause != failed.failure.cause:
             return failed
-        return FailedState(failed.size, failure, [*earlier, *_explain(struck, line)], state.tree)
+        return FailedState(failed.size, failure, [*earlier, *_format_calls(struck, line)], state.tree)
 
 
 class InterruptSweep(FaultSweep):
     """Interrupts at system calls, and then at buffered writes. These get only the runs that the system calls leave."""
 
-    def __init__(self, trial: Trial, kind: str) -> None:
+    def __init__(self, trial: CrashTest, kind: str) -> None:
         super().__init__(trial, kind)
         self._runs_of_action = 0
-        self._writing_recoveries: list[tuple[Run, list[str]]] = []
+        self._writing_recoveries: list[tuple[RecordedRun, list[str]]] = []
 
-    def _sweep(self, run: Run, runs: int, earlier: list[str]) -> None:
+    def _sweep(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         __tracebackhide__ = True
         super()._sweep(run, runs, earlier)
         if not earlier:
@@ -318,8 +324,8 @@ class InterruptSweep(FaultSweep):
         elif run.injector and run.injector.write_points:
             self._writing_recoveries.append((run, earlier))
 
-    def run(self, action: Run) -> None:
-        """See `Sweep`."""
+    def run(self, action: RecordedRun) -> None:
+        """See `BaseSweep`."""
         __tracebackhide__ = True
         super().run(action)
         runs, known_states = self.trial.runs, len(self._passed)
@@ -332,30 +338,30 @@ class InterruptSweep(FaultSweep):
         for recovery, earlier in self._writing_recoveries:
             self._sweep_writes(recovery, 0 if self.failures else until - self._count, earlier)
 
-    def _sweep_writes(self, run: Run, runs: int, earlier: list[str]) -> None:
+    def _sweep_writes(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         __tracebackhide__ = True
         assert run.injector is not None
         self._remarks.update(run.bounds)
         in_turns = sorted(run.injector.write_points, key=lambda point: point.turn)
-        faults = [Fault(self.kind, 0, point=point) for point in in_turns]
+        faults = [FileCallFault(self.kind, 0, point=point) for point in in_turns]
         self._try_each(run, faults, min(runs, AFTER_A_FAILURE) if self.failures else runs, earlier)
 
 
-def _notes(run: Run) -> list[str]:
+def _side_effect_notes(run: RecordedRun) -> list[str]:
     """Return the report's lines on what `check_crashes` itself may have caused in `run`."""
     is_interrupted = run.injector and run.injector.fault and run.injector.fault.kind == "interrupt"
-    return [f"{note}." for note in run.watcher.notes if note != KILLED or is_interrupted]
+    return [f"{note}." for note in run.parser.notes if note != KILLED or is_interrupted]
 
 
-def _same(state: State, calls: list[str]) -> tuple[State, list[str]]:
+def _stored_state(state: StateAfterFault, calls: list[str]) -> tuple[StateAfterFault, list[str]]:
     return state, calls
 
 
-def _line(run: Run, call: FileCall) -> str:
-    return call.point.line if call.point else run.watcher.line_at(call.thread, call.position - 1)
+def _source_line_of(run: RecordedRun, call: FileCall) -> str:
+    return call.point.line if call.point else run.parser.line_at(call.thread, call.position - 1)
 
 
-def _explain(run: Run, line: str) -> list[str]:
+def _format_calls(run: RecordedRun, line: str) -> list[str]:
     """Return the lines of a failure report that list the system calls on files in `run`, an execution of the program under
     test with an injected fault. The fault is marked among the calls, with the source line at which it happened.
 
@@ -363,19 +369,21 @@ def _explain(run: Run, line: str) -> list[str]:
     earlier execution without a fault, or "" if that is not known either.
     """
     assert run.injector and run.injector.fault and run.injector.struck
-    call, steps, positions = run.injector.struck, run.watcher.steps, run.watcher.positions
+    call, steps, positions = run.injector.struck, run.parser.steps, run.parser.positions
     cut = next((at for at, step in enumerate(steps) if positions.get(step.call, 0) >= call.position), len(steps))
-    replay = Replay(run.watcher, run.start.owed, set()).to(cut)
-    replay.remark(f"-- {run.injector.fault.describe(call)}, at {_line(run, call) or line or 'an unknown line'} --")
-    lines = replay.to(len(steps)).calls()
+    replay = Replay(run.parser, run.start.owed, set()).advance_to(cut)
+    replay.add_remark(
+        f"-- {run.injector.fault.describe(call)}, at {_source_line_of(run, call) or line or 'an unknown line'} --"
+    )
+    lines = replay.advance_to(len(steps)).calls()
     if run.ending:
         lines.append(f"      {run.ending}")
     elif run.end.owed.returned > run.start.owed.returned:
         lines.append(SWALLOWED)
-    return [*lines, *_notes(run)]
+    return [*lines, *_side_effect_notes(run)]
 
 
-def _key(tree: Tree, owed: Owed) -> bytes:
+def _state_key(tree: Tree, owed: Acknowledged) -> bytes:
     """Return a hash that identifies one state after a fault. It covers the files (`tree`) and how far the program under
     test had reported success (`owed`: whether it had returned, and how many values it had acknowledged). States that the
     user's check cannot tell apart have the same hash, so that only one of them is checked."""

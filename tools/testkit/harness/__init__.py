@@ -11,30 +11,30 @@ carries the fault out. That is why one test behaves alike on real processes (`Pr
 
 What a test calls:
 
-    cluster          `Cluster`: all faults and waits, for real and simulated peers. Begin to read here
-    process_cluster  `ProcessCluster`: carries the faults out on real processes
-    workload         clients that use the cluster during the faults, and then check what they were told
-    churn            takes one group through everything that its peers must recover from
+    cluster             `Cluster`: all faults and waits, for real and simulated peers. Begin to read here
+    process_cluster     `ProcessCluster`: carries the faults out on real processes
+    workload            clients that use the cluster during the faults, and then check what they were told
+    churn               takes one group through everything that its peers must recover from
 
 What these use:
 
-    callers          clients of the controllers that need no closing, or that ask only one controller
-    change_check     checks the history and the shards that the controllers' changes have left
-    churn_group      the crashes, restarts and waits from which a churn is built
-    crash_points     the named points at which a peer can crash, and the reasons why a peer is down
-    damage           chooses the record in which a bit is flipped
-    progress         each peer's role and log positions, and which leader a majority follows
-    shard_mover      moves shards during a workload, and checks the controllers' history
-    snapshots        makes a group write a snapshot now
-    stored_config    reads the configuration from one controller's disk
-    watched_clients  gives a test of `shardkv_both` clients that notice a missing `await`
-    watchdog         ends real peers, even if the test's process is killed
+    controller_clients  clients of the controllers that need no closing, or that ask only one controller
+    change_check        checks the history and the shards that the controllers' changes have left
+    churn_group         the crashes, restarts and waits from which a churn is built
+    crash_points        the named points at which a peer can crash, and the reasons why a peer is down
+    damage              chooses the record in which a bit is flipped
+    progress            each peer's role and log positions, and which leader a majority follows
+    shard_mover         moves shards during a workload, and checks the controllers' history
+    snapshots           makes a group write a snapshot now
+    stored_config       reads the configuration from one controller's disk
+    await_checks        gives a test of `shardkv_both` clients that notice a missing `await`
+    watchdog            ends real peers, even if the test's process is killed
 
 The report of a test:
 
-    awaits           notices a missing `await`, and one outside of Trio
-    disk_verdict     finds the faults on the disks that the test has not ordered
-    fault_log        records the faults of a test, and finds those that had no effect
-    peer_ends        finds in a peer's log file why it exited, and whether a bug was the cause
-    story            merges the test's faults and the peers' events into one timeline
+    awaits              notices a missing `await`, and one outside of Trio
+    disk_verdict        finds the faults on the disks that the test has not ordered
+    fault_log           records the faults of a test, and finds those that had no effect
+    peer_exits          finds in a peer's log file why it exited, and whether a bug was the cause
+    timeline            merges the test's faults and the peers' events into one timeline
 """

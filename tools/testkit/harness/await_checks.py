@@ -11,16 +11,16 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.tools.testkit.harness.cluster import Cluster
 
 
-class WatchedClients(Cluster):
+class AwaitCheckedCluster(Cluster):
     """A cluster of `shardkv_both` gives out clients on which a forgotten `await` fails the test."""
 
     def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[Client]:
         """Connect a client as `Cluster.client` does. `SimCluster.client` is skipped on purpose: it takes other arguments,
         and sets no deadline."""
-        return self._watched(Cluster.client(self, peer=peer, **options))
+        return self._with_await_check(Cluster.client(self, peer=peer, **options))
 
     @asynccontextmanager
-    async def _watched(self, connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
+    async def _with_await_check(self, connection: AbstractAsyncContextManager[Client]) -> AsyncIterator[Client]:
         __tracebackhide__ = True
         async with connection as kv:
             yield self._faults.awaits.watch(kv)

@@ -43,7 +43,7 @@ class ForgottenAwaits:
 
         def on_drop(call: CoroutineType[Any, Any, Any]) -> None:
             if self._is_forgotten(call):
-                self._report(_described(call))
+                self._report(_format_missing_await(call))
             else:
                 warn(call)
 
@@ -57,7 +57,7 @@ class ForgottenAwaits:
             alive = [found for found in gc.get_objects() if type(found) is CoroutineType]
             setattr(warnings, DROP_HOOK, warn)
             for call in filter(self._is_forgotten, alive):
-                self._report(_described(call))
+                self._report(_format_missing_await(call))
                 call.close()
             self._targets.clear()
 
@@ -70,7 +70,7 @@ class ForgottenAwaits:
         return id(owner) in self._targets and hasattr(type(owner), call.__name__)
 
 
-def _described(call: CoroutineType[Any, Any, Any]) -> str:
+def _format_missing_await(call: CoroutineType[Any, Any, Any]) -> str:
     text = f"{call.__name__}() had no effect: it needs `await`"
     if not call.cr_origin:  # origins are tracked only in the test's own thread
         return text
@@ -78,28 +78,28 @@ def _described(call: CoroutineType[Any, Any, Any]) -> str:
     return f"{text} ({file}:{line})"
 
 
-def needs_trio(cluster_class: type[T]) -> type[T]:
+def explain_wrong_loop(cluster_class: type[T]) -> type[T]:
     """Make the public async methods that a class defines explain why they fail under another event loop."""
     for name, method in list(vars(cluster_class).items()):
         if inspect.iscoroutinefunction(method) and not name.startswith("_"):
-            setattr(cluster_class, name, _explaining(method))
+            setattr(cluster_class, name, _with_trio_hint(method))
     return cluster_class
 
 
-def _explaining(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+def _with_trio_hint(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
     @wraps(method)
     async def call(*args: Any, **options: Any) -> T:
         __tracebackhide__ = True
         try:
             return await method(*args, **options)
         except (AttributeError, RuntimeError):  # what Trio raises outside of its loop
-            need_trio(f"{method.__name__}()")
+            check_in_trio(f"{method.__name__}()")
             raise
 
     return call
 
 
-def need_trio(what: str) -> None:
+def check_in_trio(what: str) -> None:
     """Raise `WrongCall` unless Trio runs the caller. `what` names the call."""
     __tracebackhide__ = True
     if not trio.lowlevel.in_trio_task():

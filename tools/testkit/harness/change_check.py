@@ -16,7 +16,7 @@ from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import KvError, NoKey
 from shardkv.peer.admin import STATUS_S
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.tools.testkit.harness.progress import Progress, followed_leader
+from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import OK_FIELDS, ShardStatus, decode_reply, statuses_of
@@ -27,7 +27,7 @@ CLEANUP_S = 1.0
 UNCHECKED = "the workload did not check where the shards are"
 
 
-class Peers(Protocol):
+class CheckedCluster(Protocol):
     """The parts of `Cluster` that `ChangeCheck` needs."""
 
     def addresses(self, gid: int | None = None) -> dict[str, str]: ...
@@ -43,7 +43,7 @@ class Peers(Protocol):
     async def _progress(self, names: Sequence[str]) -> dict[str, Progress]: ...
 
 
-class Findings(NamedTuple):
+class ChangeFindings(NamedTuple):
     """The sentences that fail a test, and those for its summary."""
 
     violations: list[str]
@@ -53,27 +53,27 @@ class Findings(NamedTuple):
 class ChangeCheck:
     """The check of the changes after configuration `first`, in the controllers' generation `epoch`."""
 
-    def __init__(self, cluster: Peers, rpc: RpcClient, first: int, epoch: int) -> None:
+    def __init__(self, cluster: CheckedCluster, rpc: RpcClient, first: int, epoch: int) -> None:
         self._cluster, self._rpc, self._first, self._epoch = cluster, rpc, first, epoch
         self._with_outcome: set[int] = set()
 
-    async def run(self) -> Findings:
+    async def run(self) -> ChangeFindings:
         """Check the cluster as it is now."""
         with trio.move_on_after(LIMIT_S):
             try:
-                if not (found := await self._look()).violations:
+                if not (found := await self._collect_findings()).violations:
                     return found
                 # A real peer repeats its status for a moment, and one that has just restarted shows an old state.
                 await trio.sleep(2 * STATUS_S)
-                return await self._look()
+                return await self._collect_findings()
             except KvError as error:
-                return _unchecked(f"the controllers did not answer ({error})")
-        return _unchecked(f"the cluster did not answer within {LIMIT_S:g} s")
+                return _skipped_check(f"the controllers did not answer ({error})")
+        return _skipped_check(f"the cluster did not answer within {LIMIT_S:g} s")
 
-    async def _look(self) -> Findings:
+    async def _collect_findings(self) -> ChangeFindings:
         addresses = self._cluster.addresses(0)
         if not (running := [addresses[name] for name in self._cluster._running(0)]):
-            return _unchecked("no controller runs")
+            return _skipped_check("no controller runs")
         control = ControllerClient(self._rpc, running, Random(0))
         current, pending = await self._wait_for_cleanup(control)
         try:
@@ -83,18 +83,18 @@ class ChangeCheck:
         # A repair skips configuration numbers, and leaves old copies at the groups that it has given up.
         has_gap = bool(history) and len(history) != current - self._first + 1
         if has_gap or current < self._first or (await control.routing())._epoch != self._epoch:
-            return _unchecked("a rebuild or a recovery came between")
+            return _skipped_check("a rebuild or a recovery came between")
         if not history:
-            return Findings(["a configuration is missing from the controllers' history"], [])
+            return ChangeFindings(["a configuration is missing from the controllers' history"], [])
         missing = [
             f"configuration {past.config.num} came into force, but its request {past.request.hex()} has no outcome"
             for past in history[1:]
             if not await self._has_outcome(control, past)
         ]
-        found = _unchecked(pending) if pending else await self._check_groups(history)
+        found = _skipped_check(pending) if pending else await self._check_groups(history)
         if not pending and (await control.status())["next"] != current:
-            found = _unchecked("another change began")
-        return Findings(missing + found.violations, found.remarks)
+            found = _skipped_check("another change began")
+        return ChangeFindings(missing + found.violations, found.remarks)
 
     async def _wait_for_cleanup(self, control: ControllerClient) -> tuple[int, str]:
         """Return the number of the configuration in force, and what is still pending, or ""."""
@@ -116,10 +116,10 @@ class ChangeCheck:
             self._with_outcome.add(past.config.num)
         return True
 
-    async def _check_groups(self, history: Sequence[PastConfig]) -> Findings:
-        found, config = Findings([], []), history[-1].config
+    async def _check_groups(self, history: Sequence[PastConfig]) -> ChangeFindings:
+        found, config = ChangeFindings([], []), history[-1].config
         for gid in sorted({*self._cluster._gids(), *config.groups} - {0}):
-            if (statuses := await self._shards_of(gid)) is None:
+            if (statuses := await self._shard_states(gid)) is None:
                 found.remarks.append(f"the workload did not check which shards group {gid} holds: no leader answered")
                 continue
             for status in statuses:
@@ -135,12 +135,12 @@ class ChangeCheck:
                 )
         return found
 
-    async def _shards_of(self, gid: int) -> Sequence[ShardStatus] | None:
+    async def _shard_states(self, gid: int) -> Sequence[ShardStatus] | None:
         """Ask the group's leader for the states of its shards, once it has applied its present log."""
         cluster, goal = self._cluster, 0
         while gid in cluster._gids():
             progress = await cluster._progress(cluster._running(gid))
-            if (leader := followed_leader(progress, cluster._reaches)) is None:
+            if (leader := leader_with_quorum(progress, cluster._reaches)) is None:
                 break
             goal = goal or progress[leader].last
             if progress[leader].applied >= goal:
@@ -154,5 +154,5 @@ class ChangeCheck:
         return None
 
 
-def _unchecked(why: str) -> Findings:
-    return Findings([], [f"{UNCHECKED}: {why}"])
+def _skipped_check(why: str) -> ChangeFindings:
+    return ChangeFindings([], [f"{UNCHECKED}: {why}"])

@@ -18,8 +18,8 @@ import trio
 from shardkv.config import ShardConfig
 from shardkv.errors import leaves
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.testkit.harness.churn_group import LIMIT_S, ChurnedGroup, Faults
-from shardkv.tools.testkit.harness.shard_mover import Move, ShardMover
+from shardkv.tools.testkit.harness.churn_group import LIMIT_S, ChurnedGroup, ChurnTarget
+from shardkv.tools.testkit.harness.shard_mover import MoveRequest, ShardMover
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
 EVENTS = ELECTION, CRASH_OF_ALL, TRUNCATION, COMPACTION, SNAPSHOT, LOST_DATA, MEMBERS = (
@@ -41,7 +41,7 @@ Episode = Callable[[str], Awaitable[None]]
 """It gets the group's leader."""
 
 
-async def churn(cluster: Faults, gid: int, seed: int) -> list[str]:
+async def churn(cluster: ChurnTarget, gid: int, seed: int) -> list[str]:
     """Carry out `Cluster.churn`."""
     __tracebackhide__ = True
     cluster._faults.lines.append(title := f"churn of group {gid} with seed {seed}")
@@ -56,7 +56,7 @@ async def churn(cluster: Faults, gid: int, seed: int) -> list[str]:
 
 
 class _Churn:
-    def __init__(self, cluster: Faults, gid: int, rng: Random, load: CheckingClients) -> None:
+    def __init__(self, cluster: ChurnTarget, gid: int, rng: Random, load: CheckingClients) -> None:
         self._cluster, self._gid, self._rng, self._load = cluster, gid, rng, load
         self._control = cluster.controller_client()
         self._mover = ShardMover(self._control, rng, lambda: False)
@@ -67,18 +67,18 @@ class _Churn:
     async def run(self) -> None:
         """Play all episodes. Raise `AssertionError` if the cluster does something wrong, or hangs."""
         __tracebackhide__ = True
-        async with self._limited("its beginning"):
+        async with self._time_limit("its beginning"):
             self._can_move = self._allows_moves((await self._mover.wait_until_idle()).current)
-            leader = await self.group.whole()
+            leader = await self.group.wait_until_healthy()
         for name, episode in self._episodes():
             self._cluster._faults.lines.append(f"churn: {name}")
-            async with self._limited(name):
+            async with self._time_limit(name):
                 await episode(leader)
-                leader = await self.group.whole()
+                leader = await self.group.wait_until_healthy()
         if self._can_move:
-            async with self._limited("its end"):
+            async with self._time_limit("its end"):
                 await self._mover.check()
-        _require_none(self._mover.violations)
+        _check_no_violations(self._mover.violations)
 
     def _episodes(self) -> list[tuple[str, Episode]]:
         episodes: dict[str, Episode] = {"a compaction": self._compaction}
@@ -89,18 +89,18 @@ class _Churn:
                 episodes["a cancelled change"] = self._cancelled_change
         if len(self.group.peers) >= 3:
             episodes["a cut-off leader"] = self._truncation
-            episodes["a missed change of members"] = self._missed_members
+            episodes["a missed change of members"] = self._missed_membership_change
             episodes["a damaged log"] = self._damaged_log
             episodes["a lost disk"] = self._lost_disk
             if self._cluster._repairs_state():
                 episodes["a damaged state"] = self._damaged_state
         else:  # the group cannot go on without one of its peers
-            episodes["a change of members"] = self._members
+            episodes["a change of members"] = self._membership_change
         # What each peer has recovered must survive the next restart too.
         return [*self._rng.sample([*episodes.items()], len(episodes)), ("a crash of all", self._crash_of_all)]
 
     @asynccontextmanager
-    async def _limited(self, name: str) -> AsyncIterator[None]:
+    async def _time_limit(self, name: str) -> AsyncIterator[None]:
         __tracebackhide__ = True
         self._mover.obstacle = ""
         with trio.move_on_after(LIMIT_S):
@@ -114,7 +114,7 @@ class _Churn:
         details = filter(None, [self._mover.obstacle, *self._cluster._active_faults(), *peers])
         raise AssertionError("\n  ".join([f"the churn is stuck for {LIMIT_S:g} s at {name}", *details]))
 
-    def _point(self, *steps: str) -> str:
+    def _random_crash_point(self, *steps: str) -> str:
         return f"{self._rng.choice(steps)}.{self._rng.choice(('commit', 'done'))}"
 
     # --- changes of the configuration --------------------------------------------------------------------------------
@@ -122,7 +122,7 @@ class _Churn:
     def _allows_moves(self, config: ShardConfig) -> bool:
         return len(config.groups) > 1 and self._gid in (0, *config.groups)
 
-    async def _plan(self) -> tuple[Move, int]:
+    async def _plan_move(self) -> tuple[MoveRequest, int]:
         """Choose a move that concerns the group. Also return another group without which it cannot end."""
         config = (await self._mover.wait_until_idle()).current
         if not self._allows_moves(config):
@@ -135,27 +135,27 @@ class _Churn:
         move.gid = self._gid or move.gid
         return move, source
 
-    async def _change(self) -> None:
+    async def _write_or_move(self) -> None:
         """Write to the group's log, by a move if there can be one."""
         if not self._can_move:
             await self.group.append(await self.group.leader(), 2)
             return
-        move, _ = await self._plan()
+        move, _ = await self._plan_move()
         await self._mover.send_and_abandon(move)
         await self._end_change(move)
 
-    async def _end_change(self, move: Move) -> None:
+    async def _end_change(self, move: MoveRequest) -> None:
         __tracebackhide__ = True
         await self._mover.wait_until_idle()
-        await self._mover.ask_about(move)
+        await self._mover.refresh_status(move)
         self._mover.obstacle = ""
         # Now, because the next move of this shard would erase the traces.
-        _require_none((await self._load._check_changes()).violations)
+        _check_no_violations((await self._load._check_changes()).violations)
 
     @asynccontextmanager
-    async def _held_change(self) -> AsyncIterator[Move]:
+    async def _stalled_change(self) -> AsyncIterator[MoveRequest]:
         """Begin a move that cannot end before the block does, because one of its groups is paused."""
-        move, needed = await self._plan()
+        move, needed = await self._plan_move()
         for peer in (paused := self._cluster._running(needed)):
             self._cluster.pause(peer)
         try:
@@ -170,11 +170,11 @@ class _Churn:
     # --- the episodes ------------------------------------------------------------------------------------------------
 
     async def _interrupted_change(self, write: int, leader: str) -> None:
-        await self.group.crash_during(self._change, leader, "save.done", write)
+        await self.group.crash_during(self._write_or_move, leader, "save.done", write)
 
     async def _cancelled_change(self, leader: str) -> None:
         __tracebackhide__ = True
-        async with self._held_change() as move:
+        async with self._stalled_change() as move:
             await self._control.cancel(move.request, deadline_s=None)
             is_held = any(self._cluster._state(peer) == "paused" for peer in self._cluster.addresses())
             # The leader now waits for the paused source. Its successor has only the stored cancel to go by.
@@ -186,7 +186,7 @@ class _Churn:
     async def _compaction(self, leader: str) -> None:
         async def compact_during_a_change() -> None:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._change)
+                nursery.start_soon(self._write_or_move)
                 await self._cluster.snapshot(self._gid)
 
         # On slow disks, the peers go on applying entries while they write an older state.
@@ -194,86 +194,90 @@ class _Churn:
             await self._cluster.slow_disk(peer, self._rng.uniform(0.02, 0.06))
         try:
             await self.group.crash_during(
-                compact_during_a_change, self.group.follower(leader), self._point("flush", "compact")
+                compact_during_a_change, self.group.follower(leader), self._random_crash_point("flush", "compact")
             )
         finally:
             with trio.CancelScope(shield=True):
                 for peer in self.group.peers:
                     await self._cluster.heal_disk(peer)
-        await self.group.whole()
+        await self.group.wait_until_healthy()
         await self._cluster.snapshot(self._gid)  # the first one has left out a peer that was down
         self.happened.add(COMPACTION)
 
     async def _truncation(self, leader: str) -> None:
-        async with self.group.cut_off(leader, entries=20) as own:
-            await self.group.end(leader)
+        async with self.group.isolating_leader(leader, entries=20) as own:
+            await self.group.take_down(leader)
             await self.group.start(leader)
             await self.group.leader()
             recovered = self.group.progress.get(leader)
-        await self.group.whole()
+        await self.group.wait_until_healthy()
         if own and recovered and recovered.last >= own[-1]:  # its disk had them
             self.happened.add(TRUNCATION)
 
-    async def _missed_members(self, leader: str) -> None:
+    async def _missed_membership_change(self, leader: str) -> None:
         """Let a snapshot with other members replace a log that reaches further, in an older term."""
         await self.group.append(leader, 1)
-        leader = await self.group.whole()
+        leader = await self.group.wait_until_healthy()
         before = self.group.progress[leader].commit
-        async with self.group.cut_off(leader, entries=40):
+        async with self.group.isolating_leader(leader, entries=40):
             await self.group.kill(leader)
         added = await self._cluster.add_peer(self._gid)
         await self.group.compact_to(before)  # the base has another term and other members than the log's end
         await self._cluster.snapshot(self._gid)
-        await self._install(leader, "snapshot.flip.done")  # state/ has the snapshot, but log/ does not
+        # state/ has the snapshot, but log/ does not.
+        await self._crash_in_snapshot_install(leader, "snapshot.flip.done")
         follower = self.group.follower(await self.group.leader())
-        async with self.group.trap(follower, "save.done"):  # it has the new members, but not their commit
+        async with self.group.crashing_at(follower, "save.done"):  # it has the new members, but not their commit
             await self._cluster.remove_peer(added)
         self.happened.add(MEMBERS)
 
-    async def _members(self, leader: str) -> None:
+    async def _membership_change(self, leader: str) -> None:
         await self._cluster.remove_peer(await self._cluster.add_peer(self._gid))
         self.happened.add(MEMBERS)
 
-    async def _install(self, peer: str, point: str) -> None:
+    async def _crash_in_snapshot_install(self, peer: str, point: str) -> None:
         """Start a peer that needs a snapshot, and crash it at a point of the installation."""
-        await self.group.crash_during(self.group.whole, peer, point)
-        await self.group.whole()
+        await self.group.crash_during(self.group.wait_until_healthy, peer, point)
+        await self.group.wait_until_healthy()
         if self.group.progress[peer].installed or "snapshot.flip.done" in self.group.crashes:
             self.happened.add(SNAPSHOT)
 
     async def _damaged_log(self, leader: str) -> None:
         # The damage must hit an entry that state/ does not have yet, or the repair would lose nothing.
         await self.group.append(leader, 2)
-        await self.group.whole()
+        await self.group.wait_until_healthy()
         await self.group.kill(peer := self._rng.choice(self.group.peers))
         try:
             await self._cluster.damage(peer, part="log")
         except ClusterError as error:  # a compaction has left no entry
             self._cluster._faults.remarks.append(f"the churn damaged no log: {error}")
-        await self.group.crash_during(self.group.whole, peer, self._point("save"))  # while it may not vote yet
+        # While it may not vote yet.
+        await self.group.crash_during(self.group.wait_until_healthy, peer, self._random_crash_point("save"))
 
     async def _damaged_state(self, leader: str) -> None:
         await self._cluster.snapshot(self._gid)  # or the peer's own log would fill its state again
-        await self.group.end(peer := self._rng.choice(self.group.peers))
+        await self.group.take_down(peer := self._rng.choice(self.group.peers))
         await self._cluster.damage(peer, part="state")
-        await self._install(peer, self._point("snapshot.stage", "snapshot.intent", "snapshot.reset"))
+        await self._crash_in_snapshot_install(
+            peer, self._random_crash_point("snapshot.stage", "snapshot.intent", "snapshot.reset")
+        )
         self.happened.add(LOST_DATA)
 
     async def _lost_disk(self, leader: str) -> None:
         await self._cluster.snapshot(self._gid)  # so that one installation runs to its end
-        await self.group.end(peer := self.group.follower(leader))
+        await self.group.take_down(peer := self.group.follower(leader))
         await self._cluster.wipe(peer)
         await self._cluster.replace(peer)
         self.happened.add(LOST_DATA)
 
     async def _crash_of_all(self, leader: str) -> None:
-        await self._change()  # for the starts to replay
+        await self._write_or_move()  # for the starts to replay
         if not self._can_move:
             await self._restart_all()
             return
-        async with self._held_change() as move:
+        async with self._stalled_change() as move:
             await self._restart_all()
-            await self._mover.ask_about(move)
+            await self._mover.refresh_status(move)
             if move.begun_as and not (move.acknowledged_as or move.refusal):
                 self.happened.add(ELECTION)
 
@@ -285,7 +289,7 @@ class _Churn:
         await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
 
 
-def _require_none(violations: list[str]) -> None:
+def _check_no_violations(violations: list[str]) -> None:
     __tracebackhide__ = True
     if violations:
         raise AssertionError("\n".join(violations))

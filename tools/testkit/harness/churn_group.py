@@ -14,16 +14,16 @@ from typing import Literal, Protocol
 import trio
 
 from shardkv.peer.admin import STATUS_S
-from shardkv.tools.testkit.harness.crash_points import LOOK_S, Trap
-from shardkv.tools.testkit.harness.progress import Progress, followed_leader
+from shardkv.tools.testkit.harness.crash_points import POLL_S, CrashTrap
+from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
 from shardkv.tools.testkit.harness.snapshots import Compact
-from shardkv.tools.testkit.harness.workload import Target
+from shardkv.tools.testkit.harness.workload import WorkloadTarget
 
 LIMIT_S = 60.0
 """The time for one episode, which usually takes a few seconds."""
 
 
-class Faults(Target, Protocol):
+class ChurnTarget(WorkloadTarget, Protocol):
     """The parts of `Cluster` that a churn needs."""
 
     async def kill(self, name: str) -> None: ...
@@ -44,7 +44,7 @@ class Faults(Target, Protocol):
     async def add_peer(self, gid: int) -> str: ...
     async def remove_peer(self, name: str) -> None: ...
     def _state(self, name: str) -> str: ...
-    def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]: ...
+    def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[CrashTrap]: ...
     def _check_audit(self) -> None: ...
     def _repairs_state(self) -> bool: ...
     def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]: ...
@@ -53,7 +53,7 @@ class Faults(Target, Protocol):
 class ChurnedGroup:
     """One group of a cluster. `rng` chooses its victims."""
 
-    def __init__(self, cluster: Faults, gid: int, rng: Random) -> None:
+    def __init__(self, cluster: ChurnTarget, gid: int, rng: Random) -> None:
         self._cluster, self._gid, self._rng = cluster, gid, rng
         self.peers = sorted(cluster.addresses(gid))
         """Its peers before and after the churn."""
@@ -69,10 +69,10 @@ class ChurnedGroup:
         while True:
             await trio.sleep(STATUS_S)  # first, or a peer might repeat a status from before the call
             self.progress = await self._cluster._progress(self._cluster._running(self._gid))
-            if leader := followed_leader(self.progress, self._cluster._reaches):
+            if leader := leader_with_quorum(self.progress, self._cluster._reaches):
                 return leader
 
-    async def whole(self) -> str:
+    async def wait_until_healthy(self) -> str:
         """Wait until each peer has its data, may vote, and has applied the leader's present log. Return the leader."""
         goals: dict[int, int] = {}
         while True:
@@ -95,13 +95,13 @@ class ChurnedGroup:
         """Compact the logs of the running peers up to a committed entry. The later ones stay, as in ordinary use."""
         async with self._cluster._compacting(self._gid) as compact:
             while not all([(await compact(peer, index, False))[0] for peer in self._cluster._running(self._gid)]):
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
 
     def follower(self, leader: str) -> str:
         """Choose another peer, if there is one."""
         return self._rng.choice([name for name in self.peers if name != leader] or self.peers)
 
-    async def end(self, peer: str) -> None:
+    async def take_down(self, peer: str) -> None:
         """Take a peer down, in a random way."""
         end = self._rng.choice([self._cluster.kill, self._cluster.power_cut, self._cluster.stop])
         if self._cluster._state(peer) != "down":
@@ -119,13 +119,13 @@ class ChurnedGroup:
                 await self._cluster.start(peer)
 
     @asynccontextmanager
-    async def trap(self, peer: str, point: str, occurrence: int = 1) -> AsyncIterator[Trap]:
+    async def crashing_at(self, peer: str, point: str, occurrence: int = 1) -> AsyncIterator[CrashTrap]:
         """Crash a peer if it reaches the point during the block, and start it again afterwards."""
         lines = self._cluster._faults.lines
         place = len(lines)
         self.traps += 1
         lines.append(f"crash_at {peer} {point}")
-        async with self._cluster._trap(peer, point, occurrence) as trap:
+        async with self._cluster._arm_crash_point(peer, point, occurrence) as trap:
             yield trap
         if trap.has_struck():
             self.crashes.append(point)
@@ -143,14 +143,14 @@ class ChurnedGroup:
             await work()
             done.set()
 
-        async with trio.open_nursery() as nursery, self.trap(peer, point, occurrence) as trap:
+        async with trio.open_nursery() as nursery, self.crashing_at(peer, point, occurrence) as trap:
             await self.start(*self.peers)
             nursery.start_soon(do_work)
             while not (done.is_set() or trap.has_struck()):
-                await trio.sleep(2 * LOOK_S)
+                await trio.sleep(2 * POLL_S)
 
     @asynccontextmanager
-    async def cut_off(self, leader: str, entries: int) -> AsyncIterator[range]:
+    async def isolating_leader(self, leader: str, entries: int) -> AsyncIterator[range]:
         """Isolate the leader for the block, give it entries that nobody else gets, and wait for its successor.
 
         Yield their indexes.

@@ -31,12 +31,24 @@ from shardkv.tools.cluster.local import USABLE_S
 from shardkv.tools.cluster.procedures.replacement import REPLACE_S
 from shardkv.tools.common.cuts import between
 from shardkv.tools.inspect.api import Disks, Peer
-from shardkv.tools.testkit.harness.awaits import needs_trio
+from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.churn import churn
-from shardkv.tools.testkit.harness.crash_points import LOOK_S, OCCURRENCE_MAX, REACH_S, Trap, points, swept_at
-from shardkv.tools.testkit.harness.damage import Chooser, last_entry, state_position, stored_configuration
+from shardkv.tools.testkit.harness.crash_points import (
+    OCCURRENCE_MAX,
+    POLL_S,
+    REACH_S,
+    CrashTrap,
+    crash_point_descriptions,
+    format_sweep_reason,
+)
+from shardkv.tools.testkit.harness.damage import (
+    Chooser,
+    choose_applied_position,
+    choose_last_entry,
+    choose_stored_config,
+)
 from shardkv.tools.testkit.harness.fault_log import FaultLog
-from shardkv.tools.testkit.harness.progress import Progress, followed_leader
+from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
 from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_S, Compact
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
@@ -45,7 +57,7 @@ Side = str | Iterable[str]
 """One side of a network fault is given as the name of a peer, or as several names."""
 
 
-@needs_trio
+@explain_wrong_loop
 class Cluster(ABC):
     """A test uses a `Cluster` to inject faults into peers, links and disks, and to wait until the peers have recovered. The
     fixture `shardkv_both` starts one. It is also the base class of `ProcessCluster` and `SimCluster`.
@@ -125,7 +137,7 @@ class Cluster(ABC):
 
         It also fails if a change in the block has left no history or outcome, or a shard at another member than its owner.
         """
-        return self._faults.must_enter("workload", partial(checking_clients, self, limit_s, reconfigure))
+        return self._faults.require_async_with("workload", partial(checking_clients, self, limit_s, reconfigure))
 
     async def churn(self, gid: int, *, seed: int | None = None) -> list[str]:
         """Take a group through everything that its peers must recover from, under a `workload` of its own.
@@ -142,12 +154,16 @@ class Cluster(ABC):
         not change the configuration. A call that is cancelled may leave peers down.
         """
         __tracebackhide__ = True
-        self._need_group(gid)
+        self._check_group_exists(gid)
         if seed is not None and type(seed) is not int:
             raise WrongCall(f"seed={seed!r}: it must be a whole number")
         if self._has_ended or not self._service:
             raise WrongCall("a churn needs a running cluster with controllers and the key/value service")
-        down, by_a_sweep = self._down(), {*map(swept_at, points())}  # those come back by themselves
+        # Those come back by themselves.
+        down, by_a_sweep = (
+            self._down(),
+            {*map(format_sweep_reason, crash_point_descriptions())},
+        )
         peers = [name for name in self.addresses(gid) if down.get(name) not in by_a_sweep]
         if faults := ["another churn runs"] if self._churns else self._active_faults(peers):
             raise WrongCall(f"a churn needs a group without other faults, but {', '.join(faults)}")
@@ -172,9 +188,9 @@ class Cluster(ABC):
             claimant = await self._leader(gid, limit_s)
             if self._state(claimant) != "paused":
                 return claimant
-        self._need_group(gid)
-        with _limit(limit_s):
-            while (leader := followed_leader(await self._progress(self._running(gid)), self._reaches)) is None:
+        self._check_group_exists(gid)
+        with _time_limit(limit_s):
+            while (leader := leader_with_quorum(await self._progress(self._running(gid)), self._reaches)) is None:
                 await trio.sleep(STATUS_S)
             return leader
         raise ClusterError(f"group {gid} has no leader after {limit_s:g} s")
@@ -189,9 +205,9 @@ class Cluster(ABC):
         """
         __tracebackhide__ = True
         for gid in gids:
-            self._need_group(gid)
+            self._check_group_exists(gid)
         late = ["no peer has answered"]
-        with _limit(limit_s), self._pausing_moves():
+        with _time_limit(limit_s), self._pausing_moves():
             if not gids and self._service:
                 control = self.controller_client()
                 while True:
@@ -232,7 +248,7 @@ class Cluster(ABC):
             leaders, steps = {}, 0
             late.clear()
             for gid, names in running.items():
-                leader = followed_leader({name: progress[name] for name in names if name in progress}, self._reaches)
+                leader = leader_with_quorum({name: progress[name] for name in names if name in progress}, self._reaches)
                 if leader is None:
                     late.append(f"group {gid} has no leader")
                     continue
@@ -253,30 +269,30 @@ class Cluster(ABC):
     async def kill(self, name: str) -> None:
         """Kill one peer, as `kill -9` does. The other peers see its connections close."""
         __tracebackhide__ = True
-        with self._fault("kill", name, is_up=True):
+        with self._injecting_fault("kill", name, is_up=True):
             await self._kill(name)
 
     async def stop(self, name: str) -> None:
         """Shut one peer down cleanly. It hands over its leadership, stores what it has applied, and exits."""
         __tracebackhide__ = True
-        with self._fault("stop", name, is_up=True):
+        with self._injecting_fault("stop", name, is_up=True):
             await self._stop(name)
 
     async def power_cut(self, name: str) -> None:
         """Cut the power of one peer. Unlike after `kill`, the other peers see no connection close and hear only silence. No
         write to the peer's log or state is torn or undone."""
         __tracebackhide__ = True
-        with self._fault("power_cut", name, is_up=True):
+        with self._injecting_fault("power_cut", name, is_up=True):
             await self._power_cut(name)
 
     async def crash_group(self, gid: int) -> list[str]:
         """Cut the power of all peers of a group at the same instant, each as `power_cut` does. Return the names of the
         peers that were up; `start` each of them to end the fault."""
         __tracebackhide__ = True
-        self._need_group(gid)
+        self._check_group_exists(gid)
         if not (names := [name for name in self.addresses(gid) if self._state(name) != "down"]):
             raise ClusterError(f"no peer of group {gid} runs")
-        with self._fault(f"crash_group {gid}", names[0], named=False):
+        with self._injecting_fault(f"crash_group {gid}", names[0], named=False):
             await self._power_cut(*names)
         return names
 
@@ -292,8 +308,8 @@ class Cluster(ABC):
             self._faults.lines.append(f"start {name}, which was removed")
             await self._start_removed(name, limit_s)
             return
-        with self._fault("start", name):
-            self._need_disk(name)
+        with self._injecting_fault("start", name):
+            self._check_has_disk(name)
             if name in self._failing:
                 raise WrongCall(f"the disk of {name} fails: `await cluster.heal_disk({name!r})` before `start`")
             self._faults.ended += 1
@@ -302,13 +318,13 @@ class Cluster(ABC):
     def pause(self, name: str) -> None:
         """Freeze the process of a peer, as SIGSTOP does, until `resume` is called."""
         __tracebackhide__ = True
-        with self._fault("pause", name, is_up=True):
+        with self._injecting_fault("pause", name, is_up=True):
             self._pause(name)
 
     def resume(self, name: str) -> None:
         """Let a paused peer continue, as SIGCONT does."""
         __tracebackhide__ = True
-        with self._fault("resume", name, is_up=True):
+        with self._injecting_fault("resume", name, is_up=True):
             if self._faults.strict and f"pause {name}" not in self._faults.lines:  # a sweep may have ended the pause
                 raise ClusterError(f"{name} runs: the test has not paused it")
             self._faults.ended += self._state(name) == "paused"
@@ -326,21 +342,21 @@ class Cluster(ABC):
         also be the next peer of a group: then call `add_peer` in the block. Raises
         `ClusterError` if there is no such peer or point, or if the peer does not reach the point.
         """
-        return self._faults.must_enter("crash_at", partial(self._crash_at, name, point, occurrence, limit_s))
+        return self._faults.require_async_with("crash_at", partial(self._crash_at, name, point, occurrence, limit_s))
 
     @asynccontextmanager
     async def _crash_at(self, name: str, point: str, occurrence: int, limit_s: float) -> AsyncIterator[None]:
         __tracebackhide__ = True
         is_new = name in map(self._next_peer, self._gids())
         if not is_new:
-            self._need_peer(name)
-        if point not in (known := points()):
+            self._check_peer_exists(name)
+        if point not in (known := crash_point_descriptions()):
             near = get_close_matches(str(point), known)
             hint = f"did you mean {' or '.join(near)}?" if near else "docs/testing/crash-points.md lists them"
             raise WrongCall(f"there is no point {point!r}: {hint}")
         if type(occurrence) is not int or not 1 <= occurrence <= OCCURRENCE_MAX:
             raise WrongCall(f"occurrence={occurrence!r}: it must be a whole number, 1..{OCCURRENCE_MAX}")
-        _limit(limit_s)
+        _time_limit(limit_s)
         if self._faults.strict and not is_new and self._state(name) == "paused":
             raise ClusterError(f"{name} cannot take a crash point: it is paused")
         if (name, point) in self._awaited:
@@ -348,7 +364,7 @@ class Cluster(ABC):
         self._awaited.add((name, point))
         began_ms = int(time.time() * 1000)  # a real peer can crash before the trap is known to be set
         try:
-            async with self._trap(name, point, occurrence) as trap:
+            async with self._arm_crash_point(name, point, occurrence) as trap:
                 lines, place = self._faults.lines, len(self._faults.lines)
                 lines.append(f"crash_at {name} {point}")
                 lines.times_ms[place] = began_ms
@@ -356,7 +372,7 @@ class Cluster(ABC):
                     yield
                     with trio.move_on_after(limit_s):
                         while not trap.has_struck():
-                            await trio.sleep(LOOK_S)
+                            await trio.sleep(POLL_S)
                 except BaseException as error:  # tidy: raises it again; the test may catch it, or be cancelling a task
                     if self._faults.strict and not trap.has_struck():
                         how = f"{type(error).__name__} ended the block before {name} reached {point}"
@@ -379,15 +395,15 @@ class Cluster(ABC):
         """Cut the links between one peer and all other peers, until `heal` is called. This includes peers that are added
         later. Clients still reach the peer."""
         __tracebackhide__ = True
-        with self._fault("isolate", name):
+        with self._injecting_fault("isolate", name):
             self._cut(self._cuts._replace(isolated=(*self._cuts.isolated, name)))
 
     def partition(self, *sides: Iterable[str]) -> None:
         """Split the network: peers on different sides cannot reach each other, until `heal` or the next `partition`. Each
         side is one peer's name or several names. Clients, and peers that are on no side, still reach all peers."""
         __tracebackhide__ = True
-        parts = self._sides("a partition needs two or more sides", sides)
-        with self._fault(f"partition {' | '.join(map(', '.join, parts))}", parts[0][0], named=False):
+        parts = self._parse_sides("a partition needs two or more sides", sides)
+        with self._injecting_fault(f"partition {' | '.join(map(', '.join, parts))}", parts[0][0], named=False):
             self._faults.ended += bool(self._cuts.sides)
             self._cut(self._cuts._replace(sides=parts))
 
@@ -396,31 +412,33 @@ class Cluster(ABC):
         one name or several. Messages in the other direction still arrive, until their connection times out after a few
         seconds, as behind a firewall."""
         __tracebackhide__ = True
-        senders, receivers = self._sides("a one-way cut needs two sides", (sources, targets))
-        with self._fault(f"cut_one_way {', '.join(senders)} -> {', '.join(receivers)}", senders[0], named=False):
-            self._delay([(sender, receiver, inf) for sender in senders for receiver in receivers])
+        senders, receivers = self._parse_sides("a one-way cut needs two sides", (sources, targets))
+        with self._injecting_fault(
+            f"cut_one_way {', '.join(senders)} -> {', '.join(receivers)}", senders[0], named=False
+        ):
+            self._add_link_delays([(sender, receiver, inf) for sender in senders for receiver in receivers])
 
     def slow_link(self, one: Side, other: Side, delay_s: float = 0.2) -> None:
         """Delay the messages between the peers `one` and the peers `other` by `delay_s` in each direction, until `heal` is
         called. Each side is one name or several. A later call replaces the delay of the same link."""
         __tracebackhide__ = True
-        first_side, second_side = self._sides("a slow link needs two sides", (one, other))
-        _need_delay(delay_s)
-        with self._fault(
+        first_side, second_side = self._parse_sides("a slow link needs two sides", (one, other))
+        _check_delay(delay_s)
+        with self._injecting_fault(
             f"slow_link {', '.join(first_side)} | {', '.join(second_side)} by {delay_s:g} s", first_side[0], named=False
         ):
-            self._delay([(*link, delay_s) for link in sorted(between(first_side, second_side))])
+            self._add_link_delays([(*link, delay_s) for link in sorted(between(first_side, second_side))])
 
-    def _delay(self, delays: Sequence[tuple[str, str, float]]) -> None:
+    def _add_link_delays(self, delays: Sequence[tuple[str, str, float]]) -> None:
         slowed = {(source, target) for source, target, _ in self._cuts.delays}
         self._faults.ended += any((source, target) in slowed for source, target, _ in delays)  # it replaces that delay
         self._cut(self._cuts._replace(delays=(*self._cuts.delays, *delays)))
 
-    def _sides(self, need: str, sides: Sequence[Side]) -> list[list[str]]:
+    def _parse_sides(self, need: str, sides: Sequence[Side]) -> list[list[str]]:
         __tracebackhide__ = True
         parts = [list(side) if isinstance(side, Iterable) and not isinstance(side, str) else [side] for side in sides]
         for name in (names := [name for part in parts for name in part]):
-            self._need_peer(name)
+            self._check_peer_exists(name)
         if len(parts) < 2 or not all(parts) or len(set(names)) < len(names):
             raise WrongCall(f"{need}, each with peers of its own")
         return parts
@@ -442,8 +460,8 @@ class Cluster(ABC):
         """Make each commit to a peer's disk take `delay_s` longer, until `heal_disk` is called. A peer exits if a write to
         its log takes 5 s."""
         __tracebackhide__ = True
-        _need_delay(delay_s)
-        with self._fault(f"slow_disk {name} by {delay_s:g} s", name, named=False):
+        _check_delay(delay_s)
+        with self._injecting_fault(f"slow_disk {name} by {delay_s:g} s", name, named=False):
             self._faults.ended += bool(self._disk_faults.get(name, DiskFaults()).delay_s)  # it replaces that delay
             await self._break_disk(name, delay_s=delay_s)
 
@@ -455,7 +473,7 @@ class Cluster(ABC):
         `Unavailable`, and deletes still work.
         """
         __tracebackhide__ = True
-        with self._fault("disk_full", name):
+        with self._injecting_fault("disk_full", name):
             await self._break_disk(name, is_full=True)
 
     async def disk_error(self, name: str) -> None:
@@ -463,43 +481,43 @@ class Cluster(ABC):
         it next writes. If it never writes, the fault has had no effect, and a test that uses the fixture `shardkv_both`
         fails for that reason."""
         __tracebackhide__ = True
-        with self._fault("disk_error", name, is_up=True):
+        with self._injecting_fault("disk_error", name, is_up=True):
             has_failed = self._watch_disk_error(name)
             await self._break_disk(name, fails=True)
             self._failing.setdefault(name, has_failed)
-            if self._unmet_disk_errors not in self._faults.checks:
-                self._faults.checks.append(self._unmet_disk_errors)
+            if self._untriggered_disk_errors not in self._faults.checks:
+                self._faults.checks.append(self._untriggered_disk_errors)
 
     async def heal_disk(self, name: str, limit_s: float = REACH_S) -> None:
         """Repair the disk of a peer: end its `slow_disk`, `disk_full` and `disk_error`. After `disk_error`, the call first
         waits until a write has failed and the peer is down, at most `limit_s` seconds. The test must then `start` the peer.
         """
         __tracebackhide__ = True
-        with self._fault("heal_disk", name):
+        with self._injecting_fault("heal_disk", name):
             if name not in self._disk_faults:
                 raise ClusterError(f"the disk of {name} has no fault to end")
             await self._heal_disk(name, limit_s)
 
     async def _heal_disk(self, name: str, limit_s: float) -> None:
         __tracebackhide__ = True
-        with _limit(limit_s):
+        with _time_limit(limit_s):
             while name in self._failing and self._state(name) != "down":
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
         has_failed = self._failing.pop(name, lambda: True)
         self._faults.ended += 1
         await self._set_disk(name, DiskFaults())
         if not has_failed():
-            raise ClusterError(_no_write(name))
+            raise ClusterError(_format_untriggered_disk_error(name))
 
-    def _unmet_disk_errors(self) -> list[str]:
+    def _untriggered_disk_errors(self) -> list[str]:
         unmet = [name for name, has_failed in self._failing.items() if not has_failed()]
         for name in unmet:
             del self._failing[name]
-        return [*map(_no_write, unmet)]
+        return [*map(_format_untriggered_disk_error, unmet)]
 
     async def _break_disk(self, name: str, **faults: Any) -> None:
         __tracebackhide__ = True
-        self._need_disk(name)
+        self._check_has_disk(name)
         await self._set_disk(name, self._disk_faults.get(name, DiskFaults())._replace(**faults))
 
     async def _set_disk(self, name: str, faults: DiskFaults) -> None:
@@ -511,10 +529,10 @@ class Cluster(ABC):
             {peer: peer_faults for peer, peer_faults in {**self._disk_faults, name: faults}.items() if any(peer_faults)}
         )
         await trio.lowlevel.checkpoint()
-        with _limit(REACH_S):
+        with _time_limit(REACH_S):
             while faults.is_full != was_full and self._state(name) == "running":
                 progress = await self._progress(self._running(self._gid_of(name)))
-                leader = followed_leader(progress, self._reaches)
+                leader = leader_with_quorum(progress, self._reaches)
                 must_know = (name, leader) if leader and self._reaches(leader, name) else (name,)
                 if all(peer in progress and (name in progress[peer].no_space) == faults.is_full for peer in must_know):
                     break
@@ -525,8 +543,8 @@ class Cluster(ABC):
     async def wipe(self, name: str) -> None:
         """Erase the disk of a peer that is down. The peer cannot start again until `replace` gives it a new disk."""
         __tracebackhide__ = True
-        with self._fault("wipe", name, is_up=False):
-            self._need_disk(name)
+        with self._injecting_fault("wipe", name, is_up=False):
+            self._check_has_disk(name)
             self._wipe(name)
         await trio.lowlevel.checkpoint()
 
@@ -539,13 +557,13 @@ class Cluster(ABC):
         __tracebackhide__ = True
         if part not in ("log", "state"):
             raise WrongCall(f'part={part!r}: it must be "log" or "state"')
-        choose: Chooser = last_entry
+        choose: Chooser = choose_last_entry
         what = "last entry"
         if part == "state":
-            choose = stored_configuration if self._service and self._gid_of(name) == 0 else state_position
+            choose = choose_stored_config if self._service and self._gid_of(name) == 0 else choose_applied_position
             what = "state"
-        with self._fault("damage", name, is_up=False):
-            self._need_disk(name)
+        with self._injecting_fault("damage", name, is_up=False):
+            self._check_has_disk(name)
             try:
                 if not self._flip_bit(name, part, choose):
                     raise ClusterError(
@@ -565,13 +583,13 @@ class Cluster(ABC):
         __tracebackhide__ = True
         if name in self._failing:  # the peer may not have exited yet
             await self._heal_disk(name, REACH_S)
-        with self._fault("replace", name, is_up=False):
+        with self._injecting_fault("replace", name, is_up=False):
             if name in self._disk_faults:
                 await self._heal_disk(name, REACH_S)
             self._faults.ended += 1
             await self._replace(name, limit_s)
             gid = self._gid_of(name)
-            with _limit(limit_s) as limit:
+            with _time_limit(limit_s) as limit:
                 while name in (up := self._running(gid)) and 2 * (len(up) - 1) > len(self.addresses(gid)):
                     progress = (await self._progress([name])).get(name)
                     if (progress and not progress.recovering) or not all(self._reaches(name, peer) for peer in up):
@@ -588,7 +606,7 @@ class Cluster(ABC):
     async def disk(self, name: str) -> Peer:
         """Open the disk of one peer for reading, whether the peer runs or not, and return it as a `shardkv.disks.Peer`. The
         disk of a simulated peer is a copy, so call this again to see later changes. Raises `shardkv.disks.DiskError`."""
-        self._need_peer(name)
+        self._check_peer_exists(name)
         return await self._disk(name)
 
     async def stored_config(self, name: str) -> ShardConfig:
@@ -611,8 +629,8 @@ class Cluster(ABC):
         for example because the group has no majority.
         """
         __tracebackhide__ = True
-        _limit(limit_s)
-        self._need_group(gid)
+        _time_limit(limit_s)
+        self._check_group_exists(gid)
         leader = await self.leader(gid, limit_s) if any(self._cuts) else ""
         self._faults.lines.append(f"snapshot of group {gid}")
         await self._snapshot(gid, limit_s, [name for name in self.addresses(gid) if self._cuts.separate(leader, name)])
@@ -624,8 +642,8 @@ class Cluster(ABC):
         its name. The new peer gets the group's next number, never that of an earlier peer. If it crashes at a point that
         `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`."""
         __tracebackhide__ = True
-        self._need_group(gid)
-        with self._fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
+        self._check_group_exists(gid)
+        with self._injecting_fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
             place = len(self._faults.lines) - 1
             with self._changing_members(f"no peer was added to group {gid}", limit_s):
                 async with self._adding.setdefault(gid, trio.Lock()):  # a group gives out its numbers in turn
@@ -642,7 +660,7 @@ class Cluster(ABC):
         """Remove a peer from its group, as `shardkv peer remove` does, whether the peer runs or not. The peer exits, and is
         no longer in `addresses`. The group refuses if it would have no working majority without the peer."""
         __tracebackhide__ = True
-        with self._fault("remove_peer", name), self._changing_members(f"{name} was not removed", limit_s):
+        with self._injecting_fault("remove_peer", name), self._changing_members(f"{name} was not removed", limit_s):
             await self._remove_peer(name)
             self._removed.add(name)
 
@@ -650,7 +668,7 @@ class Cluster(ABC):
     def _changing_members(self, failure: str, limit_s: float) -> Iterator[None]:
         __tracebackhide__ = True
         try:
-            with _limit(limit_s) as limit:
+            with _time_limit(limit_s) as limit:
                 yield
         except KvError as error:
             raise ClusterError(f"{failure}: {error}") from None
@@ -659,14 +677,14 @@ class Cluster(ABC):
 
     # --- checks ------------------------------------------------------------------------------------------------------
 
-    def _need_peer(self, name: str) -> None:
+    def _check_peer_exists(self, name: str) -> None:
         __tracebackhide__ = True
         if name not in (names := list(self.addresses())):
             raise WrongCall(f"there is no peer {name!r}: the peers are {', '.join(names)}")
 
     def _gid_of(self, name: str) -> int:
         __tracebackhide__ = True
-        self._need_peer(name)
+        self._check_peer_exists(name)
         return next(gid for gid in self._gids() if name in self.addresses(gid))
 
     def _controller_address(self, name: str) -> str:
@@ -675,12 +693,12 @@ class Cluster(ABC):
             raise WrongCall(f"{name!r} is no controller: the controllers are {', '.join(controllers)}")
         return controllers[name]
 
-    def _need_group(self, gid: int) -> None:
+    def _check_group_exists(self, gid: int) -> None:
         __tracebackhide__ = True
         if gid not in (gids := self._gids()):
             raise WrongCall(f"there is no group {gid!r}: the groups are {', '.join(map(str, gids))}")
 
-    def _need_disk(self, name: str) -> None:
+    def _check_has_disk(self, name: str) -> None:
         __tracebackhide__ = True
         if not self._has_disk(name):
             raise ClusterError(
@@ -688,7 +706,9 @@ class Cluster(ABC):
             )
 
     @contextmanager
-    def _fault(self, call: str, name: str, *, is_up: bool | None = None, named: bool = True) -> Iterator[None]:
+    def _injecting_fault(
+        self, call: str, name: str, *, is_up: bool | None = None, named: bool = True
+    ) -> Iterator[None]:
         """Wrap the code that injects one fault, in a `with` block: check that the fault is possible, and record it for
         the test's report.
 
@@ -697,7 +717,7 @@ class Cluster(ABC):
         the report marks the fault as not finished.
         """
         __tracebackhide__ = True
-        self._need_peer(name)
+        self._check_peer_exists(name)
         if self._has_ended:
             raise WrongCall("the cluster has ended with its `async with` block")
         if is_up is (self._state(name) == "down"):
@@ -779,10 +799,10 @@ class Cluster(ABC):
     def _wipe(self, name: str) -> None: ...
 
     @abstractmethod
-    def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
+    def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[CrashTrap]:
         """Return an async context manager in whose block the peer crashes at `point`, the `occurrence`-th time.
 
-        Its `Trap` tells whether the crash has happened. If it has, the peer has exited when the block is left.
+        Its `CrashTrap` tells whether the crash has happened. If it has, the peer has exited when the block is left.
         """
 
     @abstractmethod
@@ -836,21 +856,21 @@ class Cluster(ABC):
         return True
 
 
-def cannot_return(name: str) -> ClusterError:
+def removed_peer_error(name: str) -> ClusterError:
     """Return the error for the start of a removed peer that has no disk."""
     return ClusterError(f"{name} was removed, and its disk is missing or empty: `add_peer` adds a new peer")
 
 
-def _no_write(name: str) -> str:
+def _format_untriggered_disk_error(name: str) -> str:
     return f"disk_error() had no effect: {name} has not written to its disk since"
 
 
-def _need_delay(delay_s: float) -> None:
+def _check_delay(delay_s: float) -> None:
     if isinstance(delay_s, bool) or not isinstance(delay_s, int | float) or not 0 < delay_s < inf:
         raise WrongCall(f"delay_s={delay_s!r}: it must be a number of seconds above 0")
 
 
-def _limit(limit_s: float) -> trio.CancelScope:
+def _time_limit(limit_s: float) -> trio.CancelScope:
     if not limit_s >= 0:
         raise WrongCall(f"limit_s={limit_s!r}: it must be 0 or more")
     return trio.move_on_after(limit_s)

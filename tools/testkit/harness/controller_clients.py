@@ -12,10 +12,10 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.remote.peer_calls import network
-from shardkv.tools.testkit.harness.awaits import need_trio
+from shardkv.tools.testkit.harness.awaits import check_in_trio
 
 
-class _OneController(ControllerCaller):
+class _PinnedCaller(ControllerCaller):
     """A caller that sends every request to one controller, whatever replies say about the leader or other controllers."""
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -23,10 +23,10 @@ class _OneController(ControllerCaller):
             super().__setattr__(name, value)
 
 
-def client_of_one(rpc: RpcClient, address: str, rng: Random) -> ControllerClient:
+def pinned_controller_client(rpc: RpcClient, address: str, rng: Random) -> ControllerClient:
     """Return a client that sends each request to the controller at `address`, and follows no redirect to the leader."""
     client = ControllerClient(rpc, [address], rng)
-    client._group = _OneController(rpc, [address], rng=rng)
+    client._group = _PinnedCaller(rpc, [address], rng=rng)
     return client
 
 
@@ -50,12 +50,12 @@ class ConnectsForEachCall(ControllerClient):
         return self._sent
 
     async def _call(self, *args: Any, **options: Any) -> Any:
-        need_trio("the client of the controllers")
+        check_in_trio("the client of the controllers")
         manifest = self._manifest()  # the controllers may have changed
         async with network(manifest.cluster, manifest.token) as rpc:
             client = ControllerClient(rpc, manifest.controllers)
             if self._only is not None:
-                client = client_of_one(rpc, self._only, SystemRandom())
+                client = pinned_controller_client(rpc, self._only, SystemRandom())
             elif self._leader is not None and self._leader in manifest.controllers:
                 client._group.likely_leader, client._group._has_chosen = self._leader, True
             try:

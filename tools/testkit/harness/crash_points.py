@@ -9,7 +9,7 @@ from shardkv.store.failpoints import FAILPOINTS
 
 REACH_S = 10.0
 """When a block of `crash_at` ends, the peer has this many seconds left to reach its crash point."""
-LOOK_S = 0.01
+POLL_S = 0.01
 OCCURRENCE_MAX = 999_999_999
 """The largest `occurrence` that `crash_at` accepts: a failpoint's setting cannot express a larger count."""
 
@@ -17,29 +17,29 @@ KILLED, STOPPED, POWER_CUT = "the test killed it", "the test stopped it", "the t
 REMOVED = "the test removed it from its group"
 
 
-def points() -> dict[str, str]:
+def crash_point_descriptions() -> dict[str, str]:
     """Return the description of every named crash point, by the point's name and in alphabetical order."""
     import_module("shardkv.ctrler.service")  # which loads all of a peer
     return {name: FAILPOINTS[name].what for name in sorted(FAILPOINTS)}
 
 
-def crashed_at(point: str) -> str:
+def format_crash_reason(point: str) -> str:
     """Return the sentence by which a report explains that a peer is down because it has reached this crash point."""
     return f"it crashed at {point}, as the test asked"
 
 
-def swept_at(point: str) -> str:
+def format_sweep_reason(point: str) -> str:
     """Return the same sentence for the crash of a sweep."""
     return f"the sweep crashed it at {point}"
 
 
-def down_lines(down: dict[str, str]) -> list[str]:
+def format_down_peers(down: dict[str, str]) -> list[str]:
     """Return the first lines of a failed test's report: one for each peer that is down. `down` maps a peer's name to the
     reason."""
     return [f"{name} is down: {why}" for name, why in sorted(down.items())]
 
 
-class Trap(Protocol):
+class CrashTrap(Protocol):
     """A trap crashes one peer once, when the peer reaches one named point in its code."""
 
     def has_struck(self) -> bool:

@@ -16,21 +16,21 @@ Chooser = Callable[[ReadTxn], Record | None]
 """It reads its record, and so raises `CorruptRecord` if that is damaged already: a second flip would repair it."""
 
 
-def last_entry(log: ReadTxn) -> Record | None:
+def choose_last_entry(log: ReadTxn) -> Record | None:
     """Choose the last entry of log/."""
     row = log.last("entries")
     return None if row is None else ("entries", row[0])
 
 
-def state_position(state: ReadTxn) -> Record:
+def choose_applied_position(state: ReadTxn) -> Record:
     """Choose the record that says how much of the log state/ has applied. Every start reads it."""
     read_applied(state)
     return "meta", b"applied"
 
 
-def stored_configuration(state: ReadTxn) -> Record:
-    """Choose a controller's current configuration in state/, or `state_position` if none is stored yet."""
+def choose_stored_config(state: ReadTxn) -> Record:
+    """Choose a controller's current configuration in state/, or `choose_applied_position` if none is stored yet."""
     machine, slot = KvMachine(), read_slot(state)
     tables = {table: f"{table}@{slot}" for table in machine.tables}
     key = scope_of(0, machine.record(SlotReadTxn(state, tables), 0)) + CURRENT.encode()
-    return state_position(state) if state.get(tables[ROWS], key) is None else (tables[ROWS], key)
+    return choose_applied_position(state) if state.get(tables[ROWS], key) is None else (tables[ROWS], key)

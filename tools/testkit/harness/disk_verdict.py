@@ -19,7 +19,7 @@ EXPLAINED_BY = {
 """For each kind of finding, the calls of a cluster that cause it on purpose."""
 
 
-def disk_faults(disks: Callable[[], AbstractContextManager[Path]], calls: Sequence[str]) -> list[str]:
+def unexpected_disk_findings(disks: Callable[[], AbstractContextManager[Path]], calls: Sequence[str]) -> list[str]:
     """Describe each fault in the directory that `disks()` provides, except those that the test has ordered. `calls` are the
     lines of its fault log. If the disks cannot be judged, say that instead: never raise or warn."""
     try:
@@ -30,11 +30,11 @@ def disk_faults(disks: Callable[[], AbstractContextManager[Path]], calls: Sequen
     return [
         f"the disks have a fault ({finding.kind}): {Path(finding.place).name}: {finding.text}"
         for finding in findings
-        if finding.severity == "fault" and not _was_ordered(finding, calls)
+        if finding.severity == "fault" and not _was_injected(finding, calls)
     ]
 
 
-def _was_ordered(finding: Finding, calls: Sequence[str]) -> bool:
+def _was_injected(finding: Finding, calls: Sequence[str]) -> bool:
     causes = EXPLAINED_BY.get(finding.kind, ())
     harmed = {words[1] for words in map(str.split, calls) if words[0] in causes}
     return bool(finding.suspects) and harmed.issuperset(finding.suspects)

@@ -50,11 +50,11 @@ class FaultLog:
         """Functions to call at the end of the test. Each returns a sentence for every fault that had no effect, and reports
         a fault only once."""
         self.missed: list[str] = []
-        """Mistakes that could not be raised where they were noticed. `at_end` reports them."""
+        """Mistakes that could not be raised where they were noticed. `take_unreported_mistakes` reports them."""
         self._blocks: dict[object, str] = {}
         self.awaits = ForgottenAwaits(self.missed.append)
 
-    def tell(self, mistakes: Iterable[str]) -> None:
+    def report_mistakes(self, mistakes: Iterable[str]) -> None:
         """Report the mistakes, if any, one sentence each: raise `WrongCall` if the log is strict, and warn otherwise."""
         __tracebackhide__ = True
         if (text := "\n".join(mistakes)) and self.strict:
@@ -62,7 +62,7 @@ class FaultLog:
         if text:
             warnings.warn(text, stacklevel=2)
 
-    def at_end(self) -> list[str]:
+    def take_unreported_mistakes(self) -> list[str]:
         """Return the mistakes that have not been reported yet, one sentence each.
 
         Call it when the test has ended: only then is it certain that a call will never be awaited or a block never entered.
@@ -72,7 +72,7 @@ class FaultLog:
         self._blocks.clear()
         return mistakes + [text for check in self.checks for text in check()]
 
-    def must_enter(
+    def require_async_with(
         self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]
     ) -> AbstractAsyncContextManager[T]:
         """Wrap the context manager that `make()` builds, so that it counts as a mistake if the test never enters it with

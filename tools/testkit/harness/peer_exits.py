@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from shardkv.tools.cluster.local import LAST_WORDS_S
-from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _event, last_error
+from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _parse_event, last_error
 from shardkv.tools.inspect.cluster.event_log import TRACEBACK
-from shardkv.tools.testkit.harness.crash_points import STOPPED, crashed_at
+from shardkv.tools.testkit.harness.crash_points import STOPPED, format_crash_reason
 
 
-class PeerEnd(NamedTuple):
+class PeerExit(NamedTuple):
     """One exit of a peer: when it happened and why.
 
     `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test had
@@ -26,7 +26,7 @@ class PeerEnd(NamedTuple):
     is_planned: bool = False
 
 
-class _Run(NamedTuple):
+class _ProcessLog(NamedTuple):
     """The part of a peer's log file that one process wrote, from its start until the peer's next start.
 
     `events` are the structured lines, and `text` the others, such as those of a traceback.
@@ -41,7 +41,7 @@ class _Run(NamedTuple):
     text: list[str]
 
 
-def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], str]) -> Iterator[PeerEnd]:
+def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], str]) -> Iterator[PeerExit]:
     """Read the log file of a real peer, and yield each exit that was not simply a kill or stop by the test.
 
     `ended_by_test` says how the test has ended each process that it killed or stopped. All processes of one peer append
@@ -50,7 +50,7 @@ def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], s
     """
     if not process.log_file.exists():  # as for a peer that was never started
         return
-    is_running, runs = _settled_runs(process)
+    is_running, runs = _read_process_logs(process)
     # The last run of a running peer has no exit yet.
     for run in runs[:-1] if is_running else runs:
         orders = (
@@ -64,43 +64,43 @@ def process_ends(process: PeerProcess, ended_by_test: Mapping[tuple[str, int], s
         # stopped cleanly, or lived until the test killed it. But a stop by the test runs the peer's shutdown, in which a
         # bug can still strike.
         if "failpoint" in last:
-            yield PeerEnd(time_ms, process.name, crashed_at(last["failpoint"]["point"]), is_planned=True)
+            yield PeerExit(time_ms, process.name, format_crash_reason(last["failpoint"]["point"]), is_planned=True)
         elif (text := _traceback(run)) and ordered_end in ("", STOPPED) and "stopped" not in last:
             if run is runs[-1]:  # a traceback has no time of its own, but this one is the file's last write
                 time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6)
             why = last_error(text)
             # SIGINT leaves a traceback too, but is no bug.
             is_signal = why.startswith("KeyboardInterrupt")  # tidy: Python's words
-            yield PeerEnd(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
+            yield PeerExit(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
         elif "error" in last:
             why = str(last["error"].get("text")).removeprefix(f"{process.name}: ")
-            yield PeerEnd(time_ms, process.name, f"it ended with an error: {why}")
+            yield PeerExit(time_ms, process.name, f"it ended with an error: {why}")
         elif not ordered_end:
             why = "a command or a signal stopped it" if "stopped" in last else "something killed it after this event"
-            yield PeerEnd(time_ms, process.name, why)
+            yield PeerExit(time_ms, process.name, why)
 
 
-def _settled_runs(process: PeerProcess) -> tuple[bool, list[_Run]]:
+def _read_process_logs(process: PeerProcess) -> tuple[bool, list[_ProcessLog]]:
     """Return whether the peer runs, and the runs in its log file. After a traceback, give it `LAST_WORDS_S` to exit."""
     until = time.monotonic() + LAST_WORDS_S
     while True:
         is_running = process.is_running()
-        runs = _runs(process.log_file.read_bytes())
+        runs = _split_by_process(process.log_file.read_bytes())
         seems_to_be_dying = is_running and runs and _traceback(runs[-1])
         if not seems_to_be_dying or time.monotonic() >= until:
             return is_running, runs
         time.sleep(POLL_S)
 
 
-def _runs(log: bytes) -> list[_Run]:
-    runs: list[_Run] = []
+def _split_by_process(log: bytes) -> list[_ProcessLog]:
+    runs: list[_ProcessLog] = []
     offset = 0
     for line in log.splitlines(keepends=True):
-        kind = (event := _event(line) or {}).get("event")
+        kind = (event := _parse_event(line) or {}).get("event")
         # This is the first event that each process logs.
         if kind == "imported":
             # -1, because the first process was started when the file's size was 0.
-            runs.append(_Run(runs[-1].upto if runs else -1, offset, [], []))
+            runs.append(_ProcessLog(runs[-1].upto if runs else -1, offset, [], []))
         # Lines before the first start belong to no run.
         if runs and kind is None:
             runs[-1].text.append(line.decode(errors="replace"))
@@ -110,6 +110,6 @@ def _runs(log: bytes) -> list[_Run]:
     return runs
 
 
-def _traceback(run: _Run) -> str:
+def _traceback(run: _ProcessLog) -> str:
     text = "".join(run.text)
     return text.rstrip() if TRACEBACK in text else ""

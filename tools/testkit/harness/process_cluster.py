@@ -42,15 +42,23 @@ from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
 from shardkv.tools.cluster.remote.peer_calls import POLL_S, network, peer_statuses
-from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
+from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, fatal_failpoint
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.legacy.names import layout_fields, with_old_members
 from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
-from shardkv.tools.testkit.harness.awaits import needs_trio
-from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
+from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
+from shardkv.tools.testkit.harness.cluster import Cluster, State, removed_peer_error
 from shardkv.tools.testkit.harness.controller_clients import ConnectsForEachCall
-from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, REMOVED, STOPPED, Trap, crashed_at, down_lines
+from shardkv.tools.testkit.harness.crash_points import (
+    KILLED,
+    POWER_CUT,
+    REMOVED,
+    STOPPED,
+    CrashTrap,
+    format_crash_reason,
+    format_down_peers,
+)
 from shardkv.tools.testkit.harness.damage import Chooser
 from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import Compact, compacting, snapshot_processes
@@ -63,7 +71,7 @@ T = TypeVar("T")
 
 @LocalCluster.register  # it was one in the first release
 @with_old_members
-@needs_trio
+@explain_wrong_loop
 class ProcessCluster(Cluster):
     """A `ProcessCluster` runs a cluster of real processes on this machine, for a test. It runs inside a `with` or `async
     with` block, and all its processes end with the block, or when the test's process is killed.
@@ -131,7 +139,7 @@ class ProcessCluster(Cluster):
     def addresses(self, gid: int | None = None) -> dict[str, str]:
         """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that group."""
         if gid is not None and self._faults.strict:
-            self._need_group(gid)
+            self._check_group_exists(gid)
         return self._local.addresses(gid)
 
     async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
@@ -142,7 +150,7 @@ class ProcessCluster(Cluster):
         """
         if self._ends_with_test and self._watchdog is None:
             self._watchdog = Watchdog(self.folder)
-        self._audit.renew()
+        self._audit.relock()
         report = await self._local.up(layout, limit_s)
         self._owns_folder = True
         self._lock_ports()
@@ -175,7 +183,7 @@ class ProcessCluster(Cluster):
             statuses = await peer_statuses(
                 rpc, {name: address for name, address in manifest.addresses().items() if name in names}
             )
-        return {name: _progress_in(status) for name, status in statuses.items()}
+        return {name: _parse_progress(status) for name, status in statuses.items()}
 
     async def _leader(self, gid: int, limit_s: float) -> str:
         return await self._local.leader(gid, limit_s)
@@ -192,7 +200,7 @@ class ProcessCluster(Cluster):
 
     async def _power_cut(self, *names: str) -> None:
         self._lock_ports()
-        self._tell_peers(self._cuts, self._disk_faults, silent=names)  # from this instant on no peer hears them
+        self._write_fault_file(self._cuts, self._disk_faults, silent=names)  # from this instant on no peer hears them
         processes = [self._local.process(name) for name in names]
         for process in processes:
             process.signal(signal.SIGKILL)
@@ -237,7 +245,7 @@ class ProcessCluster(Cluster):
 
         if self._service:
             with suppress(KvError):  # controllers without a leader change nothing
-                status = await self._watcher.status(deadline_s=POLL_S)
+                status = await self._status_client.status(deadline_s=POLL_S)
                 if status["next"] != status["cleaned"] or status["left"]:
                     return
         manifest, addresses = self._local.manifest, self.addresses()
@@ -246,11 +254,11 @@ class ProcessCluster(Cluster):
                 nursery.start_soon(ask, rpc, name)
 
     @cached_property
-    def _watcher(self) -> ControllerClient:
+    def _status_client(self) -> ControllerClient:
         return self.controller_client()
 
     async def _start(self, name: str, limit_s: float) -> None:
-        if self._traps and last_point(process := self._local.process(name)):
+        if self._traps and fatal_failpoint(process := self._local.process(name)):
             await process.wait_ended(END_S)  # it has said its last words, but may still be dying
         async with self._starting(name):
             await self._local.start(name, limit_s, fork=True)
@@ -259,7 +267,7 @@ class ProcessCluster(Cluster):
         process, file = self._local.process(name), settings_file(self.folder, name)
         settings = replace(self._removed_settings[name], directory=self.folder / (name + REMOVED_SUFFIX))
         if not has_data(settings.directory):
-            raise cannot_return(name)
+            raise removed_peer_error(name)
         async with self._starting(name):
             write_peer_settings(self.folder, settings, self.folder)
             try:
@@ -282,7 +290,7 @@ class ProcessCluster(Cluster):
         waiting = self._waiting_traps(name)
         try:
             async with self._turn:
-                self._audit.renew()
+                self._audit.relock()
                 fork_server().load(AUDIT_MODULE).close()  # or each restarted peer would import it
                 yield
         except ProcessError as error:
@@ -302,12 +310,12 @@ class ProcessCluster(Cluster):
         self._local.resume(name)
 
     def _cut(self, cuts: Cuts) -> None:
-        self._tell_peers(cuts, self._disk_faults)
+        self._write_fault_file(cuts, self._disk_faults)
 
     def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
-        self._tell_peers(self._cuts, faults)
+        self._write_fault_file(self._cuts, faults)
 
-    def _tell_peers(self, cuts: Cuts, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
+    def _write_fault_file(self, cuts: Cuts, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
         if self._cut_file is None:
             raise WrongCall("these peers were not started for cuts: use shardkv_cluster(cuts=True) or shardkv_both")
         self._cut_file.write(cuts, disks, self.addresses(), silent)
@@ -347,10 +355,10 @@ class ProcessCluster(Cluster):
     async def _disk(self, name: str) -> Peer:
         return await trio.to_thread.run_sync(open_peer, self.folder / name)
 
-    def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
+    def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[CrashTrap]:
         if name not in self.addresses():  # `add_peer` will start it
             self._local.processes.setdefault(name, PeerProcess(name, self.folder, failpoints=self._failpoints))
-        return trap_set(self._local, ProcessTrap(self._local.process(name), point, occurrence), self._traps)
+        return armed_trap(self._local, ProcessTrap(self._local.process(name), point, occurrence), self._traps)
 
     def _waiting_traps(self, name: str) -> list[ProcessTrap]:
         return [trap for trap in self._traps if trap.process.name == name and not trap.has_struck()]
@@ -360,8 +368,8 @@ class ProcessCluster(Cluster):
 
     def _down(self) -> dict[str, str]:
         def why(process: PeerProcess) -> str:
-            if point := last_point(process):
-                return crashed_at(point)
+            if point := fatal_failpoint(process):
+                return format_crash_reason(point)
             return self._ended_by_test.get((process.name, process.log_start)) or process.last_words()
 
         started = (process for process in self._local.processes.values() if process.log_file.exists())
@@ -371,7 +379,7 @@ class ProcessCluster(Cluster):
         """Return the lines for the report of a failed test: which peers were down when it failed, the errors with which
         processes have exited, and where the log files are."""
         down = self._down() if self._down_at_end is None else self._down_at_end
-        return [*down_lines(down), *self._log_lines()]
+        return [*format_down_peers(down), *self._log_lines()]
 
     def _check_audit(self) -> None:
         __tracebackhide__ = True
@@ -462,7 +470,7 @@ class ProcessCluster(Cluster):
         return left
 
 
-def _progress_in(status: PeerStatus) -> Progress:
+def _parse_progress(status: PeerStatus) -> Progress:
     voters = tuple(peer_name(status["gid"], peer) for peer, votes, *_ in status.get("members", ()) if votes)
     indexes = status["commit"], status["flushed"][1], status["last"][1]
     recovering, voters = status["mode"] == "recovering", voters or (status["name"],)

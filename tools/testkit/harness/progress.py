@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.tools.inspect.cluster.reader_client import Unreadable
-from shardkv.tools.inspect.cluster.sibling_peers import heading_of
+from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
 
 
 class Progress(NamedTuple):
@@ -35,7 +35,7 @@ class Progress(NamedTuple):
         return f"{role}, term {self.term}, commit {self.commit}, snapshot {self.snapshot}, last {self.last}"
 
 
-def followed_leader(group: Mapping[str, Progress], reaches: Callable[[str, str], bool]) -> str | None:
+def leader_with_quorum(group: Mapping[str, Progress], reaches: Callable[[str, str], bool]) -> str | None:
     """Return the name of the leader that can reach a majority of voters in its own term, or None if there is none.
 
     `group` has the Raft role, term and known voters of each of the group's running peers, by name. `reaches(a, b)` tells
@@ -52,11 +52,11 @@ def followed_leader(group: Mapping[str, Progress], reaches: Callable[[str, str],
     return None
 
 
-def stored_progress(state: str, directory: Path) -> str:
+def format_stored_progress(state: str, directory: Path) -> str:
     """Describe a peer that does not answer, for a report: its `state` ("down", for example), and the term and log positions
     that are stored in its `directory`."""
     try:
-        head = heading_of(directory)
+        head = read_peer_summary(directory)
     except Unreadable as error:
         return f"{state}, and its disk cannot be read: {error.why}"
-    return str(Progress(state, head.term, head.durable, head.applied.index, head.last.index))
+    return str(Progress(state, head.term, head.durable_commit, head.applied.index, head.last.index))

@@ -19,7 +19,7 @@ from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable
-from shardkv.tools.inspect.text.formatting import named
+from shardkv.tools.inspect.text.formatting import format_numbered
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ SHOWN_MAX = 5
 
 
 @dataclass
-class Move:
+class MoveRequest:
     """One request to give a shard to a group, and what the controllers have said about it."""
 
     request: bytes
@@ -54,10 +54,10 @@ class Move:
         numbers = {config.num for config in recorded}
         promised = {*self.acknowledged_as, self.begun_as} - {0}
         if len(numbers) > 1:
-            return f"is in the history more than once, as {named('configuration', sorted(numbers))}"
+            return f"is in the history more than once, as {format_numbered('configuration', sorted(numbers))}"
         if missing := sorted(promised - numbers):
             verb = "was acknowledged" if self.acknowledged_as else "had begun"
-            return f"{verb} as {named('configuration', missing)}, but the history does not have it there"
+            return f"{verb} as {format_numbered('configuration', missing)}, but the history does not have it there"
         if self.acknowledged_as and self.refusal:
             return f"was both acknowledged and refused: {self.refusal}"
         if self.acknowledged_as and (owner := recorded[0].shards[self.shard]) != self.gid:
@@ -70,7 +70,7 @@ class ShardMover:
 
     def __init__(self, control: ControllerClient, rng: Random, is_paused: Callable[[], bool]) -> None:
         self._control, self._rng, self._is_paused = control, rng, is_paused
-        self._moves: list[Move] = []
+        self._moves: list[MoveRequest] = []
         self._epoch = 0
         self.under_way = trio.Event()
         """Set once the first change has begun, or it is clear that none can begin yet."""
@@ -93,14 +93,14 @@ class ShardMover:
                 self.under_way.set()
                 await trio.sleep(POLL_MAX_S)
             else:
-                await self._take_turn(routing.current)
+                await self._move_one_shard(routing.current)
             routing = await self.wait_until_idle()
-        if not self._checkable() and len(routing.current.groups) > 1:  # as after a join on the block's last line
+        if not self._checkable_moves() and len(routing.current.groups) > 1:  # as after a join on the block's last line
             await self._send(self.plan(routing.current))
         await self.check()
         self.finished.set()
 
-    async def _take_turn(self, config: ShardConfig) -> None:
+    async def _move_one_shard(self, config: ShardConfig) -> None:
         # The first request is always abandoned, so that the test's first fault meets a change that nobody asks for.
         abandons = not self._moves or self._rng.random() < ABANDON_CHANCE
         move = self.plan(config)
@@ -108,23 +108,23 @@ class ShardMover:
             await self.send_and_abandon(move)
             self.under_way.set()
             await self.wait_until_idle()
-            await self.ask_about(move)
+            await self.refresh_status(move)
         else:
             await self._send(move)
-        if self._rng.random() < REPEAT_CHANCE and (earlier := self._checkable()):
+        if self._rng.random() < REPEAT_CHANCE and (earlier := self._checkable_moves()):
             await self._send(self._rng.choice(earlier))
 
-    def plan(self, config: ShardConfig) -> Move:
+    def plan(self, config: ShardConfig) -> MoveRequest:
         """Choose a move, and remember it for `check`."""
         shard = self._rng.randrange(len(config.shards))
         gid = self._rng.choice(sorted(config.groups.keys() - {config.shards[shard]}))
-        self._moves.append(move := Move(self._control.request_id(), shard, gid, self._epoch))
+        self._moves.append(move := MoveRequest(self._control.request_id(), shard, gid, self._epoch))
         return move
 
-    def _checkable(self) -> list[Move]:
+    def _checkable_moves(self) -> list[MoveRequest]:
         return [move for move in self._moves if move.acknowledged_as and move.epoch == self._epoch]
 
-    async def _send(self, move: Move) -> None:
+    async def _send(self, move: MoveRequest) -> None:
         """Request the move until the controllers acknowledge or refuse it."""
         self.obstacle = f"{move} did not end"
         while True:
@@ -138,19 +138,19 @@ class ShardMover:
                 move.refusal = str(refusal)
             return
 
-    async def send_and_abandon(self, move: Move) -> None:
+    async def send_and_abandon(self, move: MoveRequest) -> None:
         """Request the move, and hang up as soon as its change has begun."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send, move)
-            pauses_s = _growing_pauses_s()
+            pauses_s = _backoff_delays_s()
             while not (move.begun_as or move.acknowledged_as or move.refusal):
                 await trio.sleep(next(pauses_s))
-                await self.ask_about(move)
+                await self.refresh_status(move)
             nursery.cancel_scope.cancel()
 
-    async def ask_about(self, move: Move) -> None:
+    async def refresh_status(self, move: MoveRequest) -> None:
         """Note in the move what the controllers say about it now."""
-        state, num, why = await self._read(partial(self._control.request_state, move.request))
+        state, num, why = await self._retry_read(partial(self._control.request_state, move.request))
         if state is RequestState.RUNS:
             move.begun_as = num
         elif state is RequestState.DONE:
@@ -160,14 +160,14 @@ class ShardMover:
 
     async def wait_until_idle(self) -> Routing:
         """Wait until no change runs."""
-        pauses_s = _growing_pauses_s()
-        while (routing := await self._read(self._control.routing)).next is not None:
+        pauses_s = _backoff_delays_s()
+        while (routing := await self._retry_read(self._control.routing)).next is not None:
             self.obstacle = f"change {routing.next.num} has begun, but did not end without another request"
             await trio.sleep(next(pauses_s))
         self._epoch = routing._epoch
         return routing
 
-    async def _read(self, call: Callable[..., Awaitable[T]]) -> T:
+    async def _retry_read(self, call: Callable[..., Awaitable[T]]) -> T:
         """Repeat a call that changes nothing until it is answered."""
         while True:
             try:
@@ -178,12 +178,12 @@ class ShardMover:
 
     async def check(self) -> None:
         """Compare the moves with the controllers' history, and fill `violations` and `remarks`."""
-        if checkable := self._checkable():
+        if checkable := self._checkable_moves():
             await self._send(checkable[0])  # its outcome had to survive the most faults
         self.obstacle = "the controllers did not return their history"
         moves = [move for move in self._moves if move.epoch == self._epoch]
         try:
-            self.violations += contradictions(moves, await self._read(self._control.history))
+            self.violations += contradictions(moves, await self._retry_read(self._control.history))
         except NoKey:
             self.violations.append("a configuration is missing from the controllers' history")
         if not checkable:
@@ -196,7 +196,7 @@ class ShardMover:
             )
 
 
-def contradictions(moves: Sequence[Move], history: Sequence[PastConfig]) -> list[str]:
+def contradictions(moves: Sequence[MoveRequest], history: Sequence[PastConfig]) -> list[str]:
     """Describe the first few moves whose replies do not agree with the controllers' history."""
     recorded = defaultdict(list)
     for past in history:
@@ -204,7 +204,7 @@ def contradictions(moves: Sequence[Move], history: Sequence[PastConfig]) -> list
     return [f"{move} {wrong}" for move in moves if (wrong := move.contradiction(recorded[move.request]))][:SHOWN_MAX]
 
 
-def _growing_pauses_s() -> Iterator[float]:
+def _backoff_delays_s() -> Iterator[float]:
     pause_s = POLL_S
     while True:
         yield pause_s

@@ -27,8 +27,8 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, leaves
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.inspect.text.formatting import clock, named
-from shardkv.tools.testkit.harness.change_check import ChangeCheck, Findings, Peers
+from shardkv.tools.inspect.text.formatting import format_numbered, format_time
+from shardkv.tools.testkit.harness.change_check import ChangeCheck, ChangeFindings, CheckedCluster
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.shard_mover import ShardMover
 from shardkv.tools.testkit.history.history import FOREVER, History, Op
@@ -47,7 +47,7 @@ PAUSE_S = 0.1
 NOTHING = "no operation of the workload succeeded"
 
 
-class Target(Peers, Protocol):
+class WorkloadTarget(CheckedCluster, Protocol):
     """The parts of `Cluster` that `checking_clients` needs."""
 
     _faults: FaultLog
@@ -68,7 +68,7 @@ class CheckingClients:
     A test gets them from `async with cluster.workload() as load`.
     """
 
-    def __init__(self, cluster: Target, clients: dict[str, Client]) -> None:
+    def __init__(self, cluster: WorkloadTarget, clients: dict[str, Client]) -> None:
         self.succeeded = 0
         """The number of gets and puts that have succeeded inside the block so far. If none has when the block ends, those
         that began in it and succeed later count, unless the test has ended a fault in the block."""
@@ -90,7 +90,7 @@ class CheckingClients:
         """Likewise, if the later read found no configuration at all. That is correct if a rebuild follows."""
         self._mover: ShardMover | None = None
         self._change_check: ChangeCheck | None = None
-        self._findings = Findings([], [])
+        self._findings = ChangeFindings([], [])
         self._pace = 1.0
         """The share of their usual rate at which the clients work."""
         self._changes_in_block = 0
@@ -109,7 +109,7 @@ class CheckingClients:
     def _now(self) -> float:
         return trio.current_time() - self._began
 
-    async def _operate(self, client: str, op: str, key: bytes) -> bool:
+    async def _run_operation(self, client: str, op: str, key: bytes) -> bool:
         """Let the named client do one "get" or "put" on `key`, and record it in the history.
 
         Return whether it got a definite answer: success, or that the key does not exist.
@@ -163,12 +163,12 @@ class CheckingClients:
         if self._newest is None or routing.age > self._newest[0].age:
             self._newest = routing, read
 
-    def _step_back(self) -> tuple[Op, ...]:
+    def _config_regression(self) -> tuple[Op, ...]:
         """Return two reads that show the configuration going back, or () if it did not."""
         was_rebuilt = self._newest is not None and self._newest[0]._epoch > 0
         return self._went_back if was_rebuilt else self._went_back or self._went_empty
 
-    async def _work(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _run_clients(self, rng: Random, *, task_status: trio.TaskStatus[None]) -> None:
         """Let each client get and put the keys, and keep reading the configuration, until `_finish` stops them.
 
         Each client does at least one operation on each key, and finishes any that it has begun. `rng` chooses the
@@ -178,7 +178,7 @@ class CheckingClients:
 
         async def use(client: str, key: bytes) -> None:
             while True:
-                answered = await self._operate(client, "put" if rng.random() < CLIENTS[client] else "get", key)
+                answered = await self._run_operation(client, "put" if rng.random() < CLIENTS[client] else "get", key)
                 self._answered += answered
                 if answered and not self._stopping.is_set():
                     self.succeeded += 1
@@ -199,7 +199,7 @@ class CheckingClients:
             await self._stopping.wait()
         return self._stopping.is_set()
 
-    async def _until_answered(self, shard: int | None, *steps: Callable[[], Awaitable[bool]]) -> None:
+    async def _retry_until_answered(self, shard: int | None, *steps: Callable[[], Awaitable[bool]]) -> None:
         self._waits_for.add(shard)
         for step in steps:
             while not await step():
@@ -214,14 +214,16 @@ class CheckingClients:
         older configuration than the first round found.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._until_answered, None, self._read_configuration, self._read_configuration)
+            nursery.start_soon(self._retry_until_answered, None, self._read_configuration, self._read_configuration)
             for shard, key in enumerate(self._keys):
-                nursery.start_soon(self._until_answered, shard, *(partial(self._operate, *step, key) for step in steps))
+                nursery.start_soon(
+                    self._retry_until_answered, shard, *(partial(self._run_operation, *step, key) for step in steps)
+                )
 
     async def _prepare(self, prefix: bytes) -> None:
         """Choose one test key in each shard, beginning with `prefix`, then write it and read it back. This happens before
         the test injects faults, so that the checks can notice if even the first fault loses an acknowledged write."""
-        await self._until_answered(None, self._read_configuration)
+        await self._retry_until_answered(None, self._read_configuration)
         assert self._newest is not None
         routing, rpc = self._newest[0], self._clients["reader"]._router.rpc
         self._change_check = ChangeCheck(self._cluster, rpc, routing.current.num, routing._epoch)
@@ -238,7 +240,7 @@ class CheckingClients:
         __tracebackhide__ = True
         with trio.move_on_after(limit_s):
             await self._prepare(prefix)
-        if silent := self._unanswered(limit_s):
+        if silent := self._format_unanswered(limit_s):
             faults = ", ".join(self._cluster._active_faults())
             hint = f". Still in force: {faults}" if faults else ""
             raise ClusterError(f"{NOTHING}: it could not begin, because {silent}{hint}")
@@ -248,7 +250,7 @@ class CheckingClients:
             nursery.start_soon(self._mover.run, self._stopping)
             with trio.move_on_after(limit_s):  # no error: the block may end the fault that holds the change up
                 await self._mover.under_way.wait()
-        await nursery.start(self._work, rng)
+        await nursery.start(self._run_clients, rng)
 
     async def _finish(self, limit_s: float) -> str:
         """Stop the background clients, and do the last operations. Return what did not end within `limit_s`, or "".
@@ -267,9 +269,9 @@ class CheckingClients:
         with trio.move_on_after(limit_s):
             await self._stopped.wait()
             await self._on_all_keys(("client-1", "get"), ("client-1", "put"), ("client-2", "get"), ("reader", "get"))
-        return self._unanswered(limit_s)
+        return self._format_unanswered(limit_s)
 
-    async def _check_changes(self) -> Findings:
+    async def _check_changes(self) -> ChangeFindings:
         """Check what the changes of the configuration since the workload's beginning have left."""
         assert self._change_check is not None
         return await self._change_check.run()
@@ -293,7 +295,7 @@ class CheckingClients:
             if self._mover.acknowledged and not self.changes:
                 remarks.append("the workload's shard moves ended only after its block: give them time inside it")
         if unfinished:
-            wrong.append(f"the workload could not finish its checks: {unfinished}. {_advice(self._cluster)}")
+            wrong.append(f"the workload could not finish its checks: {unfinished}. {_debug_hint(self._cluster)}")
         if wrong:
             raise AssertionError("\n".join(wrong))
 
@@ -319,7 +321,7 @@ class CheckingClients:
         if self._mover is not None and not self._mover.finished.is_set():
             self._cluster._faults.remarks.append("the workload's changes of the configuration were not checked")
 
-    def _unanswered(self, limit_s: float) -> str:
+    def _format_unanswered(self, limit_s: float) -> str:
         """Name the shards or controllers that have not answered at the workload's beginning or end, in a sentence.
 
         Return "" if all have. `limit_s` only appears in the sentence.
@@ -327,14 +329,14 @@ class CheckingClients:
         shards = [shard for shard in self._waits_for if shard is not None]
         parts = ["the controllers"] if None in self._waits_for else []
         if shards:
-            parts.append(named("shard", shards))
+            parts.append(format_numbered("shard", shards))
         return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
     def _violations(self) -> list[str]:
         """Check the recorded answers, and return a description of each violation: a history that is not linearizable, or a
         configuration that went back. The offending operations are also added to the test's timeline."""
         violations = [] if self._mover is None else [*self._mover.violations]
-        step_back = self._step_back()
+        step_back = self._config_regression()
         offending = [*step_back]
         if (verdict := judge(self.history)).failed:
             worst = verdict.failed[0]
@@ -350,20 +352,22 @@ class CheckingClients:
                 "\n  ".join(["the configuration went back, or changed under its number:", *map(str, step_back)])
             )
         for op in offending:
-            sent_ms, end_ms = (int(1000 * (self._began_wall_s + at)) for at in (op.start, _last_seen(op)))
-            words = str(op).removeprefix(f"{op.client}: ").removesuffix(op._times())
-            self._cluster._faults.events.append((end_ms, op.client, f"OFFENDING: {words}(sent at {clock(sent_ms)})"))
+            sent_ms, end_ms = (int(1000 * (self._began_wall_s + at)) for at in (op.start, _last_event_time(op)))
+            words = str(op).removeprefix(f"{op.client}: ").removesuffix(op._format_times())
+            self._cluster._faults.events.append(
+                (end_ms, op.client, f"OFFENDING: {words}(sent at {format_time(sent_ms)})")
+            )
         return violations
 
 
-def _advice(cluster: Target) -> str:
+def _debug_hint(cluster: WorkloadTarget) -> str:
     """Say where to look for the reason why the cluster does not serve."""
     if faults := cluster._active_faults():
         return f"Still in force: {', '.join(faults)}. If that is the cause, end it inside the block"
     return "All peers run, and no fault that was injected through the cluster is in force, so this may be a bug"
 
 
-def _last_seen(op: Op) -> float:
+def _last_event_time(op: Op) -> float:
     return op.start if op.end == FOREVER else op.end
 
 
@@ -381,7 +385,7 @@ def _contradicts(later: Routing, earlier: Routing) -> bool:
 
 @asynccontextmanager
 async def checking_clients(
-    cluster: Target, limit_s: float, reconfigure: bool, pace: float = 1.0
+    cluster: WorkloadTarget, limit_s: float, reconfigure: bool, pace: float = 1.0
 ) -> AsyncIterator[CheckingClients]:
     """Run the clients of `Cluster.workload` during the `async with` block.
 

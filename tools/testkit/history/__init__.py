@@ -5,14 +5,14 @@ one at a time. An operation is *known* if it certainly happened, if only as a re
 taken effect. Unknown operations with the same effect form a *class*. A *conflict* is a small part of a history whose answers
 contradict each other.
 
-    history               defines operations, records them, and has their file format
-    history_file          reads a file in any supported format
-    jepsen                turns the events of Jepsen into operations
-    edn                   parses the notation of Jepsen's files
-    search                defines `Model` and the verdict, and looks for an order that explains all answers
-    linearizability       has `check_history`, `judge`, and the model of keys with versions. Begin to read here
-    models                has the models of a register, a counter, a set, a queue and a lock
-    transactions          checks the isolation of transactions, by looking for cycles in a graph
-    picture               draws a history and what is wrong with it
-    watchers_and_holders  has clients that check watches and locks while they run
+    history                defines operations, records them, and has their file format
+    history_file           reads a file in any supported format
+    jepsen                 turns the events of Jepsen into operations
+    edn                    parses the notation of Jepsen's files
+    search                 defines `Model` and the verdict, and looks for an order that explains all answers
+    linearizability        has `check_history`, `judge`, and the model of keys with versions. Begin to read here
+    models                 has the models of a register, a counter, a set, a queue and a lock
+    transactions           checks the isolation of transactions, by looking for cycles in a graph
+    html_report            draws a history and what is wrong with it
+    watch_and_lock_checks  has clients that check watches and locks while they run
 """

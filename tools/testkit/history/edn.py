@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from fractions import Fraction
 from typing import Any
 
-from shardkv.tools.testkit.history.history import DEPTH_MAX, TOO_DEEP, BadHistory, frozen
+from shardkv.tools.testkit.history.history import DEPTH_MAX, TOO_DEEP, BadHistory, to_hashable
 
 TOKEN = re.compile(
     r"""(?P<skip>[\s,]+|;[^\n]*)"""
@@ -46,7 +46,7 @@ def read_edn(text: str) -> Iterator[Any]:
                 case "open":
                     outer.append((word, items))
                     items = []
-                    # This loop does not recurse, but `frozen` and the code that prints values do.
+                    # This loop does not recurse, but `to_hashable` and the code that prints values do.
                     if len(outer) > DEPTH_MAX:
                         raise ValueError(TOO_DEEP)
                 case "close":
@@ -54,14 +54,14 @@ def read_edn(text: str) -> Iterator[Any]:
                     if not outer or CLOSES[outer[-1][0][-1]] != word:
                         raise ValueError(f"{word} closes nothing")
                     opened, before = outer.pop()
-                    _add(before, _collection(opened, items))
+                    _append_unless_discarded(before, _build_collection(opened, items))
                     items = before
                 case "discard":  # `#_` comments out the next value, and `^` makes it metadata
                     items.append(DISCARD)
                 case "printed":  # no EDN, so it stays text
-                    _add(items, word)
+                    _append_unless_discarded(items, word)
                 case "text" | "atom":
-                    _add(items, _atom(word))
+                    _append_unless_discarded(items, _parse_atom(word))
             place = token.end()
             # A `DISCARD` must stay until the value that it cancels has come.
             has_whole_value = not outer and items and items[-1] is not DISCARD
@@ -74,28 +74,28 @@ def read_edn(text: str) -> Iterator[Any]:
         raise BadHistory(f"line {text.count(chr(10), 0, place) + 1}: {error}") from error
 
 
-def _add(items: list[Any], value: Any) -> None:
+def _append_unless_discarded(items: list[Any], value: Any) -> None:
     if items and items[-1] is DISCARD:
         items.pop()
     else:
         items.append(value)
 
 
-def _collection(opened: str, items: list[Any]) -> Any:
+def _build_collection(opened: str, items: list[Any]) -> Any:
     if opened == "#{":
-        return frozenset(map(frozen, items))
+        return frozenset(map(to_hashable, items))
     if opened[-1] != "{":
         return tuple(items)
     if len(items) % 2:
         raise ValueError("a map has a key without a value")
-    keys = [frozen(key) for key in items[::2]]
+    keys = [to_hashable(key) for key in items[::2]]
     # Clojure prints {:db/code 1} as #:db{:code 1}. A key with a namespace of its own keeps that.
     if space := opened.strip("#:{ \t\r\n"):
         keys = [f"{space}/{key}" if isinstance(key, str) and "/" not in key else key for key in keys]
     return dict(zip(keys, items[1::2], strict=True))
 
 
-def _atom(word: str) -> Any:
+def _parse_atom(word: str) -> Any:
     if word[0] == '"':
         # Unlike in JSON, a string may contain raw line breaks.
         return json.loads(word, strict=False)

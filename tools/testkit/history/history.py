@@ -60,29 +60,29 @@ class Op:
     answer: Any = NOT_TOLD
 
     def __str__(self) -> str:
-        client = text_of(self.client)
-        asked = f"{text_of(self.op)} {text_of(self.key)}".rstrip()
+        client = format_value(self.client)
+        asked = f"{format_value(self.op)} {format_value(self.key)}".rstrip()
         if self.op == "put":
-            asked += f"={text_of(self.value)}"
+            asked += f"={format_value(self.value)}"
         elif self.op == "txn":
             # A transaction's answer repeats its steps, with what the reads have found.
             steps = self.value if self.answer is NOT_TOLD else self.answer
-            return f"{client}: {_steps(steps)} -> {self.result} {self._times()}"
+            return f"{client}: {_format_txn_steps(steps)} -> {self.result} {self._format_times()}"
         elif self.op not in OPS and self.value is not None:
             # Not for a get, whose value is its outcome, nor for a delete, which takes none.
-            asked += f" {text_of(self.value)}"
+            asked += f" {format_value(self.value)}"
         if self.version is not None:
             asked += f" if version {self.version}"
         outcome = self.result
         if self.result == "ok" and self.op == "get":
-            outcome = f"{text_of(self.value)}"
+            outcome = f"{format_value(self.value)}"
         elif self.answer is not NOT_TOLD:
-            outcome = f"{text_of(self.answer)}"
+            outcome = f"{format_value(self.answer)}"
         if self.now is not None:
             outcome += f", version {self.now}"
-        return f"{client}: {asked} -> {outcome} {self._times()}"
+        return f"{client}: {asked} -> {outcome} {self._format_times()}"
 
-    def _times(self) -> str:
+    def _format_times(self) -> str:
         return f"[{self.start:.4f}..{'never' if self.end == FOREVER else f'{self.end:.4f}'}]"
 
 
@@ -92,14 +92,14 @@ class OpWithDroppedValue(Op):
     __slots__ = ()
 
 
-def _steps(steps: Any) -> str:
+def _format_txn_steps(steps: Any) -> str:
     """Format the steps of a transaction, as in "r x [1, 2], append y 3"."""
     # Errors about malformed steps print them too, so a step may be anything. An unanswered read has None.
     parts = [step if isinstance(step, tuple) else (step,) for step in steps or ()]
-    return ", ".join(" ".join(text_of(part) for part in step if part is not None) for step in parts)
+    return ", ".join(" ".join(format_value(part) for part in step if part is not None) for step in parts)
 
 
-def text_of(data: Any) -> str:
+def format_value(data: Any) -> str:
     """Format a value without control characters. Bytes become text, or hex if they are not printable."""
     match data:
         case None:
@@ -113,9 +113,9 @@ def text_of(data: Any) -> str:
         case str():
             return data if data.isprintable() else json.dumps(data)
         case tuple():
-            return f"[{', '.join(map(text_of, data))}]"
+            return f"[{', '.join(map(format_value, data))}]"
         case frozenset():
-            return f"{{{', '.join(sorted(map(text_of, data)))}}}"
+            return f"{{{', '.join(sorted(map(format_value, data)))}}}"
     return str(data)
 
 
@@ -124,17 +124,17 @@ def key_bytes(key: str | bytes) -> bytes:
     return key.encode() if isinstance(key, str) else key
 
 
-def frozen(value: Any) -> Any:
+def to_hashable(value: Any) -> Any:
     """Make a value hashable: lists become tuples, sets become frozensets, and mappings frozensets of pairs."""
     match value:
         case str() | bytes():
             return value
         case list() | tuple():
-            return tuple(map(frozen, value))
+            return tuple(map(to_hashable, value))
         case Mapping():
-            return frozenset((frozen(key), frozen(item)) for key, item in value.items())
+            return frozenset((to_hashable(key), to_hashable(item)) for key, item in value.items())
         case AbstractSet():
-            return frozenset(map(frozen, value))
+            return frozenset(map(to_hashable, value))
     return value
 
 
@@ -159,7 +159,7 @@ class History:
 
         `op` is its name, for example "put", and `value` is what it takes. `version` is the condition of a put or delete.
         """
-        self._ops.append(Op(client, op, key_bytes(key), frozen(value), version, now))
+        self._ops.append(Op(client, op, key_bytes(key), to_hashable(value), version, now))
         return len(self._ops) - 1
 
     def end(
@@ -183,7 +183,7 @@ class History:
         op = self._ops[number]
         # The reply to a write may have an empty value.
         is_told = value is not None and not (op.op in OPS and value in (b"", ""))
-        if op.op != "get" and is_told and answer is NOT_TOLD and frozen(value) != op.value:
+        if op.op != "get" and is_told and answer is NOT_TOLD and to_hashable(value) != op.value:
             op = OpWithDroppedValue(op.client, op.op, op.key, op.value, op.version, op.start, happened=op.happened)
         self._ops[number] = replace(
             op,
@@ -191,7 +191,7 @@ class History:
             result=result,
             now=version,
             value=value if op.op == "get" else op.value,
-            answer=frozen(answer),
+            answer=to_hashable(answer),
         )
 
     def settle(self, number: int, happened: bool, version: int | None = None) -> None:
@@ -221,7 +221,7 @@ DEPTH_MAX = 100
 TOO_DEEP = f"lists and maps are nested more than {DEPTH_MAX} deep"
 
 
-def _without_twins(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         twice = Counter(name for name, _ in pairs).most_common(1)[0][0]
@@ -229,7 +229,7 @@ def _without_twins(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-DECODER = json.JSONDecoder(object_pairs_hook=_without_twins)
+DECODER = json.JSONDecoder(object_pairs_hook=_reject_duplicate_fields)
 
 
 def check_depth(value: Any) -> None:
@@ -248,12 +248,12 @@ def check_depth(value: Any) -> None:
 def to_line(op: Op) -> str:
     """Write an operation as a line of the file format."""
     row: dict[str, Any] = {"client": op.client, "op": op.op}
-    _put_bytes(row, "key", op.key)
+    _set_bytes_field(row, "key", op.key)
     if op.value is not None:
         if op.op in OPS:
-            _put_bytes(row, "value", op.value)
+            _set_bytes_field(row, "value", op.value)
         else:
-            row["value"] = _plain(op.value)
+            row["value"] = _to_json_value(op.value)
     if op.version is not None:
         row["version"] = op.version
     answered = op.end != FOREVER
@@ -261,46 +261,46 @@ def to_line(op: Op) -> str:
     if op.now is not None:
         row["now"] = op.now
     if op.answer is not NOT_TOLD:
-        row["answer"] = _plain(op.answer)
+        row["answer"] = _to_json_value(op.answer)
     if op.happened is not None:
         row["happened"] = op.happened
     return json.dumps(row, ensure_ascii=False)
 
 
-def _put_bytes(row: dict[str, Any], name: str, data: bytes) -> None:
+def _set_bytes_field(row: dict[str, Any], name: str, data: bytes) -> None:
     try:
         row[name] = data.decode()
     except UnicodeDecodeError:
         row[f"{name}_hex"] = data.hex()
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Convert a value for JSON. A set becomes a list, and bytes become text."""
     match value:
         case bytes():
-            return text_of(value)
+            return format_value(value)
         case tuple():
-            return [_plain(item) for item in value]
+            return [_to_json_value(item) for item in value]
         case frozenset():
-            return sorted((_plain(item) for item in value), key=str)
+            return sorted((_to_json_value(item) for item in value), key=str)
     return value
 
 
-def known_operation(name: object, ops: tuple[str, ...]) -> str:
+def check_operation_name(name: object, ops: tuple[str, ...]) -> str:
     """Return `name`. Raises `BadHistory` if it is no text, or not one of `ops`. Empty `ops` allow every name."""
     if not isinstance(name, str) or (ops and name not in ops):
         raise BadHistory(f"op is one of {', '.join(ops) or 'your names'} for this model, not {name!r:.40}")
     return name
 
 
-def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
+def parse_op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     """Parse an object of the file format. Raises `ValueError` if it is invalid, or if a field would not be checked."""
-    kind = known_operation(row.get("op"), ops)
+    kind = check_operation_name(row.get("op"), ops)
     unknown = sorted(set(row) - (KEY_VALUE if kind in OPS else OPERATION))
     if unknown:
         raise BadHistory(f"unknown field {unknown[0]!r}")
-    start = _time(row, "start")
-    end = FOREVER if row.get("end") is None else _time(row, "end")
+    start = _parse_time(row, "start")
+    end = FOREVER if row.get("end") is None else _parse_time(row, "end")
     if end < start:
         raise BadHistory(f"it ends at {end} before it starts at {start}")
     result = "maybe" if row.get("result") is None else row["result"]
@@ -314,23 +314,25 @@ def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     if end == FOREVER and happened:
         result = "maybe"  # the client got no reply, so an "ok" only repeats `happened`
     client = str(row.get("client", ""))
-    key = _bytes(row, "key")
+    key = _parse_bytes(row, "key")
     if kind not in OPS:
-        value = frozen(row.get("value"))
-        answer = frozen(row.get("answer", NOT_TOLD))
+        value = to_hashable(row.get("value"))
+        answer = to_hashable(row.get("answer", NOT_TOLD))
         # Other objects have no versions, and need a key only if there are several.
         return Op(client, kind, key or b"", value, None, start, end, result, None, happened, answer)
 
     if key is None:
         raise BadHistory("there is no key")
-    value = _bytes(row, "value")
+    value = _parse_bytes(row, "value")
     if value is None and (kind == "put" or (kind, result) == ("get", "ok")):
         raise BadHistory(f"a {kind} needs a value")
     # A get has no condition that could mismatch, and no effect that could be in doubt. Only one without a reply is
     # "maybe", like every such operation.
     if kind == "get" and result in ("mismatch", "maybe") and end != FOREVER:
         raise BadHistory(f"the result of a get is not {result!r}")
-    return Op(client, kind, key, value, _count(row, "version"), start, end, result, _count(row, "now"), happened)
+    return Op(
+        client, kind, key, value, _parse_count(row, "version"), start, end, result, _parse_count(row, "now"), happened
+    )
 
 
 def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> None:
@@ -372,7 +374,7 @@ def _check_unused_fields(row: dict[str, Any], kind: str, result: str, filled: se
         raise BadHistory("the value of a delete would not be checked: leave it out")
 
 
-def _time(row: dict[str, Any], name: str) -> float:
+def _parse_time(row: dict[str, Any], name: str) -> float:
     found = row.get(name)
     if isinstance(found, bool) or not isinstance(found, int | float):
         raise BadHistory(f"{name} is a number of seconds, not {found!r:.40}")
@@ -382,7 +384,7 @@ def _time(row: dict[str, Any], name: str) -> float:
     return float(found)
 
 
-def _count(row: dict[str, Any], name: str) -> int | None:
+def _parse_count(row: dict[str, Any], name: str) -> int | None:
     found = row.get(name)
     if found is None:
         return None
@@ -391,7 +393,7 @@ def _count(row: dict[str, Any], name: str) -> int | None:
     return found
 
 
-def _bytes(row: dict[str, Any], name: str) -> bytes | None:
+def _parse_bytes(row: dict[str, Any], name: str) -> bytes | None:
     found = row.get(name)
     if (digits := row.get(f"{name}_hex")) is not None:
         # "?" makes another type fail like bad digits, with the `ValueError` that callers report.

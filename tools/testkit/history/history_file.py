@@ -19,11 +19,11 @@ from shardkv.tools.testkit.history.history import (
     BadHistory,
     Op,
     check_depth,
-    op_of,
-    text_of,
+    format_value,
+    parse_op,
 )
-from shardkv.tools.testkit.history.jepsen import Events
-from shardkv.tools.testkit.history.models import is_ours
+from shardkv.tools.testkit.history.jepsen import EventConverter
+from shardkv.tools.testkit.history.models import is_built_in_model
 from shardkv.tools.testkit.history.search import Model
 from shardkv.user_files import text_lines
 
@@ -36,34 +36,34 @@ TABLE = re.compile(r".*\s:(invoke|ok|fail|info)\s+:")
 SPACE = re.compile(r"[\s,]*")
 
 
-class Read(NamedTuple):
+class ParsedHistory(NamedTuple):
     """The operations of a file, and a line for each thing in it that was not used."""
 
     ops: list[Op]
     notes: list[str]
 
 
-def text_in(file: IO[bytes]) -> str:
+def read_history_text(file: IO[bytes]) -> str:
     """Read a file's text, unpacking gzip. Raises `BadHistory` if it is too large, `BadText` and `OSError`."""
-    return "\n".join(text_lines(BytesIO(_unpacked(file)), BYTES_MAX, BYTES_MAX))
+    return "\n".join(text_lines(BytesIO(_read_decompressed(file)), BYTES_MAX, BYTES_MAX))
 
 
-def _unpacked(file: IO[bytes]) -> bytes:
+def _read_decompressed(file: IO[bytes]) -> bytes:
     if file.seekable():
         begin, size = file.tell(), file.seek(0, SEEK_END)
         file.seek(begin)
         if size - begin > BYTES_MAX:
             raise BadHistory(TOO_LARGE)
-    data = _limited(file)
+    data = _read_limited(file)
     if data[:2] != b"\x1f\x8b":
         return data
     try:
-        return _limited(gzip.GzipFile(fileobj=BytesIO(data)))
+        return _read_limited(gzip.GzipFile(fileobj=BytesIO(data)))
     except (EOFError, zlib.error) as error:
         raise OSError(f"it is packed with gzip, and cut off or damaged ({error})") from error
 
 
-def _limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
+def _read_limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
     parts, size = [], 0
     while part := file.read(1 << 20):
         parts.append(part)
@@ -72,12 +72,12 @@ def _limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
     return b"".join(parts)
 
 
-def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
+def parse_history(text: str, model: Model, *, by_key: bool = False) -> ParsedHistory:
     """Read our format or Jepsen's, as JSON or EDN. Raises `BadHistory`."""
     # JSON is tested first, because `EDN` also matches an array of objects.
     if not JSON.match(text):
         if EDN.match(text):
-            return _of_jepsen(Events(read_edn(text), model, by_key=by_key), model)
+            return _from_jepsen(EventConverter(read_edn(text), model, by_key=by_key), model)
         # A row of the table has its type near the start, and a file may be one huge line.
         if TABLE.match(text[:200]):
             raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
@@ -87,43 +87,47 @@ def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
     # Jepsen calls the operation "f". A row with "op" is ours, and a "type" in it is reported as an unknown field.
     is_jepsen_event = "type" in first_row and "op" not in first_row
     if is_jepsen_event:
-        return _of_jepsen(Events((row for _, row in rows), model, by_key=by_key), model)
+        return _from_jepsen(EventConverter((row for _, row in rows), model, by_key=by_key), model)
     ops = []
     for place, row in rows:
         try:
-            ops.append(_used_whole(op_of(row, model.ops), model))
+            ops.append(_normalize_op(parse_op(row, model.ops), model))
         except ValueError as error:
             raise BadHistory(f"{place}: {error}") from error
     notes = ["--by-key is for histories of Jepsen: here the field key counts"] if by_key else []
-    return Read(ops, notes + _left_out(ops, model))
+    return ParsedHistory(ops, notes + _unchecked_notes(ops, model))
 
 
-def _left_out(ops: list[Op], model: Model) -> list[str]:
-    return [f"not checked: {words}" for words in dict.fromkeys(map(model._left_out, ops)) if words]
+def _unchecked_notes(ops: list[Op], model: Model) -> list[str]:
+    return [f"not checked: {words}" for words in dict.fromkeys(map(model._unchecked_detail, ops)) if words]
 
 
-def _used_whole(op: Op, model: Model) -> Op:
+def _normalize_op(op: Op, model: Model) -> Op:
     # A user's model, even a subclass of a built-in one, may use the values and answers that are refused below.
-    if not is_ours(model):
+    if not is_built_in_model(model):
         return op
     # A value hides no result if it repeats the answer, or is 0 or "" beside one: some programs write all fields of a
     # struct.
     if op.op in model._without_value and op.value not in (None, op.answer) and (op.value or op.answer is NOT_TOLD):
         raise BadHistory(f"a {op.op} takes no value, so that would not be checked: put what it returned into answer")
-    return model._from_file(op)
+    return model._normalize_file_op(op)
 
 
-def _of_jepsen(events: Events, model: Model) -> Read:
-    notes = _left_out(events.ops, model)
+def _from_jepsen(events: EventConverter, model: Model) -> ParsedHistory:
+    notes = _unchecked_notes(events.ops, model)
     if events.left_out:
-        notes.append(f"not checked: the events of {_some(events.left_out)}, which are no operations of this model")
+        notes.append(
+            f"not checked: the events of {_format_names(events.left_out)}, which are no operations of this model"
+        )
     if events.unused:
-        notes.append(f"fields that were not looked at: {_some(events.unused)}")
-    return Read(events.ops, notes)
+        notes.append(f"fields that were not looked at: {_format_names(events.unused)}")
+    return ParsedHistory(events.ops, notes)
 
 
-def _some(names: set[str]) -> str:
-    return ", ".join(f"{text_of(name):.40}" for name in sorted(names)[:10]) + (" and more" if len(names) > 10 else "")
+def _format_names(names: set[str]) -> str:
+    return ", ".join(f"{format_value(name):.40}" for name in sorted(names)[:10]) + (
+        " and more" if len(names) > 10 else ""
+    )
 
 
 def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Kind, Lane, Lanes, Page, Span
-from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, OPS, Op, text_of
-from shardkv.tools.testkit.history.search import KeyVerdict, Verdict, headline, reasons
+from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Card, Grid, Lane, Lanes, Page, Span, SpanKind
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, OPS, Op, format_value
+from shardkv.tools.testkit.history.search import KeyVerdict, Verdict, format_headline, format_reasons
 
 AROUND = 60
 """How many operations of a key are drawn, around the failure."""
@@ -16,17 +16,17 @@ KEYS_SHOWN = 5
 LONGEST = 240
 """The longest text of an operation that is shown completely."""
 OPERATIONS = (
-    Kind("get", "a get", colour=2),
-    Kind("put", "a put", colour=5),
-    Kind("delete", "a delete", colour=4),
-    Kind("done", "an operation", colour=5),
-    Kind("refused", "no effect: it was refused", colour=QUIET),
-    Kind("failed", "no effect: it failed", "faint", QUIET),
-    Kind("maybe", "nobody knows whether it took effect", "half", 3),
-    Kind("conflict", "the smallest part that is wrong", colour=3),
-    Kind("wrong", "no order of the operations explains this answer", colour=BAD),
+    SpanKind("get", "a get", colour=2),
+    SpanKind("put", "a put", colour=5),
+    SpanKind("delete", "a delete", colour=4),
+    SpanKind("done", "an operation", colour=5),
+    SpanKind("refused", "no effect: it was refused", colour=QUIET),
+    SpanKind("failed", "no effect: it failed", "faint", QUIET),
+    SpanKind("maybe", "nobody knows whether it took effect", "half", 3),
+    SpanKind("conflict", "the smallest part that is wrong", colour=3),
+    SpanKind("wrong", "no order of the operations explains this answer", colour=BAD),
 )
-KINDS = (Kind("state", "the value that the key must have had", "faint", 5), *OPERATIONS)
+KINDS = (SpanKind("state", "the value that the key must have had", "faint", 5), *OPERATIONS)
 WORDS = {"ok": "{}", "illegal": "not {}", "unknown": "undecided"}
 MEANING = {
     "linearizable": "A history is linearizable if one order of its operations explains every answer. In this order, an "
@@ -34,7 +34,7 @@ MEANING = {
 }
 
 
-def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> str:
+def render_history(history: Sequence[Op], verdict: Verdict, title: str = "history") -> str:
     """Return the page as HTML. If the history is linearizable, it shows the keys with most operations."""
     keys = verdict.failed or sorted(verdict.keys, key=lambda key: -key.ops)
     shown = keys[:KEYS_SHOWN]
@@ -43,21 +43,21 @@ def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> 
     )
     if len(keys) > len(shown):
         text += f" {len(keys) - len(shown)} more keys are not shown."
-    findings = [line for key in verdict.failed[:KEYS_SHOWN] for line in (headline(key), *reasons(key))]
+    findings = [line for key in verdict.failed[:KEYS_SHOWN] for line in (format_headline(key), *format_reasons(key))]
     blocks: list[Block] = []
     cards = []
     for number, key in enumerate(shown):
         # The first key is the chart, and has its operations listed below. Each further one is a tab.
         lanes = key_lanes(history, key)
-        tab = f"Key {text_of(key.key)}" if number else "Operations"
+        tab = f"Key {format_value(key.key)}" if number else "Operations"
         blocks += [
             replace(lanes, timed=not number, tab=tab),
-            *(replace(grid, tab=tab) for grid in _wrong_operations(key)),
+            *(replace(grid, tab=tab) for grid in _wrong_operations_table(key)),
         ]
         if not number:
-            blocks.append(_listed(lanes, tab))
+            blocks.append(_operations_table(lanes, tab))
         if verdict.failed:
-            cards.append(_card(key, lanes, tab, is_chart=not number))
+            cards.append(_violation_card(key, lanes, tab, is_chart=not number))
     word = WORDS[verdict.verdict].format(verdict.rule)
     stuck = (op for key in verdict.failed if key.verdict == "illegal" for op in key.stuck)
     top = next((f"No order explains {shortened(str(op))}" for op in stuck), f"The history is {word}.")
@@ -65,14 +65,14 @@ def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> 
     return Page(title, blocks, text, word, is_bad, findings, subject="History:", headline=top, incidents=cards).html()
 
 
-def _card(key: KeyVerdict, lanes: Lanes, tab: str, *, is_chart: bool) -> Card:
+def _violation_card(key: KeyVerdict, lanes: Lanes, tab: str, *, is_chart: bool) -> Card:
     wrong = [span for lane in lanes.lanes for span in lane.spans if span.kind in ("wrong", "conflict")]
     within = (min(span.begin for span in wrong), max(span.until for span in wrong)) if wrong and is_chart else None
-    details = [("Why", shortened(line)) for line in (headline(key), *reasons(key))]
-    return Card(lanes.title, headline(key), tone="bad", within=within, tab=tab, details=details)
+    details = [("Why", shortened(line)) for line in (format_headline(key), *format_reasons(key))]
+    return Card(lanes.title, format_headline(key), tone="bad", within=within, tab=tab, details=details)
 
 
-def _listed(lanes: Lanes, tab: str) -> Grid:
+def _operations_table(lanes: Lanes, tab: str) -> Grid:
     grid = Grid("The operations in the chart", ["client", "operation"], 2, tab=tab)
     drawn = ((lane.name, span) for lane in lanes.lanes for span in lane.spans if span.kind != "state")
     for client, span in sorted(drawn, key=lambda one: one[1].begin):
@@ -80,7 +80,7 @@ def _listed(lanes: Lanes, tab: str) -> Grid:
     return grid
 
 
-def _wrong_operations(key: KeyVerdict) -> Iterator[Grid]:
+def _wrong_operations_table(key: KeyVerdict) -> Iterator[Grid]:
     """Yield a table of what the lanes mark as wrong, because a short operation has no room for its label."""
     grid = Grid("The operations that are wrong", ["operation", "why"], 2)
     for op in sorted({*key.conflict[:AROUND], *key.stuck[:AROUND]}, key=lambda op: (op.start, op.client)):
@@ -90,15 +90,15 @@ def _wrong_operations(key: KeyVerdict) -> Iterator[Grid]:
         yield grid
 
 
-def operation(op: Op, end: float, wrong: str = "", number: int | None = None) -> Span:
+def operation_span(op: Op, end: float, wrong: str = "", number: int | None = None) -> Span:
     """Draw an operation in its client's lane, which ends at `end`.
 
     `number` is its place in the order, if it has one. `wrong` is the kind of its span if it is a part of what is wrong.
     """
     done = op.op if op.op in OPS else "done"
     kind = wrong or {"ok": done, "maybe": "maybe", "failed": "failed"}.get(op.result, "refused")
-    text = str(op).removeprefix(f"{text_of(op.client)}: ")
-    label = f"wrong: {_words(op)}" if wrong == "wrong" else _words(op)
+    text = str(op).removeprefix(f"{format_value(op.client)}: ")
+    label = f"wrong: {_operation_label(op)}" if wrong == "wrong" else _operation_label(op)
     if number is not None:
         text, label = f"{text}, number {number}", f"{number}. {label}"
     return Span(kind, op.start, end if op.end == FOREVER else op.end, shortened(text), shortened(label))
@@ -107,7 +107,7 @@ def operation(op: Op, end: float, wrong: str = "", number: int | None = None) ->
 def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     """Draw the operations of one key, under the values that the longest order found gives to it."""
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
-    near = _window(ops, key)
+    near = _ops_around_failure(ops, key)
     # The wrong operations are drawn even outside of the window. `stuck` are those that could not come next.
     shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
     # There may be nothing to show: the verdict on transactions has the empty key, whatever keys they were recorded with.
@@ -118,11 +118,11 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     # Without an order there are no values to draw. The verdict on transactions never has one.
     if key.order:
         # A history of a single object, such as a queue, has the empty key.
-        name = f"key {text_of(key.key)}" if key.key else "state"
-        # `_values` begins with the first operation, which may be long before the window.
-        lanes.append(Lane(name, [span for span in _values(key, end) if span.until > begin]))
+        name = f"key {format_value(key.key)}" if key.key else "state"
+        # `_value_spans` begins with the first operation, which may be long before the window.
+        lanes.append(Lane(name, [span for span in _value_spans(key, end) if span.until > begin]))
     lanes.extend(_client_lanes(shown, key, end))
-    subject = f"Key {text_of(key.key)}" if key.key else "All operations"
+    subject = f"Key {format_value(key.key)}" if key.key else "All operations"
     title = f"{subject}: {WORDS[key.verdict].format(key.model._rule)}"
     return Lanes(title, lanes, KINDS, Axis(begin, end, unit="s"), _caption(key, len(shown), len(ops)))
 
@@ -134,7 +134,7 @@ def _client_lanes(shown: Sequence[Op], key: KeyVerdict, end: float) -> Iterator[
     stuck = key.stuck if key.verdict == "illegal" else ()  # an undecided search has only stopped there
     wrong = dict.fromkeys(key.conflict, "conflict") | dict.fromkeys(stuck, "wrong")
     for client in sorted({op.client for op in shown}):
-        spans = [operation(op, end, wrong.get(op, ""), numbers.get(op)) for op in shown if op.client == client]
+        spans = [operation_span(op, end, wrong.get(op, ""), numbers.get(op)) for op in shown if op.client == client]
         yield Lane(client, spans, apart=True)
 
 
@@ -148,22 +148,22 @@ def _caption(key: KeyVerdict, shown: int, total: int) -> str:
     return text
 
 
-def _values(key: KeyVerdict, end: float) -> Iterator[Span]:
+def _value_spans(key: KeyVerdict, end: float) -> Iterator[Span]:
     """Draw the values of the key, up to the answer that has no explanation. Each operation takes effect as early as the
     order lets it."""
     model = key.model
-    state = model._start(key.key)
+    state = model._initial_state(key.key)
     at = since = 0.0
     for op, after in zip(key.order, key.states(), strict=True):
         at = max(at, op.start)
         if after != state:
-            yield _value(model._text(state), since, at)
+            yield _value_span(model._format_state(state), since, at)
             since, state = at, after
     # The last value is known only until a stuck operation must have happened. `max` prevents a negative length.
-    yield _value(model._text(state), since, max(min([end, *(op.end for op in key.stuck)]), since))
+    yield _value_span(model._format_state(state), since, max(min([end, *(op.end for op in key.stuck)]), since))
 
 
-def _value(text: str, since: float, until: float) -> Span:
+def _value_span(text: str, since: float, until: float) -> Span:
     return Span("state", since, until, shortened(f"is {text}"), shortened(text.partition(", version")[0]))
 
 
@@ -172,7 +172,7 @@ def shortened(text: str) -> str:
     return text if len(text) <= LONGEST else f"{text[: LONGEST // 2]} ... {text[-LONGEST // 3 :]}"
 
 
-def _window(ops: list[Op], key: KeyVerdict) -> list[Op]:
+def _ops_around_failure(ops: list[Op], key: KeyVerdict) -> list[Op]:
     if len(ops) <= AROUND or not key.stuck:
         return ops[:AROUND]
     # Stuck transactions may have another key than `ops`, and begin after all of them.
@@ -182,14 +182,14 @@ def _window(ops: list[Op], key: KeyVerdict) -> list[Op]:
     return ops[first : first + AROUND]
 
 
-def _words(op: Op) -> str:
+def _operation_label(op: Op) -> str:
     match op.op, op.result:
         case "get", "ok":
-            return f"got {text_of(op.value)}"
+            return f"got {format_value(op.value)}"
         case "put", "ok" | "maybe":
-            return f"put {text_of(op.value)}"
+            return f"put {format_value(op.value)}"
         case _, "ok" | "maybe":
             told = op.value if op.answer is NOT_TOLD else op.answer
-            return op.op if told is None or op.op == "txn" else f"{op.op} {text_of(told)}"
+            return op.op if told is None or op.op == "txn" else f"{op.op} {format_value(told)}"
         case _:
             return op.result

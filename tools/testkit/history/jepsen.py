@@ -12,9 +12,17 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
-from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, BadHistory, Op, frozen, known_operation, text_of
+from shardkv.tools.testkit.history.history import (
+    FOREVER,
+    NOT_TOLD,
+    BadHistory,
+    Op,
+    check_operation_name,
+    format_value,
+    to_hashable,
+)
 from shardkv.tools.testkit.history.linearizability import VersionedModel
-from shardkv.tools.testkit.history.models import is_ours
+from shardkv.tools.testkit.history.models import is_built_in_model
 from shardkv.tools.testkit.history.search import Model
 
 EVENTS = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
@@ -35,11 +43,13 @@ def _without_nemesis(forms: Iterable[Any]) -> list[tuple[int, Event]]:
         events.extend(form if isinstance(form, tuple | list) else (form,))
     for number, event in enumerate(events, 1):
         if not isinstance(event, dict) or not isinstance(kind := event.get("type"), str) or kind not in EVENTS:
-            raise BadHistory(f"event {number} has no :type of {', '.join(EVENTS)}: {text_of(frozen(event)):.80}")
+            raise BadHistory(
+                f"event {number} has no :type of {', '.join(EVENTS)}: {format_value(to_hashable(event)):.80}"
+            )
     return [(number, event) for number, event in enumerate(events, 1) if event.get("process") != "nemesis"]
 
 
-class Events:
+class EventConverter:
     """The operations in these events, or lists of events. `model` says how they are called. With `by_key` each value is
     [KEY, VALUE], as `jepsen.independent` writes it. Raises `BadHistory`."""
 
@@ -54,22 +64,22 @@ class Events:
         self._by_key = by_key
         self._running: dict[str, int] = {}
         """By client: the index in `ops` of the operation that it has begun."""
-        self._clients = _Names()
-        self._keys = _Names()
-        self._values = _Names()
+        self._clients = _UniqueNames()
+        self._keys = _UniqueNames()
+        self._values = _UniqueNames()
         numbered = _without_nemesis(forms)
-        times = _times([event for _, event in numbered])
+        times = _event_times([event for _, event in numbered])
         for (number, event), time in zip(numbered, times, strict=True):
             try:
-                self._event(event, time)
+                self._add_event(event, time)
             except ValueError as error:
                 raise BadHistory(f"event {number}: {error}") from error
 
-    def _event(self, event: Event, time: float) -> None:
+    def _add_event(self, event: Event, time: float) -> None:
         """Begin or end an operation, unless the event is not a client's."""
         # Events without a process count as one client's.
-        process = frozen(event.get("process", 0))
-        client = self._clients.of(process)
+        process = to_hashable(event.get("process", 0))
+        client = self._clients.name_for(process)
         ops = self._model.ops
         name = event.get("f", ops[0] if len(ops) == 1 else None)  # histories for Elle may leave it out
         # Jepsen numbers its clients. A process with a name may be a client too, or something like a second nemesis.
@@ -80,38 +90,38 @@ class Events:
         if is_foreign and not is_surely_client:
             self.left_out.add(client)
             return
-        name = known_operation(name, ops)
+        name = check_operation_name(name, ops)
         # Only an :ok has an answer that could be missed. On other events, such a field is only listed as unused.
         if event["type"] == "ok" and (ours := OURS.intersection(event)):
             raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")
-        self.unused.update(map(text_of, event.keys() - USED))
+        self.unused.update(map(format_value, event.keys() - USED))
         key, value = self._key_and_value(event, name)
         if event["type"] == "invoke":
             self._running[client] = len(self.ops)
-            self.ops.append(Op(client, name, key or b"", self._taken(name, value), start=time))
+            self.ops.append(Op(client, name, key or b"", self._invoke_argument(name, value), start=time))
         else:
-            self._end(client, name, key, value, EVENTS[event["type"]], time)
+            self._end_operation(client, name, key, value, EVENTS[event["type"]], time)
 
-    def _end(self, client: str, name: str, key: bytes | None, value: Any, result: str, time: float) -> None:
+    def _end_operation(self, client: str, name: str, key: bytes | None, value: Any, result: str, time: float) -> None:
         """End the client's running operation. Raises `BadHistory` if it has none that fits."""
         if client not in self._running:
-            raise BadHistory(f"process {text_of(client)} has not begun what ends here")
+            raise BadHistory(f"process {format_value(client)} has not begun what ends here")
         place = self._running.pop(client)
         op = self.ops[place]
         keys_differ = op.key and key not in (None, op.key)  # either event may leave the key out
         if op.op != name or keys_differ:
-            raise BadHistory(f"process {text_of(client)} has begun another operation, or on another key: {op}")
+            raise BadHistory(f"process {format_value(client)} has begun another operation, or on another key: {op}")
         if time < op.start:
             raise BadHistory("its :time is before that of its :invoke")
-        ended = self._ended(replace(op, key=key or op.key), result, time, value)
-        # `_from_file` refuses or drops answers that a built-in model (`is_ours`) cannot check. A user's subclass inherits
-        # it, but may check just those, as a queue does whose enqueue returns the length.
-        self.ops[place] = self._model._from_file(ended) if is_ours(self._model) else ended
+        ended = self._completed_op(replace(op, key=key or op.key), result, time, value)
+        # `_normalize_file_op` refuses or drops answers that a built-in model (`is_built_in_model`) cannot check. A
+        # user's subclass inherits it, but may check just those, as a queue does whose enqueue returns the length.
+        self.ops[place] = self._model._normalize_file_op(ended) if is_built_in_model(self._model) else ended
 
     def _key_and_value(self, event: Event, name: str) -> tuple[bytes | None, Any]:
         """Return an event's key, or None, and its value. The key comes from `:key`, from [KEY VALUE], or from both."""
-        value = frozen(event.get("value"))
-        key_parts = [frozen(event["key"])] if "key" in event else []
+        value = to_hashable(event.get("value"))
+        key_parts = [to_hashable(event["key"])] if "key" in event else []
         is_pair = isinstance(value, tuple) and len(value) == 2
         is_answer = event["type"] == "ok" and name in self._model.reads
         if self._by_key and is_pair:
@@ -121,29 +131,29 @@ class Events:
             # A nil says nothing, except as the answer of a read. An :info has no answer, and its :invoke has the key.
             value_counts = (value is not None or is_answer) and event["type"] != "info"
             if value_counts:
-                raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
+                raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {format_value(value):.40}")
         elif is_pair and value[1] is None and event["type"] == "invoke" and name in self._model._without_value:
             # `jepsen.independent` begins a read with [KEY nil]. An operation that takes nothing would lose that key.
-            raise BadHistory(f"a {name} takes no value: if {text_of(value):.40} is [KEY VALUE], add --by-key")
+            raise BadHistory(f"a {name} takes no value: if {format_value(value):.40} is [KEY VALUE], add --by-key")
         if not key_parts:
             return None, value
         key = key_parts[0] if len(key_parts) == 1 else tuple(key_parts)
         # An escape in a string can give a lone surrogate, which UTF-8 cannot encode.
-        return self._keys.of(key).encode(errors="backslashreplace"), value
+        return self._keys.name_for(key).encode(errors="backslashreplace"), value
 
-    def _taken(self, name: str, value: Any) -> Any:
+    def _invoke_argument(self, name: str, value: Any) -> Any:
         """Return the argument of an operation whose :invoke has `value`."""
         # Only the model of keys and values needs bytes. What an operation that takes nothing begins with is a placeholder.
         if not isinstance(self._model, VersionedModel):
             return None if name in self._model._without_value else value
         if name == "put" and value is None:
             raise BadHistory("a put needs a value")
-        return self._bytes(value) if name == "put" else None
+        return self._value_bytes(value) if name == "put" else None
 
-    def _bytes(self, value: Any) -> bytes:
-        return self._values.of(value).encode(errors="backslashreplace")
+    def _value_bytes(self, value: Any) -> bytes:
+        return self._values.name_for(value).encode(errors="backslashreplace")
 
-    def _ended(self, op: Op, result: str, time: float, value: Any) -> Op:
+    def _completed_op(self, op: Op, result: str, time: float, value: Any) -> Op:
         """Return `op` with the result, time and value of the event that ends it."""
         if result != "ok":
             # After an :info, the operation may still take effect at any time.
@@ -151,7 +161,7 @@ class Events:
         op = replace(op, result="ok", end=time)
         if isinstance(self._model, VersionedModel):
             # This model has no `answer`: what a get has read belongs in `value`.
-            return self._ended_key_value(op, value)
+            return self._completed_kv_op(op, value)
         # In Jepsen an operation that returns nothing echoes the value with which it began. A read of nil and a transaction
         # whose lists were all empty look the same, but their values are answers. So is the nil of any operation that
         # takes nothing (`_without_value`), such as a dequeue from an empty queue. Any other nil, also in place of a
@@ -162,35 +172,35 @@ class Events:
         is_echo = value == op.value and isinstance(value, bool) == isinstance(op.value, bool)  # true equals 1
         return replace(op, answer=NOT_TOLD if value is None or is_echo else value)
 
-    def _ended_key_value(self, op: Op, value: Any) -> Op:
+    def _completed_kv_op(self, op: Op, value: Any) -> Op:
         """Return a get, put or delete whose :ok has `value`. A get of nil has found no key."""
         # The :ok of a put need not repeat the value.
-        if op.op == "put" and value is not None and self._bytes(value) != op.value:
+        if op.op == "put" and value is not None and self._value_bytes(value) != op.value:
             raise BadHistory(f"a put ends with another :value than it began with: {op}")
         if op.op != "get":
             return op
-        return replace(op, result="no key") if value is None else replace(op, value=self._bytes(value))
+        return replace(op, result="no key") if value is None else replace(op, value=self._value_bytes(value))
 
 
-class _Names:
+class _UniqueNames:
     """Unique texts for values, so that 1 and "1" stay two keys."""
 
     def __init__(self) -> None:
         self._names: dict[tuple[type, Any], str] = {}
-        self._taken: set[str] = set()
+        self._invoke_argument: set[str] = set()
 
-    def of(self, value: Any) -> str:
+    def name_for(self, value: Any) -> str:
         """Return the text of a value, which is the same each time."""
         if (name := self._names.get((type(value), value))) is None:
-            name = value if isinstance(value, str) else text_of(value)
-            while name in self._taken:
+            name = value if isinstance(value, str) else format_value(value)
+            while name in self._invoke_argument:
                 name += "'"
             self._names[type(value), value] = name
-            self._taken.add(name)
+            self._invoke_argument.add(name)
         return name
 
 
-def _times(events: Sequence[Event]) -> Iterator[float]:
+def _event_times(events: Sequence[Event]) -> Iterator[float]:
     """Yield the events' times in seconds. Their order breaks ties, and replaces all times if one event has none."""
     times: list[Any] = [event.get("time") for event in events]
     # Jepsen counts nanoseconds. The bound excludes NaN, infinity and integers that no float can hold.

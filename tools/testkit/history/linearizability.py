@@ -25,20 +25,20 @@ from shardkv.tools.testkit.history.history import (
     BadHistory,
     Op,
     OpWithDroppedValue,
+    format_value,
     key_bytes,
-    text_of,
 )
 from shardkv.tools.testkit.history.search import (
     IMPOSSIBLE,
     STEPS_MAX,
+    ClassifiedOps,
     Impossible,
-    Known,
+    KnownOp,
     Model,
     Node,
-    Place,
     Search,
-    Sorted,
-    with_one_more,
+    SearchFrame,
+    increment_count,
 )
 from shardkv.tools.testkit.history.search import Verdict as Verdict
 
@@ -67,7 +67,7 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     ops = list(history)
     model = model or VersionedModel()
     ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
-    # `step` knows only these results. A subclass may have others, and may read other fields.
+    # Only these results are built in. A subclass may have others, and may read other fields.
     if type(model) is VersionedModel:
         for op in ops:
             # The result of an operation that did not happen is never used.
@@ -111,13 +111,13 @@ def _why_other_model_ignores(op: Op, model: Model) -> str:
     is_built_in = type(model).__module__.startswith(f"{__package__}.")  # a user's model may read any field
     # If there is an answer, that is checked, and the other fields are extra details.
     if is_built_in and op.answer is NOT_TOLD:
-        # `Model._step` checks the value of a get only if it is bytes.
+        # `Model._apply_known` checks the value of a get only if it is bytes.
         takes_no_value = op.op in model._without_value or (op.op == "get" and not isinstance(op.value, bytes))
         if takes_no_value and op.value is not None:
             return f"the value of {op.op!r} would be ignored: record what it returned as `answer`"
         if op.now is not None:
             return "this model has no versions: record what an operation returned as `answer`"
-    return _why_dropped(op)
+    return _why_value_dropped(op)
 
 
 def _why_get_ignored(op: Op) -> str:
@@ -133,7 +133,7 @@ def _why_get_ignored(op: Op) -> str:
     lacks_value = op.result == "ok" and op.value is None
     answer_may_be_value = lacks_value or isinstance(op.answer, bytes)
     repeats_checked_fields = op.answer in (op.value, op.now, (op.value, op.now))
-    if answer_may_be_value and _has_telling_answer(op) and not repeats_checked_fields:
+    if answer_may_be_value and _has_informative_answer(op) and not repeats_checked_fields:
         return "the answer of 'get' would be ignored: record what it has read as `value`"
     return ""
 
@@ -144,18 +144,18 @@ def _why_no_put(op: Op) -> str:
         return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
     if op.op.lower() in ("get", "read"):
         return f"{op.op!r} counts as a put, so what it has read would not be checked: call it get"
-    if _has_telling_answer(op):
+    if _has_informative_answer(op):
         return f"the answer of {op.op!r} would be ignored: keys have only `value` and `version`; use another model"
-    return _why_dropped(op)
+    return _why_value_dropped(op)
 
 
-def _has_telling_answer(op: Op) -> bool:
+def _has_informative_answer(op: Op) -> bool:
     """Return whether the answer says more than that the operation has succeeded."""
     answer = op.answer.lower() if isinstance(op.answer, str | bytes) else op.answer
     return op.result != "maybe" and answer is not True and answer not in (NOT_TOLD, None, "ok", b"ok")
 
 
-def _why_dropped(op: Op) -> str:
+def _why_value_dropped(op: Op) -> str:
     if op.result != "maybe" and isinstance(op, OpWithDroppedValue):
         return f"`value` is the result of a get, and would be ignored for {op.op!r}: record its result as `answer`"
     return ""
@@ -213,47 +213,47 @@ class VersionedModel(Model):
             return op.version is not None or op.now is not None
         return op.result not in ("maybe", "failed")
 
-    def _start(self, key: bytes) -> State:
+    def _initial_state(self, key: bytes) -> State:
         """See `Model`."""
         found: State = self.initial.get(key, MISSING)
         return found
 
-    def _step(self, state: State, op: Op) -> State | Impossible:
+    def _apply_known(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
-        return step(state, op, self._jumps)
+        return apply_known_op(state, op, self._jumps)
 
-    def _effect(self, state: State, op: Op) -> State | Impossible:
+    def _apply_unknown(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
-        return effect(state, op, self._jumps)
+        return apply_write(state, op, self._jumps)
 
-    def _same(self, op: Op) -> Hashable:
+    def _equivalence_key(self, op: Op) -> Hashable:
         """See `Model`."""
         return op.op, op.version, op.value
 
-    def _shown(self, op: Op) -> State | Impossible:
+    def _revealed_state(self, op: Op) -> State | Impossible:
         """See `Model`."""
         if op.op == "delete":
             return State(None, op.now or 0)
         return State(op.value, 1, exact=False) if op.now is None else State(op.value, op.now)
 
-    def _starting(self, key: bytes, state: State) -> Model:
+    def _with_initial_state(self, key: bytes, state: State) -> Model:
         """See `Model`."""
-        return super()._starting(key, {key: state})
+        return super()._with_initial_state(key, {key: state})
 
-    def _text(self, state: State) -> str:
+    def _format_state(self, state: State) -> str:
         """See `Model`."""
         if state.value is None:
             return "missing"
-        return text_of(state.value) + (f", version {state.version}" if state.exact else "")
+        return format_value(state.value) + (f", version {state.version}" if state.exact else "")
 
-    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+    def _new_search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """See `Model`."""
         return VersionedSearch(self, key, ops, steps_max, self._jumps)
 
-    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
         """See `Model`."""
         reads, writers = self._uses_of_values(ops)
-        known: list[Known] = []
+        known: list[KnownOp] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
         for op in ops:
             # Leave out what has neither an effect nor an answer. `happened` is what the servers' logs tell, if anything.
@@ -265,22 +265,22 @@ class VersionedModel(Model):
             witnesses = readers if readers and writers[op.value] == 1 else []
             if op.result == "ok" and _is_put(op):
                 # The more versions are known, the less the search must try: see `VersionedSearch.lazy`.
-                known.append(Known(_versioned(op, witnesses, self._jumps), op))
+                known.append(KnownOp(_with_inferred_version(op, witnesses, self._jumps), op))
             elif op.result != "maybe":
-                known.append(Known(op, op))
+                known.append(KnownOp(op, op))
             elif witnesses:
                 # It happened before the first of these gets ended. If that was before its own start, `max` keeps the put
                 # possible, so that the search blames the get.
                 first_seen = min(get.end for get in witnesses)
                 done = replace(op, result="ok", now=None, end=max(first_seen, op.start))
-                known.append(Known(_versioned(done, witnesses, self._jumps), op))
+                known.append(KnownOp(_with_inferred_version(done, witnesses, self._jumps), op))
             elif op.happened and op.now is not None:
                 # The logs tell its version, but not its time.
-                known.append(Known(replace(op, result="ok", end=FOREVER), op))
+                known.append(KnownOp(replace(op, result="ok", end=FOREVER), op))
             else:
                 # No answer can tell unread values apart, so their puts share a class.
                 unknown[op.op, op.version, op.value if readers else OPAQUE].append(op)
-        return Sorted.of(known, unknown.values())
+        return ClassifiedOps.sorted_by_start(known, unknown.values())
 
     def _uses_of_values(self, ops: Sequence[Op]) -> tuple[dict[bytes | None, list[Op]], dict[bytes | None, int]]:
         """Return, by value, the gets that read it and how many may have written it. The initial state counts as a writer."""
@@ -293,7 +293,7 @@ class VersionedModel(Model):
                 writers[op.value] += 1
         # All have the same key. The search for a conflict may leave none.
         if ops:
-            writers[self._start(ops[0].key).value] += 1
+            writers[self._initial_state(ops[0].key).value] += 1
         return reads, writers
 
 
@@ -302,14 +302,14 @@ def _is_put(op: Op) -> bool:
     return op.op not in ("get", "delete")
 
 
-def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
+def _with_inferred_version(put: Op, read: list[Op], jumps: bool) -> Op:
     """Add the version that a put gave, if its condition or a read tells it."""
     # A put with version 0 creates the key, which may then get any greater version.
     told = [put.now, put.version + 1 if put.version and not jumps else None, *(get.now for get in read)]
     return replace(put, now=next((version for version in told if version is not None), None))
 
 
-def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
+def apply_known_op(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     """Return the state after a known operation, or `IMPOSSIBLE` if its answer does not fit `state`."""
     result = op.result
     if result == "no key":
@@ -320,27 +320,27 @@ def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
         # Both the state and the reply (`op.now`) must allow another version than the expected one (`op.version`).
         state_may_differ = state.may_be(op.now) and not (state.exact and state.version == op.version)
         reply_may_differ = op.version is not None and op.now != op.version
-        return _known(state, op.now) if state_may_differ and reply_may_differ else IMPOSSIBLE
+        return _with_exact_version(state, op.now) if state_may_differ and reply_may_differ else IMPOSSIBLE
     assert result == "ok", result
     if op.op == "get":
-        return _known(state, op.now) if state.value == op.value and state.may_be(op.now) else IMPOSSIBLE
+        return _with_exact_version(state, op.now) if state.value == op.value and state.may_be(op.now) else IMPOSSIBLE
     if op.op == "delete":
         # The reply names the version that was removed, if any. Only if both name one can it contradict the condition.
         reply_fits_condition = op.version is None or not op.now or op.version == op.now
-        return effect(state, op) if state.may_be(op.now) and reply_fits_condition else IMPOSSIBLE
+        return apply_write(state, op) if state.may_be(op.now) and reply_fits_condition else IMPOSSIBLE
     # All else counts as a put. If its reply names the new version, that is exact from here on.
-    after = effect(state, op, jumps)
+    after = apply_write(state, op, jumps)
     if after is IMPOSSIBLE or op.now is None:
         return after
     return State(op.value, op.now) if after.may_be(op.now) else IMPOSSIBLE
 
 
-def _known(state: State, version: int | None) -> State:
+def _with_exact_version(state: State, version: int | None) -> State:
     """Make the state's version exact, if a reply has named it."""
     return state if state.exact or version is None else State(state.value, version)
 
 
-def effect(state: State, op: Op, jumps: bool = False) -> State | Impossible:
+def apply_write(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     """Return the state after a put or delete that takes effect, or `IMPOSSIBLE` if its condition does not hold."""
     if op.op == "delete":
         # Remember the removed version, which the next put must exceed. `state.version` may be only a lower bound.
@@ -356,7 +356,7 @@ def effect(state: State, op: Op, jumps: bool = False) -> State | Impossible:
 
 
 @dataclass(slots=True)
-class _Wanted:
+class _NeededStates:
     """What would make the next known operation possible: a missing key, or one of these versions."""
 
     gone: bool = False
@@ -376,7 +376,7 @@ class _Wanted:
             # A put that gave this version needs the one before it.
             self.versions.append(op.now - 1)
 
-    def wants(self, state: State, op: Op) -> bool:
+    def is_helped_by(self, state: State, op: Op) -> bool:
         """Return whether an unknown operation would help. After a delete, a put can give any version."""
         higher = any(version > state.version for version in self.versions)
         return higher or (self.gone if op.op == "delete" else state.value is None)
@@ -394,7 +394,7 @@ class VersionedSearch(Search):
         puts = [op for op in known if _is_put(op) and op.result == "ok"]
         versions_are_known = all(op.now is not None for op in puts)
         samples = [ops[0] for ops in self.classes]  # all of a class have the same effect
-        # `_Wanted` looks only at versions, so it would miss a put that is needed for its value.
+        # `_NeededStates` looks only at versions, so it would miss a put that is needed for its value.
         self.lazy = versions_are_known and all(op.value not in self.read for op in samples)
         """Whether the versions of all writes are known, so that unknown operations can be put off."""
         self.deletes = any(op.op == "delete" for ops in (known, *self.classes) for op in ops)
@@ -409,38 +409,38 @@ class VersionedSearch(Search):
 
     def step(self, state: State, op: Op) -> State | Impossible:
         """See `Search`."""
-        after = step(state, op, self.jumps)
+        after = apply_known_op(state, op, self.jumps)
         # An unchanged state has no new value to replace.
-        return after if after is IMPOSSIBLE or after is state else self._plain(after)
+        return after if after is IMPOSSIBLE or after is state else self._mask_unread_value(after)
 
-    def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
+    def relevant_counts(self, counts: tuple[int, ...]) -> tuple[int, ...]:
         """See `Search`."""
         counted = (*self.by_version.get(None, ()), *(self.by_version.get(0, ()) if self.deletes else ()))
         return tuple(counts[number] for number in counted)
 
-    def unknown(self, place: Place) -> list[tuple[Op, Node]]:
+    def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
         """See `Search`."""
         low, bits, counts, state = place.node
-        wanted = _Wanted()
-        for index in self.open(low, bits)[0]:
+        wanted = _NeededStates()
+        for index in self.next_known_ops(low, bits)[0]:
             wanted.add(state, self.known[index].op)
         if wanted.gone or any(version > state.version for version in wanted.versions):
             # A delete helps with both, but the version that it expects may have to be reached first.
             wanted.versions += self.delete_versions
         options: list[tuple[Op, Node]] = []
-        for number in self._possible(state):
+        for number in self._applicable_classes(state):
             count = counts[number]
             ops = self.classes[number]
             if count == len(ops) or ops[count].start > place.until:
                 continue  # the class is used up, or a known operation must come before its next one
             op = ops[count]
-            after = effect(state, op, self.jumps)
+            after = apply_write(state, op, self.jumps)
             # Unless the search is `lazy`, `wanted` may be incomplete, so each possible operation is tried.
-            if after is not IMPOSSIBLE and (not self.lazy or wanted.wants(state, op)):
-                options.append((op, (low, bits, with_one_more(counts, number), self._plain(after))))
+            if after is not IMPOSSIBLE and (not self.lazy or wanted.is_helped_by(state, op)):
+                options.append((op, (low, bits, increment_count(counts, number), self._mask_unread_value(after))))
         return options
 
-    def _possible(self, state: State) -> list[int]:
+    def _applicable_classes(self, state: State) -> list[int]:
         """Return the numbers of the classes whose condition may hold."""
         # None is no condition, and 0 needs a missing key. A version that is not exact may also be any higher one.
         found = [*self.by_version.get(None, ()), *self.by_version.get(0 if state.value is None else state.version, ())]
@@ -450,6 +450,6 @@ class VersionedSearch(Search):
             ]
         return found
 
-    def _plain(self, state: State) -> State:
+    def _mask_unread_value(self, state: State) -> State:
         """Replace a value that nobody reads by `OPAQUE`, so that such states count as the same."""
         return state if state.value is None or state.value in self.read else state._replace(value=OPAQUE)

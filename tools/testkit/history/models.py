@@ -15,25 +15,25 @@ from itertools import accumulate
 from numbers import Real
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, frozen, text_of
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, format_value, to_hashable
 from shardkv.tools.testkit.history.linearizability import VersionedModel
-from shardkv.tools.testkit.history.search import IMPOSSIBLE, Impossible, Known, Model, Sorted
+from shardkv.tools.testkit.history.search import IMPOSSIBLE, ClassifiedOps, Impossible, KnownOp, Model
 from shardkv.tools.testkit.history.transactions import AppendModel
 
 
-def _without_null(op: Op) -> Op:
+def _null_as_unknown(op: Op) -> Op:
     """Treat the answer null as not known, for an operation that cannot return null."""
     return replace(op, answer=NOT_TOLD) if op.answer is None else op
 
 
-def _returning_nothing(op: Op) -> Op:
+def _check_no_answer(op: Op) -> Op:
     """Return `op`. Raises `ValueError` if it succeeded with an answer other than null or False, which means refused."""
     if op.result == "ok" and not any(op.answer is known for known in (NOT_TOLD, None, False)):
         raise ValueError(f"{op.op} returns nothing, so its answer cannot be checked: leave it out")
     return op
 
 
-def _answering(op: Op, kinds: tuple[type, ...], words: str) -> Op:
+def _check_answer_type(op: Op, kinds: tuple[type, ...], words: str) -> Op:
     """Return `op`. Raises `ValueError` if its answer is of none of the `kinds`, which `words` describe."""
     if op.result == "ok" and op.answer not in (NOT_TOLD, None) and not isinstance(op.answer, kinds):
         raise ValueError(f"the answer of {op.op} is {words}, not {op.answer!r:.40}")
@@ -57,12 +57,12 @@ class RegisterModel(Model):
         old, new = op.value
         return (new, True) if state == old else None
 
-    def _from_file(self, op: Op) -> Op:
+    def _normalize_file_op(self, op: Op) -> Op:
         """See `Model`."""
         if op.op == "write":
-            return _returning_nothing(op)
+            return _check_no_answer(op)
         if op.op == "cas":
-            return _without_null(op)
+            return _null_as_unknown(op)
         return op
 
     def _has_answer(self, op: Op) -> bool:
@@ -71,18 +71,18 @@ class RegisterModel(Model):
             return op.op == "cas"
         return super()._has_answer(op)
 
-    def _shown(self, op: Op) -> Any:
+    def _revealed_state(self, op: Op) -> Any:
         """See `Model`."""
         if op.op == "read":
             return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
         return op.value if op.op == "write" else op.value[1]
 
-    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
         """See `Model`. Settle the unknown writes by whether somebody has seen their values."""
         writers, first_seen = self._uses_of_values(ops)
         # A refused cas shows that the register had another value than expected, but not which.
         any_refused = any(op.result == "refused" or (op.op == "cas" and op.answer is False) for op in ops)
-        known: list[Known] = []
+        known: list[KnownOp] = []
         rest: list[Op] = []
         for op in ops:
             # If the servers' logs tell whether it `happened`, the base class settles it.
@@ -92,12 +92,12 @@ class RegisterModel(Model):
             elif writers[op.value] == 1 and first_seen.get(op.value, FOREVER) < FOREVER:
                 # Nothing else wrote this value, so the write happened before the value was seen. If that was before its
                 # own start, `max` keeps the write possible, so that the search blames the reader.
-                known.append(Known(replace(op, result="ok", end=max(op.start, first_seen[op.value])), op))
+                known.append(KnownOp(replace(op, result="ok", end=max(op.start, first_seen[op.value])), op))
             elif op.value in first_seen or any_refused:
                 # A value that nobody has seen can only explain a refusal. Without one, the write is dropped.
                 rest.append(op)
-        others = super()._sort_out(rest)
-        return Sorted.of([*known, *others.known], others.unknown)
+        others = super()._classify_ops(rest)
+        return ClassifiedOps.sorted_by_start([*known, *others.known], others.unknown)
 
     def _uses_of_values(self, ops: Sequence[Op]) -> tuple[Counter[Any], dict[Any, float]]:
         """Return, by value, how many may have written it, and by when somebody had seen it.
@@ -137,11 +137,11 @@ class CounterModel(Model):
         after = state if op.op == "read" else state + (1 if op.value is None else op.value)
         return after, after
 
-    def _from_file(self, op: Op) -> Op:
+    def _normalize_file_op(self, op: Op) -> Op:
         """See `Model`."""
-        return _answering(op if op.op == "read" else _without_null(op), (Real,), "a number")
+        return _check_answer_type(op if op.op == "read" else _null_as_unknown(op), (Real,), "a number")
 
-    def _shown(self, op: Op) -> Any:
+    def _revealed_state(self, op: Op) -> Any:
         """See `Model`."""
         return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
 
@@ -163,12 +163,12 @@ class SetModel(Model):
         super().__init__()
         self._bits: dict[Any, int] = {}
         """A state is an integer, with one bit for each member. This is much faster than a frozenset."""
-        self.initial = self._state(frozen(initial))
+        self.initial = self._to_bitmask(to_hashable(initial))
 
-    def _bit(self, member: Any) -> int:
+    def _member_bit(self, member: Any) -> int:
         return 1 << self._bits.setdefault(member, len(self._bits))
 
-    def _state(self, members: Iterable[Any]) -> int:
+    def _to_bitmask(self, members: Iterable[Any]) -> int:
         numbers = [self._bits.setdefault(member, len(self._bits)) for member in members]
         found = bytearray(max(numbers, default=0) // 8 + 1)
         for number in numbers:
@@ -179,7 +179,7 @@ class SetModel(Model):
         """See `Model`."""
         if op.op == "read":
             return state, state
-        bit = self._bit(op.value)
+        bit = self._member_bit(op.value)
         there = state & bit != 0
         if op.op == "contains":
             return state, there
@@ -187,25 +187,25 @@ class SetModel(Model):
             return state | bit, not there
         return state & ~bit, there
 
-    def _from_file(self, op: Op) -> Op:
+    def _normalize_file_op(self, op: Op) -> Op:
         """See `Model`."""
         if op.op == "read":
-            return _answering(op, (tuple, frozenset), "a list of members")
-        return op if op.op == "contains" else _without_null(op)
+            return _check_answer_type(op, (tuple, frozenset), "a list of members")
+        return op if op.op == "contains" else _null_as_unknown(op)
 
-    def _shown(self, op: Op) -> Any:
+    def _revealed_state(self, op: Op) -> Any:
         """See `Model`."""
-        return self._state(op.answer or ()) if op.op == "read" and op.answer is not NOT_TOLD else IMPOSSIBLE
+        return self._to_bitmask(op.answer or ()) if op.op == "read" and op.answer is not NOT_TOLD else IMPOSSIBLE
 
     def _commutes(self, ops: Sequence[Op]) -> bool:
         """See `Model`."""
         return all(op.op != "remove" for op in ops)
 
-    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
         """See `Model`. If somebody has seen a member that only one operation added, that operation happened before."""
         adds = Counter(op.value for op in ops if op.op == "add")
         pairs, first_seen = self._encode_reads(ops)
-        known: list[Known] = []
+        known: list[KnownOp] = []
         rest: list[Op] = []
         for encoded, op in pairs:
             is_only_add = op.op == "add" and adds[op.value] == 1
@@ -216,13 +216,13 @@ class SetModel(Model):
             # A member that was there from the beginning proves no add.
             if is_unknown and number in first_seen and not self.initial >> number & 1:
                 # If the member was seen before the add began, `max` keeps the add possible, so the search blames the read.
-                known.append(Known(replace(op, result="ok", end=max(op.start, first_seen[number])), op))
+                known.append(KnownOp(replace(op, result="ok", end=max(op.start, first_seen[number])), op))
             elif encoded is not op:
-                known.append(Known(encoded, op))  # the search compares bits, but the verdict shows members
+                known.append(KnownOp(encoded, op))  # the search compares bits, but the verdict shows members
             else:
                 rest.append(op)
-        others = super()._sort_out(rest)
-        return Sorted.of([*known, *others.known], others.unknown)
+        others = super()._classify_ops(rest)
+        return ClassifiedOps.sorted_by_start([*known, *others.known], others.unknown)
 
     def _encode_reads(self, ops: Sequence[Op]) -> tuple[list[tuple[Op, Op]], dict[int, float]]:
         """Turn the answers of reads into states.
@@ -236,22 +236,22 @@ class SetModel(Model):
             encoded = op
             if op.op == "read" and op.result == "ok" and op.answer is not NOT_TOLD:
                 # The answer null stands for the empty set.
-                encoded = replace(op, answer=self._state(op.answer or ()))
-                first_seen |= dict.fromkeys(_ones(encoded.answer & ~seen), op.end)
+                encoded = replace(op, answer=self._to_bitmask(op.answer or ()))
+                first_seen |= dict.fromkeys(_set_bit_indexes(encoded.answer & ~seen), op.end)
                 seen |= encoded.answer
             elif op.op == "read" and op.happened and op.answer is not NOT_TOLD:
                 # The servers' logs tell what this read found, but not when, so it sets no time in `first_seen`.
-                encoded = replace(op, result="ok", end=FOREVER, answer=self._state(op.answer or ()))
+                encoded = replace(op, result="ok", end=FOREVER, answer=self._to_bitmask(op.answer or ()))
             pairs.append((encoded, op))
         return pairs, first_seen
 
-    def _text(self, state: int) -> str:
+    def _format_state(self, state: int) -> str:
         """See `Model`."""
-        there = set(_ones(state))
-        return text_of(frozenset(member for member, number in self._bits.items() if number in there))
+        there = set(_set_bit_indexes(state))
+        return format_value(frozenset(member for member, number in self._bits.items() if number in there))
 
 
-def _ones(bits: int) -> Iterator[int]:
+def _set_bit_indexes(bits: int) -> Iterator[int]:
     """Yield the numbers of the bits that are 1."""
     for index, byte in enumerate(bits.to_bytes(bits.bit_length() // 8 + 1, "little")):
         for number in range(8) if byte else ():
@@ -274,31 +274,31 @@ class QueueModel(Model):
             return (*state, op.value), None
         return (state[1:], state[0]) if state else (state, None)
 
-    def _from_file(self, op: Op) -> Op:
+    def _normalize_file_op(self, op: Op) -> Op:
         """See `Model`."""
-        return _returning_nothing(op) if op.op == "enqueue" else op
+        return _check_no_answer(op) if op.op == "enqueue" else op
 
     def _has_answer(self, op: Op) -> bool:
         """See `Model`."""
         return (op.op == "dequeue" or op.result != "ok") and super()._has_answer(op)
 
-    def _part(self, op: Op) -> Any:
+    def _partition_value(self, op: Op) -> Any:
         """See `Model`."""
-        if _takes_unnamed_value(op) or _enqueues_null(op):
+        if _dequeues_unknown_value(op) or _enqueues_null(op):
             return IMPOSSIBLE
         value = op.value if op.op == "enqueue" else op.answer
         return NOT_TOLD if value in self.initial else value
 
-    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
         """See `Model`. Each value leaves the queue as it came: if one left before another one, it also came before
         it. Without this the search would notice a wrong order of two values only when they leave."""
         if None in self.initial or any(map(_enqueues_null, ops)):
-            return super()._sort_out(ops)  # the rules below take the answer null for an empty queue
+            return super()._classify_ops(ops)  # the rules below take the answer null for an empty queue
         # Initial values count too: an enqueue of the same value is then not its only source.
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
         # `_unknown_enqueues` sorts those out. One that `happened` according to the servers' logs is known.
         without_unknown_enqueues = [op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened]
-        plain = super()._sort_out(without_unknown_enqueues)
+        plain = super()._classify_ops(without_unknown_enqueues)
         # A refused dequeue is known too, but has removed nothing.
         dequeues = [op for op, _, _ in plain.known if op.op == "dequeue" and op.result == "ok"]
         # A dequeue can be matched with its enqueue only if the value is unique.
@@ -310,11 +310,11 @@ class QueueModel(Model):
         for op, told, _ in plain.known:
             if op.op == "dequeue":
                 # An operation that ends before it begins fails the search at once. The lowest `rank` is tried first.
-                known.append(Known(op if possible(op) else replace(op, end=-FOREVER), told, rank=-FOREVER))
-        return Sorted.of([*_in_order(stays), *known], plain.unknown + unknown)
+                known.append(KnownOp(op if possible(op) else replace(op, end=-FOREVER), told, rank=-FOREVER))
+        return ClassifiedOps.sorted_by_start([*_narrow_enqueue_times(stays), *known], plain.unknown + unknown)
 
 
-class Stay(NamedTuple):
+class QueuedInterval(NamedTuple):
     """The time that a unique value spent in the queue.
 
     `came` is its enqueue as the search uses it, and `told` as it was recorded. `out_start` and `out_end` are the times of
@@ -327,7 +327,7 @@ class Stay(NamedTuple):
     out_end: float
 
 
-def _takes_unnamed_value(op: Op) -> bool:
+def _dequeues_unknown_value(op: Op) -> bool:
     """Return whether `op` is a dequeue that did happen, but whose answer is not recorded."""
     return op.op == "dequeue" and op.answer is NOT_TOLD and (op.result == "ok" or bool(op.happened))
 
@@ -336,31 +336,33 @@ def _enqueues_null(op: Op) -> bool:
     return op.op == "enqueue" and op.value is None
 
 
-def _known_enqueues(plain: Sorted, added: Counter[Any], removed_by: Mapping[Any, Op]) -> tuple[list[Stay], list[Known]]:
+def _known_enqueues(
+    plain: ClassifiedOps, added: Counter[Any], removed_by: Mapping[Any, Op]
+) -> tuple[list[QueuedInterval], list[KnownOp]]:
     """Divide the known enqueues into those whose stay is known, and the others."""
     has_unknown_dequeue = any(ops[0].op == "dequeue" for ops in plain.unknown)
-    may_leave_unseen = has_unknown_dequeue or any(_takes_unnamed_value(one.op) for one in plain.known)
-    stays: list[Stay] = []
-    others: list[Known] = []
+    may_leave_unseen = has_unknown_dequeue or any(_dequeues_unknown_value(one.op) for one in plain.known)
+    stays: list[QueuedInterval] = []
+    others: list[KnownOp] = []
     for op, told, _ in plain.known:
         if op.op != "enqueue":
             continue
         if op.value in removed_by:
             dequeue = removed_by[op.value]
-            stays.append(Stay(op, told, dequeue.start, dequeue.end))
+            stays.append(QueuedInterval(op, told, dequeue.start, dequeue.end))
         elif not may_leave_unseen and added[op.value] == 1:
-            stays.append(Stay(op, told, FOREVER, FOREVER))  # no dequeue can have taken it
+            stays.append(QueuedInterval(op, told, FOREVER, FOREVER))  # no dequeue can have taken it
         else:
             # Nobody knows when its value left, so it is tried after those whose order is known.
-            others.append(Known(op, told, rank=FOREVER))
+            others.append(KnownOp(op, told, rank=FOREVER))
     return stays, others
 
 
 def _unknown_enqueues(
     ops: Sequence[Op], added: Counter[Any], removed_by: Mapping[Any, Op]
-) -> tuple[list[Stay], list[list[Op]]]:
+) -> tuple[list[QueuedInterval], list[list[Op]]]:
     """Divide the unknown enqueues into stays that a dequeue proves, and classes that the search must try."""
-    stays: list[Stay] = []
+    stays: list[QueuedInterval] = []
     classes: list[list[Op]] = []
     unseen: list[Op] = []
     for op in ops:
@@ -369,19 +371,19 @@ def _unknown_enqueues(
                 # If the dequeue ended before the enqueue began, `max` keeps the enqueue possible, so the dequeue is
                 # blamed.
                 done = replace(op, result="ok", end=max(op.start, dequeue.end))
-                stays.append(Stay(done, op, dequeue.start, dequeue.end))
+                stays.append(QueuedInterval(done, op, dequeue.start, dequeue.end))
             elif added[op.value] > 1:
                 # A dequeue may have got this value from either enqueue.
                 classes.append([op])
             else:
                 unseen.append(op)
     # A value that nobody has seen can only explain what a dequeue without an answer took, and any of them will do.
-    if unseen and any(map(_takes_unnamed_value, ops)):
+    if unseen and any(map(_dequeues_unknown_value, ops)):
         classes.append(unseen)
     return stays, classes
 
 
-def _in_order(stays: Sequence[Stay]) -> Iterator[Known]:
+def _narrow_enqueue_times(stays: Sequence[QueuedInterval]) -> Iterator[KnownOp]:
     """Narrow the times of the enqueues: each came after all that left before it, and before all that left after it."""
     deadlines = _enqueue_deadlines(stays)
     first_out_first = sorted(stays, key=lambda stay: stay.out_end)
@@ -395,10 +397,10 @@ def _in_order(stays: Sequence[Stay]) -> Iterator[Known]:
         start = max(stay.came.start, latest_start[left_before - 1] if left_before else -FOREVER)
         narrow = replace(stay.came, start=start, end=min(stay.came.end, deadlines[stay.told]))
         # The search first tries the enqueues in the order in which their values left.
-        yield Known(narrow, stay.told, rank=stay.out_end)
+        yield KnownOp(narrow, stay.told, rank=stay.out_end)
 
 
-def _enqueue_deadlines(stays: Sequence[Stay]) -> dict[Op, float]:
+def _enqueue_deadlines(stays: Sequence[QueuedInterval]) -> dict[Op, float]:
     """Return for each enqueue the earliest end among the enqueues whose values certainly left after its own."""
     last_out_first = sorted(stays, key=lambda stay: -stay.out_start)
     earliest_end = [*accumulate((stay.came.end for stay in last_out_first), min)]
@@ -411,7 +413,9 @@ def _enqueue_deadlines(stays: Sequence[Stay]) -> dict[Op, float]:
     return deadlines
 
 
-def _dequeues_possible(stays: Sequence[Stay], added: Mapping[Any, int], left: Mapping[Any, Op]) -> Callable[[Op], bool]:
+def _dequeues_possible(
+    stays: Sequence[QueuedInterval], added: Mapping[Any, int], left: Mapping[Any, Op]
+) -> Callable[[Op], bool]:
     """Return a test of whether a dequeue is possible by itself.
 
     Somebody must have enqueued its value before, and nobody else may have got it. If it found the queue empty, no value
@@ -464,19 +468,19 @@ class LockModel(Model):
             return (Held(owner, state.token), True) if state.owner is None else None
         return (Held(None, state.token), True) if state.owner == owner else None
 
-    def _left_out(self, op: Op) -> str:
+    def _unchecked_detail(self, op: Op) -> str:
         """See `Model`. Digits as text may be a fencing token, or only a name."""
         if op.op == "acquire" and isinstance(op.answer, str) and op.answer.isdecimal():
             return "fencing tokens that are text and no number"
-        return super()._left_out(op)
+        return super()._unchecked_detail(op)
 
     def _has_answer(self, op: Op) -> bool:
         """See `Model`."""
         return op.result in ("ok", "refused")
 
-    def _step(self, state: Held, op: Op) -> Any:
+    def _apply_known(self, state: Held, op: Op) -> Any:
         """See `Model`."""
-        after = self._effect(state, op)
+        after = self._apply_unknown(state, op)
         refused = op.result == "refused" or op.answer is False
         if refused or after is IMPOSSIBLE:
             return state if refused and after is IMPOSSIBLE else IMPOSSIBLE
@@ -484,15 +488,15 @@ class LockModel(Model):
             return after
         return Held(after.owner, op.answer) if op.answer > state.token else IMPOSSIBLE
 
-    def _shown(self, op: Op) -> Held | Impossible:
+    def _revealed_state(self, op: Op) -> Held | Impossible:
         """See `Model`."""
         if op.answer is False:
             return IMPOSSIBLE
         return Held() if op.op == "release" else Held(op.client if op.value is None else op.value)
 
-    def _text(self, state: Held) -> str:
+    def _format_state(self, state: Held) -> str:
         """See `Model`."""
-        return "free" if state.owner is None else text_of(state.owner)
+        return "free" if state.owner is None else format_value(state.owner)
 
 
 MODELS: dict[str, type[Model]] = {
@@ -507,6 +511,6 @@ MODELS: dict[str, type[Model]] = {
 """All models of this package, by the names that `shardkv check --model` knows."""
 
 
-def is_ours(model: Model) -> bool:
+def is_built_in_model(model: Model) -> bool:
     """Return whether the model is built in. A user's subclass is not: it may change what operations take and return."""
     return type(model) in MODELS.values()

@@ -22,7 +22,7 @@ from enum import Enum
 from operator import le
 from typing import Any, Final, NamedTuple, TypeVar
 
-from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, frozen, text_of
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, format_value, to_hashable
 
 T = TypeVar("T")
 
@@ -65,9 +65,9 @@ class KeyVerdict:
 
     def states(self) -> Iterator[Any]:
         """Yield the state after each operation of `order`."""
-        state = self.model._start(self.key)
+        state = self.model._initial_state(self.key)
         for op in self.order:
-            after = (self.model._effect if op.result == "maybe" else self.model._step)(state, op)
+            after = (self.model._apply_unknown if op.result == "maybe" else self.model._apply_known)(state, op)
             state = state if after is IMPOSSIBLE else after
             yield state
 
@@ -98,19 +98,19 @@ class Verdict:
         if self.verdict == "ok":
             return f"{self.rule}: {sum(k.ops for k in self.keys)} operations on {len(self.keys)} keys"
         worst = self.failed[0]
-        return "\n".join([headline(worst), *(f"  {line}" for line in reasons(worst))])
+        return "\n".join([format_headline(worst), *(f"  {line}" for line in format_reasons(worst))])
 
 
-def headline(key: KeyVerdict) -> str:
+def format_headline(key: KeyVerdict) -> str:
     """Say in one line what is wrong with a key."""
     if key.why:
         return f"not {key.model._rule}: {key.why[0]}"
-    name = f"key {text_of(key.key)}: " if key.key else ""
+    name = f"key {format_value(key.key)}: " if key.key else ""
     return f"{name}{key.verdict}, {len(key.order)} of {key.ops} operations explained"
 
 
-def reasons(key: KeyVerdict) -> Iterator[str]:
-    """Yield the lines that explain the `headline`."""
+def format_reasons(key: KeyVerdict) -> Iterator[str]:
+    """Yield the lines that explain the headline."""
     yield from key.why[1:]
     if not key.why:
         yield from (f"last explained: {op}" for op in key.order[-3:])
@@ -152,7 +152,7 @@ class Model:
 
     def __init__(self, initial: Any = NOT_TOLD) -> None:
         if initial is not NOT_TOLD:
-            self.initial = frozen(initial)
+            self.initial = to_hashable(initial)
 
     def apply(self, state: Any, op: Op) -> tuple[Any, Any] | None:
         """Do an operation: return the new state and the answer. Return None if the object refuses the operation in this
@@ -168,10 +168,10 @@ class Model:
         found: list[KeyVerdict] = []
         failed = 0
         for key, ops in sorted(by_key.items()):
-            verdict = self._search(key, ops, steps_max).run()
+            verdict = self._new_search(key, ops, steps_max).run()
             if verdict.verdict == "illegal" and failed < EXPLAINED:
                 failed += 1
-                verdict = replace(verdict, conflict=Conflict(self, key, ops).smallest(verdict.stuck))
+                verdict = replace(verdict, conflict=ConflictMinimizer(self, key, ops).smallest(verdict.stuck))
             found.append(verdict)
         return Verdict(found)
 
@@ -181,11 +181,11 @@ class Model:
             return bool(op.happened) and op.answer not in (NOT_TOLD, None)
         return op.result != "ok" or op.answer is not NOT_TOLD or (op.op == "get" and isinstance(op.value, bytes))
 
-    def _from_file(self, op: Op) -> Op:
+    def _normalize_file_op(self, op: Op) -> Op:
         """Normalize an operation from a file. Raises `ValueError` if its answer is of a kind that cannot be checked."""
         return op
 
-    def _left_out(self, op: Op) -> str:
+    def _unchecked_detail(self, op: Op) -> str:
         """Name the kind of detail in `op` that is not checked, or return ""."""
         is_told = op.answer not in (NOT_TOLD, None, False) or (op.op == "get" and op.value)
         if is_told and op.result in ("maybe", "failed") and not op.happened:
@@ -194,11 +194,11 @@ class Model:
 
     # What the search needs. The judges of this package make it faster by overriding these.
 
-    def _start(self, key: bytes) -> Any:
+    def _initial_state(self, key: bytes) -> Any:
         """Return the initial state of a key."""
         return self.initial
 
-    def _step(self, state: Any, op: Op) -> Any:
+    def _apply_known(self, state: Any, op: Op) -> Any:
         """Return the state after a known operation, or `IMPOSSIBLE` if its answer does not fit `state`."""
         applied = self.apply(state, op)
         # The object refuses it in this state. Clients record that as a result, or as the answer False.
@@ -212,13 +212,13 @@ class Model:
         if op.result == "no key":
             recorded = None
         elif recorded is NOT_TOLD and op.op == "get" and isinstance(op.value, bytes) and op.result == "ok":
-            return after if self._got(state, op, answer) else IMPOSSIBLE
+            return after if self._read_matches(state, op, answer) else IMPOSSIBLE
         # Recorded answers are frozen, but a model may return a list or a dict.
-        answer_fits = recorded is NOT_TOLD or answer == recorded or frozen(answer) == recorded
+        answer_fits = recorded is NOT_TOLD or answer == recorded or to_hashable(answer) == recorded
         # Any other result claims a refusal, but the object accepts the operation.
         return after if answer_fits and op.result in ("ok", "no key") else IMPOSSIBLE
 
-    def _got(self, state: Any, op: Op, answer: Any) -> bool:
+    def _read_matches(self, state: Any, op: Op, answer: Any) -> bool:
         """Return whether a "get", which has what it returned in `value`, got `answer`.
 
         A model may also compare that by itself: then it answers nothing, and refuses another value.
@@ -229,12 +229,12 @@ class Model:
         # The model may keep a text or a number, which the client has read as bytes.
         return bool(op.value == (answer if isinstance(answer, bytes) else str(answer).encode()))
 
-    def _effect(self, state: Any, op: Op) -> Any:
+    def _apply_unknown(self, state: Any, op: Op) -> Any:
         """Return the state after an unknown operation that takes effect, or `IMPOSSIBLE` if the object refuses it."""
         done = self.apply(state, op)
         return IMPOSSIBLE if done is None else done[0]
 
-    def _same(self, op: Op) -> Hashable:
+    def _equivalence_key(self, op: Op) -> Hashable:
         """Return a key that is equal for operations that have the same effect in every state."""
         return (op.op, op.value) if self.any_client else (op.op, op.value, op.client)
 
@@ -242,11 +242,11 @@ class Model:
         """Return whether these operations lead to the same state in every order."""
         return False
 
-    def _shown(self, op: Op) -> Any:
+    def _revealed_state(self, op: Op) -> Any:
         """Return the state right after an operation, if its answer shows all of it, or else `IMPOSSIBLE`."""
         return IMPOSSIBLE
 
-    def _part(self, op: Op) -> Any:
+    def _partition_value(self, op: Op) -> Any:
         """Return the value that `op` concerns, if the object's values do not influence each other.
 
         A possible history stays possible without all operations of one value. `NOT_TOLD` marks an operation that must stay.
@@ -254,37 +254,37 @@ class Model:
         """
         return NOT_TOLD
 
-    def _starting(self, key: bytes, state: Any) -> Model:
+    def _with_initial_state(self, key: bytes, state: Any) -> Model:
         """Return a copy of the model that begins in `state`."""
         other = copy(self)
         other.initial = state
         return other
 
-    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _classify_ops(self, ops: Sequence[Op]) -> ClassifiedOps:
         """Divide the operations into those that did happen, and those that may have happened."""
-        known: list[Known] = []
+        known: list[KnownOp] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
         for op in ops:
             if op.result == "failed" or op.happened is False:
                 continue
             if op.result != "maybe":
-                known.append(Known(op, op))
+                known.append(KnownOp(op, op))
             elif op.happened:
-                known.append(Known(replace(op, result="ok", end=FOREVER), op))
+                known.append(KnownOp(replace(op, result="ok", end=FOREVER), op))
             elif op.op not in self.reads:
-                unknown[self._same(op)].append(op)
-        return Sorted.of(known, unknown.values())
+                unknown[self._equivalence_key(op)].append(op)
+        return ClassifiedOps.sorted_by_start(known, unknown.values())
 
-    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+    def _new_search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """Create the search for an order of the operations of one key."""
         return Search(self, key, ops, steps_max)
 
-    def _text(self, state: Any) -> str:
+    def _format_state(self, state: Any) -> str:
         """Describe a state, for pictures."""
-        return text_of(state)
+        return format_value(state)
 
 
-class Known(NamedTuple):
+class KnownOp(NamedTuple):
     """An operation that did happen: as the search uses it, perhaps with a narrower time, and as it was told. If it would have
     to end before it begins, it is impossible. If several may come next, the search begins with the lowest `rank`."""
 
@@ -293,15 +293,15 @@ class Known(NamedTuple):
     rank: float = 0.0
 
 
-class Sorted(NamedTuple):
+class ClassifiedOps(NamedTuple):
     """The operations of a key: those that did happen, and classes of unknown ones that have the same effect. All are
     ordered by their start."""
 
-    known: list[Known]
+    known: list[KnownOp]
     unknown: list[list[Op]]
 
     @classmethod
-    def of(cls, known: Iterable[Known], unknown: Iterable[Iterable[Op]]) -> Sorted:
+    def sorted_by_start(cls, known: Iterable[KnownOp], unknown: Iterable[Iterable[Op]]) -> ClassifiedOps:
         """Sort the operations and the classes by their start."""
         classes = [sorted(ops, key=lambda op: op.start) for ops in unknown]
         return cls(
@@ -319,7 +319,7 @@ how many operations of each class have happened, the state)."""
 
 
 @dataclass(slots=True)
-class Place:
+class SearchFrame:
     """A position on the stack, with what may come next; the most promising is the last. `until` is the time by which one
     of the known operations must have happened. `blocked`: one of them is impossible now. `complete`: the options have the
     unknown operations, too, or need not have them."""
@@ -337,7 +337,7 @@ class Search:
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int) -> None:
         self.model = model
         self.key = key
-        self.known, self.classes = model._sort_out(ops)
+        self.known, self.classes = model._classify_ops(ops)
         self.starts = [one.op.start for one in self.known]
         self.ends = [one.op.end for one in self.known]
         self.silent = [one.op.op in model.reads or one.op.result != "ok" for one in self.known]
@@ -352,11 +352,11 @@ class Search:
     def run(self) -> KeyVerdict:
         """Search until all operations are explained, or nothing is left to try."""
         total = len(self.known)
-        impossible = [known.told for known in self.known if known.op.start > known.op.end]  # see `Known`
+        impossible = [known.told for known in self.known if known.op.start > known.op.end]  # see `KnownOp`
         if impossible:
             return KeyVerdict(self.model, self.key, "illegal", total, stuck=tuple(impossible))
         path: list[Op] = []
-        place = self.place((0, 0, (0,) * len(self.classes), self.model._start(self.key)))
+        place = self.frame_for((0, 0, (0,) * len(self.classes), self.model._initial_state(self.key)))
         # If the search fails, the verdict shows the dead end that explains the most known operations.
         best_done = -1
         best_path: list[Op] = []
@@ -370,7 +370,7 @@ class Search:
                 return self._verdict("ok", path, place.node)
             if not place.options and not place.complete:
                 # Unknown operations are tried only after all known ones have failed here.
-                place.options = self.unknown(place)
+                place.options = self.next_unknown_ops(place)
                 place.complete = True
             out_of_steps = self.left <= 0
             if not place.options or out_of_steps:
@@ -389,21 +389,21 @@ class Search:
             self.left -= 1
             if self._is_new(after):
                 path.append(op)
-                stack.append(self.place(after))
+                stack.append(self.frame_for(after))
         return self._verdict("illegal", best_path, best_node)
 
     def step(self, state: Any, op: Op) -> Any:
-        """See `Model._step`."""
-        return self.model._step(state, op)
+        """See `Model._apply_known`."""
+        return self.model._apply_known(state, op)
 
-    def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
+    def relevant_counts(self, counts: tuple[int, ...]) -> tuple[int, ...]:
         """Return the counts of unknown operations that make a difference for the rest of the search."""
         return counts
 
-    def place(self, node: Node) -> Place:
-        """Return the place for `node`, with the known operations that may come next."""
+    def frame_for(self, node: Node) -> SearchFrame:
+        """Return the frame for `node`, with the known operations that may come next."""
         low, bits, counts, state = node
-        indexes, until = self.open(low, bits)
+        indexes, until = self.next_known_ops(low, bits)
         if self.ranked and len(indexes) > 1:
             indexes.sort(key=lambda index: self.known[index].rank)
         options: list[tuple[Op, Node]] = []
@@ -415,12 +415,12 @@ class Search:
                 blocked = True
             # The first of the rules above. A read that reveals something, such as a version, does change the state.
             elif self.silent[index] and (after is state or after == state):
-                return Place(node, [(told, (*_done(low, bits, index), counts, state))], until, False, True)
+                return SearchFrame(node, [(told, (*_mark_done(low, bits, index), counts, state))], until, False, True)
             else:
-                options.append((told, (*_done(low, bits, index), counts, after)))
-        return Place(node, options, until, blocked, not self.classes)
+                options.append((told, (*_mark_done(low, bits, index), counts, after)))
+        return SearchFrame(node, options, until, blocked, not self.classes)
 
-    def unknown(self, place: Place) -> list[tuple[Op, Node]]:
+    def next_unknown_ops(self, place: SearchFrame) -> list[tuple[Op, Node]]:
         """Return the unknown operations that may come next, each with the node to which it leads."""
         if self.commutes and not place.blocked:
             return []  # they can as well come later
@@ -430,12 +430,12 @@ class Search:
             count = counts[number]
             if count == len(ops) or ops[count].start > place.until:
                 continue
-            after = self.model._effect(state, ops[count])
+            after = self.model._apply_unknown(state, ops[count])
             if after is not IMPOSSIBLE and after != state:
-                options.append((ops[count], (low, bits, with_one_more(counts, number), after)))
+                options.append((ops[count], (low, bits, increment_count(counts, number), after)))
         return options
 
-    def open(self, low: int, bits: int) -> tuple[list[int], float]:
+    def next_known_ops(self, low: int, bits: int) -> tuple[list[int], float]:
         """Return the indexes of the known operations that may come next, and the time by which one must have happened."""
         found: list[int] = []
         until = FOREVER
@@ -448,15 +448,15 @@ class Search:
             found.append(index)
             until = min(until, ends[index])
         found = [index for index in found if starts[index] <= until]
-        return self._first_of_equals(found) if len(found) > 1 else found, until
+        return self._drop_equivalent_ops(found) if len(found) > 1 else found, until
 
-    def _first_of_equals(self, found: list[int]) -> list[int]:
+    def _drop_equivalent_ops(self, found: list[int]) -> list[int]:
         """Of operations that have the same effect and whose answers say nothing, keep the one that ended first."""
         first: dict[Hashable, int] = {}
         for index in found:
             op = self.known[index].op
             blind = op.answer is NOT_TOLD and op.now is None and op.result == "ok"
-            same = self.model._same(op) if blind else index
+            same = self.model._equivalence_key(op) if blind else index
             if same not in first or self.ends[index] < self.ends[first[same]]:
                 first[same] = index
         return found if len(first) == len(found) else sorted(first.values())
@@ -464,7 +464,7 @@ class Search:
     def _is_new(self, node: Node) -> bool:
         """Remember `node` and return True, unless its position was reached with the same or fewer unknown operations."""
         low, bits, counts, state = node
-        used = self.used(counts)
+        used = self.relevant_counts(counts)
         known = self.seen.setdefault((low, bits, state), [])
         if any(all(map(le, before, used)) for before in known):
             return False
@@ -474,17 +474,17 @@ class Search:
         return True
 
     def _verdict(self, word: str, path: list[Op], node: Node) -> KeyVerdict:
-        stuck = [self.known[index].told for index in self.open(*node[:2])[0]]
+        stuck = [self.known[index].told for index in self.next_known_ops(*node[:2])[0]]
         steps = self.steps_max - self.left
         return KeyVerdict(self.model, self.key, word, len(self.known), steps, tuple(path), tuple(stuck))
 
 
-def with_one_more(counts: tuple[int, ...], number: int) -> tuple[int, ...]:
+def increment_count(counts: tuple[int, ...], number: int) -> tuple[int, ...]:
     """Return `counts` with one more operation of class `number`."""
     return (*counts[:number], counts[number] + 1, *counts[number + 1 :])
 
 
-def _done(low: int, bits: int, index: int) -> tuple[int, int]:
+def _mark_done(low: int, bits: int, index: int) -> tuple[int, int]:
     bits |= 1 << (index - low)
     while bits & 1:
         bits >>= 1
@@ -499,7 +499,7 @@ CONFLICT_STEPS = 200_000
 """How many steps one try may take, and all tries for a key together: about a second."""
 
 
-class Conflict:
+class ConflictMinimizer:
     """The search for few operations of one key whose answers contradict each other.
 
     It begins with a late operation whose answer shows the whole state, and leaves out what had ended before. Then it takes
@@ -516,91 +516,91 @@ class Conflict:
     def smallest(self, stuck: Sequence[Op]) -> tuple[Op, ...]:
         """Return the conflict, ordered by start, or () if that takes too long. `stuck` is where the search ended."""
         # Leaving out whole values works only for some models, such as a queue, whose answers give no anchors.
-        if conflict := self._values():
+        if conflict := self._minimize_values():
             return conflict
         # One of the stuck operations had to happen by then, so nothing that began later can help. The default is
         # defensive: a failed search has stuck operations.
         until = min((op.end for op in stuck), default=FOREVER)
         ops = [op for op in self.ops if op.start <= until]
-        anchors = self._anchors(ops, until)
+        anchors = self._state_revealing_ops(ops, until)
         place = 0
         while place < len(anchors):
             anchor, state = anchors[place]
-            if conflict := self._after(anchor, state, ops):
+            if conflict := self._conflict_after(anchor, state, ops):
                 return conflict
             place = 2 * place + 1  # each try costs a search, so go back twice as far
-        # The conflict may need the whole history, from the initial state. `_facts` needs one that is shown to be wrong,
-        # which may take more steps than a try gets.
-        return self._facts(self.model, [], ops) if self._is_wrong(self.model, [], ops) else ()
+        # The conflict may need the whole history, from the initial state. `_minimize_answers` needs one that is shown
+        # to be wrong, which may take more steps than a try gets.
+        return self._minimize_answers(self.model, [], ops) if self._is_unexplainable(self.model, [], ops) else ()
 
-    def _anchors(self, ops: list[Op], until: float) -> list[tuple[Op, Any]]:
+    def _state_revealing_ops(self, ops: list[Op], until: float) -> list[tuple[Op, Any]]:
         """Return the operations before `until` whose answers show the whole state, with that state, the latest first."""
         # A refusal or an unknown outcome shows no state. An anchor is taken as right, so it must not be stuck itself.
-        shown = [(op, self.model._shown(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
+        shown = [(op, self.model._revealed_state(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
         return [(op, state) for op, state in shown if state is not IMPOSSIBLE]
 
-    def _after(self, anchor: Op, state: Any, ops: list[Op]) -> tuple[Op, ...]:
+    def _conflict_after(self, anchor: Op, state: Any, ops: list[Op]) -> tuple[Op, ...]:
         """Return a conflict that begins with `anchor`, which left `state`. It is empty if none is found."""
-        model = self.model._starting(self.key, state)
+        model = self.model._with_initial_state(self.key, state)
         not_before = [op for op in ops if op.end >= anchor.start and op is not anchor]
         # What overlaps the anchor may have come before it, so its answer need not fit any later state.
         overlapping = [op for op in not_before if op.start <= anchor.end]
-        weak = [weaker for op in overlapping if (weaker := self._weaker(op)) is not None]
+        weak = [weaker for op in overlapping if (weaker := self._without_answer(op)) is not None]
         facts = [op for op in not_before if op.start > anchor.end]
-        if not self._is_wrong(model, weak, facts):
+        if not self._is_unexplainable(model, weak, facts):
             return ()
-        return (anchor, *self._facts(model, weak, facts))
+        return (anchor, *self._minimize_answers(model, weak, facts))
 
-    def _values(self) -> tuple[Op, ...]:
+    def _minimize_values(self) -> tuple[Op, ...]:
         """Return a conflict with as few values as possible, if values do not influence each other. Otherwise return ()."""
-        parts = {op: self.model._part(op) for op in self.ops}
+        parts = {op: self.model._partition_value(op) for op in self.ops}
         values = [part for part in dict.fromkeys(parts.values()) if part is not NOT_TOLD]
 
         def only(kept: list[Any]) -> list[Op]:
             there = {NOT_TOLD, *kept}
             return [op for op in self.ops if parts[op] in there]
 
-        # See `Model._part`. The history is known to be wrong, but `fewest` is of use only if a try has the steps to show
-        # it.
-        if not values or IMPOSSIBLE in values or not self._is_wrong(self.model, [], self.ops):
+        # See `Model._partition_value`. The history is known to be wrong, but `minimize_failing` is of use only if a try
+        # has the steps to show it.
+        if not values or IMPOSSIBLE in values or not self._is_unexplainable(self.model, [], self.ops):
             return ()
-        kept = fewest(values, lambda kept: self._is_wrong(self.model, [], only(kept)))
+        kept = minimize_failing(values, lambda kept: self._is_unexplainable(self.model, [], only(kept)))
         # An unknown operation has no answer that could contradict another.
         return tuple(op for op in only(kept) if op.result != "maybe" or op.happened)
 
-    def _facts(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
+    def _minimize_answers(self, model: Model, before: list[Op], ops: list[Op]) -> tuple[Op, ...]:
         """Return as few of `ops` as stay wrong when the other answers are taken back. `before` are further unknown ones."""
         # What the servers' logs tell of an unknown outcome (`happened`) is a fact too.
         facts = [op for op in ops if op.result != "maybe" or op.happened is not None]
         weak = before + [op for op in ops if op.result == "maybe" and op.happened is None]
-        weaker = {id(op): self._weaker(op) for op in facts}  # by identity, because two operations may be equal
+        weaker = {id(op): self._without_answer(op) for op in facts}  # by identity, because two operations may be equal
 
         def is_wrong(kept: list[Op]) -> bool:
             kept_ids = set(map(id, kept))
             # The other writes stay as unknown ones. Without them, a read of their values would look wrong.
             taken_back = [op for op_id, op in weaker.items() if op_id not in kept_ids and op is not None]
-            return self._is_wrong(model, weak + taken_back, kept)
+            return self._is_unexplainable(model, weak + taken_back, kept)
 
-        return tuple(fewest(facts, is_wrong))
+        return tuple(minimize_failing(facts, is_wrong))
 
-    def _weaker(self, op: Op) -> Op | None:
+    def _without_answer(self, op: Op) -> Op | None:
         """Take back the answer of `op`, which makes it unknown. Return None if it cannot have had an effect."""
         # The other results are refusals. "failed" is an answer like "ok": without it, the operation may have happened.
         if op.op in self.model.reads or op.result not in ("ok", "maybe", "failed"):
             return None
         return replace(op, version=None, end=FOREVER, result="maybe", answer=NOT_TOLD, now=None, happened=None)
 
-    def _is_wrong(self, model: Model, weak: list[Op], facts: list[Op]) -> bool:
+    def _is_unexplainable(self, model: Model, weak: list[Op], facts: list[Op]) -> bool:
         """Return whether `facts` have no explanation, whatever the `weak` operations did. Out of steps, return False."""
         if self.left <= 0:
             return False
-        found = model._search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
+        found = model._new_search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
         # A try that fails before its first step must use up the budget too.
         self.left -= found.steps + 1
         return found.verdict == "illegal"
 
 
-def fewest(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
+def minimize_failing(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
     """Leave out as many items as possible, first many at once, then single ones. The rest is still wrong."""
     part = (len(items) + 1) // 2
     while part:

@@ -31,7 +31,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, frozen, text_of
+from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, format_value, to_hashable
 from shardkv.tools.testkit.history.search import STEPS_MAX, KeyVerdict, Model, Verdict
 
 FORBIDDEN = {
@@ -66,7 +66,7 @@ class Step(NamedTuple):
     found: tuple[Any, ...] | None = None
 
 
-class Read(NamedTuple):
+class ListRead(NamedTuple):
     """A read of a list by transaction `number`. The first `others` elements are those that it had not appended itself."""
 
     number: int
@@ -106,36 +106,38 @@ class AppendModel(Model):
         self, initial: Mapping[Any, Iterable[Any]] | None = None, isolation: str = "strict serializable"
     ) -> None:
         super().__init__()
-        self.initial = {frozen(key): frozen(list(elements)) for key, elements in (initial or {}).items()}
+        self.initial = {to_hashable(key): to_hashable(list(elements)) for key, elements in (initial or {}).items()}
         if isolation not in (*FORBIDDEN, "strict serializable"):
             raise ValueError(f"isolation is one of {', '.join((*FORBIDDEN, 'strict serializable'))}, not {isolation!r}")
         self._rule = isolation
 
     def _has_answer(self, op: Op) -> bool:
         """See `Model`. Only reads show an order."""
-        return any(step.found is not None for step in steps_of(op))
+        return any(step.found is not None for step in parse_steps(op))
 
-    def _from_file(self, op: Op) -> Op:
+    def _normalize_file_op(self, op: Op) -> Op:
         """See `Model`."""
         if op.result != "ok" or not op.value:
             return op  # only a success has an answer, and a file may give the steps in the answer alone
-        asked = steps_of(replace(op, answer=op.value))  # as an answer, so that `steps_of` keeps the reads
+        asked = parse_steps(replace(op, answer=op.value))  # as an answer, so that `parse_steps` keeps the reads
         if op.answer is NOT_TOLD:
             # A request has null in its reads. Elements there are a result in the wrong field.
             if any(step.found for step in asked):
                 raise ValueError("what a read has in value would not be checked: put what it returned into answer")
-        elif _appends(asked) != _appends(steps_of(op)):
+        elif _appends(asked) != _appends(parse_steps(op)):
             # Only the answer's steps are checked, so an append that it lacks would be missed.
             raise ValueError("the answer of a transaction has other appends than its value")
         return op
 
-    def _left_out(self, op: Op) -> str:
+    def _unchecked_detail(self, op: Op) -> str:
         """See `Model`."""
-        return "the keys of transactions: lists of one name are the same list" if op.key else super()._left_out(op)
+        return (
+            "the keys of transactions: lists of one name are the same list" if op.key else super()._unchecked_detail(op)
+        )
 
     def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
         """Check all transactions together. Raises `ValueError` if an element was appended twice."""
-        transactions = _Transactions([*map(_settled, history)], self.initial)
+        transactions = _Transactions([*map(_with_logged_outcome, history)], self.initial)
         forbidden = FORBIDDEN.get(self._rule)
         count = len(transactions.ops)
         found = [
@@ -150,14 +152,14 @@ def _appends(steps: Iterable[Step]) -> list[Step]:
     return [step for step in steps if step.found is None]
 
 
-def _settled(op: Op) -> Op:
+def _with_logged_outcome(op: Op) -> Op:
     """Apply the outcome that the server's log has shown. If `op` did happen, then at any time after its start."""
     if op.result != "maybe" or op.happened is None:
         return op
     return replace(op, result="ok", end=FOREVER) if op.happened else replace(op, result="failed")
 
 
-def steps_of(op: Op) -> list[Step]:
+def parse_steps(op: Op) -> list[Step]:
     """Parse the steps of a transaction. Reads whose result nobody knows are left out. Raises `ValueError`."""
     steps: list[Step] = []
     told = op.result == "ok" and op.answer is not NOT_TOLD
@@ -170,7 +172,7 @@ def steps_of(op: Op) -> list[Step]:
                     steps.append(Step(key, None, found or ()))
             case _:
                 raise ValueError(
-                    f'a step is ["append", LIST, ELEMENT] or ["r", LIST, ELEMENTS], not {text_of(step)}: {op}'
+                    f'a step is ["append", LIST, ELEMENT] or ["r", LIST, ELEMENTS], not {format_value(step)}: {op}'
                 )
     return steps
 
@@ -180,7 +182,7 @@ class _Transactions:
 
     def __init__(self, ops: Sequence[Op], initial: Mapping[Any, tuple[Any, ...]]) -> None:
         self.ops = ops
-        self.steps = [steps_of(op) for op in ops]
+        self.steps = [parse_steps(op) for op in ops]
         self.initial = initial
         self.longest: dict[Any, tuple[Any, ...]] = dict(initial)
         """The longest value of each list that somebody read."""
@@ -198,33 +200,35 @@ class _Transactions:
                     # Elements must be unique, because a read identifies the writer by the element alone.
                     known = step.element in initial.get(step.key, ()) or (step.key, step.element) in self.writer
                     if known:
-                        raise ValueError(f"{text_of(step.element)} is appended to list {step.key} twice: {ops[number]}")
+                        raise ValueError(
+                            f"{format_value(step.element)} is appended to list {step.key} twice: {ops[number]}"
+                        )
                     self.writer[step.key, step.element] = number
                     if (number, step.key) in self.last:
                         self.previous[step.key, step.element] = self.last[number, step.key]
                     self.last[number, step.key] = step.element
         self.reads = [read for number in range(len(ops)) for read in self._reads(number)]
 
-    def _reads(self, number: int) -> Iterator[Read]:
+    def _reads(self, number: int) -> Iterator[ListRead]:
         """Yield what a transaction read, and how much of it others had appended."""
         own: dict[Any, int] = defaultdict(int)
         for key, _, found in self.steps[number]:
             if found is None:
                 own[key] += 1
             else:
-                yield Read(number, key, found, len(found) - own[key])
+                yield ListRead(number, key, found, len(found) - own[key])
 
     def anomalies(self, isolation: str) -> Iterator[Anomaly]:
         """Yield the anomalies. Cycles are searched only if each read is possible by itself."""
-        wrong = list(self._internal(repeatable=isolation not in ("read uncommitted", "read committed")))
+        wrong = list(self._internal_anomalies(repeatable=isolation not in ("read uncommitted", "read committed")))
         if not wrong:
-            wrong += [one for read in self.reads for one in self._read(*read)]
+            wrong += [one for read in self.reads for one in self._read_anomalies(*read)]
         yield from wrong
         if not any(one.name in NEVER for one in wrong):
-            graph = _Graph(self, realtime=isolation not in FORBIDDEN)
+            graph = _DependencyGraph(self, realtime=isolation not in FORBIDDEN)
             yield from graph.anomalies(snapshots=isolation == "snapshot isolation")
 
-    def _internal(self, *, repeatable: bool) -> Iterator[Anomaly]:
+    def _internal_anomalies(self, *, repeatable: bool) -> Iterator[Anomaly]:
         """Find transactions that do not see what they did themselves.
 
         If reads are `repeatable`, all reads of a list in one transaction must show the same of the others.
@@ -236,7 +240,7 @@ class _Transactions:
                 if found is None:
                     added[key] += (element,)
                     if key in known and element in known[key]:
-                        why = f"1 read {text_of(element)} in list {key} before it appended that itself"
+                        why = f"1 read {format_value(element)} in list {key} before it appended that itself"
                         yield Anomaly("internal", (op,), (why,))
                         break
                     continue
@@ -249,7 +253,7 @@ class _Transactions:
                     break
                 known[key] = max(known.get(key, ()), others, key=len)
 
-    def _read(self, number: int, key: Any, found: tuple[Any, ...], others: int) -> Iterator[Anomaly]:
+    def _read_anomalies(self, number: int, key: Any, found: tuple[Any, ...], others: int) -> Iterator[Anomaly]:
         """Yield what is wrong with one read in any order of the transactions, and update `longest` and `reader`."""
         op = self.ops[number]
         longest = self.longest.get(key, ())
@@ -259,7 +263,9 @@ class _Transactions:
         if longer[: len(shorter)] != shorter or len(found) < len(self.initial.get(key, ())):
             # Without a reader, `longest` is the initial value.
             ops = (op, self.ops[self.reader[key]]) if key in self.reader else (op,)
-            why = f"list {key} was {text_of(found)} and {text_of(longest)}: none is the beginning of the other"
+            why = (
+                f"list {key} was {format_value(found)} and {format_value(longest)}: none is the beginning of the other"
+            )
             yield Anomaly("impossible read", ops, (why,))
             return
         if len(found) > len(longest):  # the elements of `longest` need no second check
@@ -268,30 +274,33 @@ class _Transactions:
                 yield Anomaly("impossible read", (op,), (f"1 read an element of list {key} twice",))
             self.longest[key] = found
             self.reader[key] = number
-            yield from self._new_elements(op, key, found, len(longest))
+            yield from self._element_anomalies(op, key, found, len(longest))
         # What it saw of the others must not end in the middle of a transaction. An initial element has no writer.
         writer = self.writer.get((key, found[others - 1])) if others else None
         # A transaction may see its own unfinished appends.
         if writer is not None and writer != number and self.last[writer, key] != found[others - 1]:
-            why = f"2 read list {key} before 1 had appended {text_of(self.last[writer, key])}, too"
+            why = f"2 read list {key} before 1 had appended {format_value(self.last[writer, key])}, too"
             yield Anomaly("G1b", (self.ops[writer], op), (why,))
 
-    def _new_elements(self, op: Op, key: Any, found: tuple[Any, ...], checked: int) -> Iterator[Anomaly]:
+    def _element_anomalies(self, op: Op, key: Any, found: tuple[Any, ...], checked: int) -> Iterator[Anomaly]:
         """Yield what is wrong with the elements that `op` has `found` after the first `checked` ones."""
         for place, element in enumerate(found[checked:], checked):
             writer = self.writer.get((key, element))
             if writer is None:
-                why = f"1 read {text_of(element)} in list {key}, and nobody appended it"
+                why = f"1 read {format_value(element)} in list {key}, and nobody appended it"
                 yield Anomaly("impossible read", (op,), (why,))
             elif self.ops[writer].result in ("failed", "refused"):
-                why = f"2 read {text_of(element)} in list {key}, and 1, which appended it, was aborted"
+                why = f"2 read {format_value(element)} in list {key}, and 1, which appended it, was aborted"
                 yield Anomaly("G1a", (self.ops[writer], op), (why,))
             elif (key, element) in self.previous and (first := self.previous[key, element]) not in found[:place]:
-                why = f"2 read {text_of(element)} in list {key}, but not after {text_of(first)}, which 1 appended first"
+                why = (
+                    f"2 read {format_value(element)} in list {key}, but not after {format_value(first)}, "
+                    "which 1 appended first"
+                )
                 yield Anomaly("impossible read", (self.ops[writer], op), (why,))
 
 
-class _Graph:
+class _DependencyGraph:
     """The graph of which transaction comes before which.
 
     The nodes below `len(ops)` are the transactions. The others are *moments*: after all reads of a list, or after the end of
@@ -318,7 +327,7 @@ class _Graph:
         self._add_dependencies(transactions.reads)
         # Only strict serializability cares when transactions ran.
         if realtime:
-            self._add_times(happened)
+            self._add_realtime_edges(happened)
 
     def _add_unread_appends(self, happened: set[int], shown: Mapping[Any, set[Any]]) -> None:
         """Fill `later`, `unread` and `moments`. `shown` has the elements of each list that somebody read."""
@@ -331,7 +340,7 @@ class _Graph:
             self.moments[key] = len(self.edges)
             self.edges.append([Edge(number) for number in numbers])
 
-    def _add_dependencies(self, reads: Iterable[Read]) -> None:
+    def _add_dependencies(self, reads: Iterable[ListRead]) -> None:
         """Add the ww, wr and rw edges."""
         for key, elements in self.longest.items():
             for length, element in enumerate(elements, 1):
@@ -359,7 +368,7 @@ class _Graph:
         elif key in self.moments:
             self.edges[source].append(Edge(self.moments[key], kind, key))
 
-    def _add_times(self, happened: Iterable[int]) -> None:
+    def _add_realtime_edges(self, happened: Iterable[int]) -> None:
         """Add the real-time order to the graph: a transaction that succeeded comes before each one that began after its
         end. `happened` are the numbers of the transactions that took effect.
 
@@ -385,48 +394,49 @@ class _Graph:
 
         With `snapshots`, it is a G2 only if snapshot isolation allows all cycles of the group.
         """
-        for group in _groups(self.edges, {"", "ww", "wr", "rw", "rt"}):
-            name, edges = self._worst(group)
-            if snapshots and name == "G2" and (cycle := self._without_two_rw(group)):
-                edges = self._joined(cycle)
+        for group in _strongly_connected_components(self.edges, {"", "ww", "wr", "rw", "rt"}):
+            name, edges = self._worst_anomaly(group)
+            if snapshots and name == "G2" and (cycle := self._cycle_without_adjacent_rw(group)):
+                edges = self._without_helper_nodes(cycle)
                 name = "G-single" if sum(edge.kind == "rw" for _, edge in edges) < 2 else "G-nonadjacent"
             numbers = {number: place for place, (number, _) in enumerate(edges, 1)}
-            why = [_words(edge, numbers[number], numbers[edge.to]) for number, edge in edges]
+            why = [_describe_edge(edge, numbers[number], numbers[edge.to]) for number, edge in edges]
             yield Anomaly(name, tuple(self.ops[number] for number in numbers), tuple(why))
 
-    def _worst(self, group: set[int]) -> tuple[str, list[tuple[int, Edge]]]:
+    def _worst_anomaly(self, group: set[int]) -> tuple[str, list[tuple[int, Edge]]]:
         for suffix, more in (("", ()), ("-realtime", ("rt",))):
             for name, first, others in CYCLES:
-                inner = next(_groups(self.edges, {"", first, *others, *more}, group), None)
-                if inner is not None and (cycle := self._cycle(first, {"", *others, *more}, inner)):
-                    return name + suffix, self._joined(cycle)
+                inner = next(_strongly_connected_components(self.edges, {"", first, *others, *more}, group), None)
+                if inner is not None and (cycle := self._find_cycle(first, {"", *others, *more}, inner)):
+                    return name + suffix, self._without_helper_nodes(cycle)
         raise AssertionError("a group without a cycle")
 
-    def _without_two_rw(self, group: set[int]) -> list[tuple[int, Edge]]:
+    def _cycle_without_adjacent_rw(self, group: set[int]) -> list[tuple[int, Edge]]:
         """Return a cycle in which no rw edge follows another one, or an empty list.
 
         It is searched in a graph that has each node twice: the odd one is reached by rw, and is not left by it.
         """
         nodes = sorted(group)
-        doubled = self._doubled(nodes)
-        # "" leaves a moment, and "conflict" is from `_with_conflicts`. Snapshot isolation ignores real time, so no "rt".
-        inner = next(_groups(doubled, {"", "ww", "wr", "rw", "conflict"}), None)
+        doubled = self._doubled_graph(nodes)
+        # "" leaves a moment, and "conflict" is from `_snapshot_isolation_edges`. Snapshot isolation ignores real time,
+        # so no "rt".
+        inner = next(_strongly_connected_components(doubled, {"", "ww", "wr", "rw", "conflict"}), None)
         if inner is None:
             return []
-        walk = _round_trip(doubled, min(inner))
-        cycle = [(nodes[at // 2], edge._replace(to=nodes[edge.to // 2])) for at, edge in _each_once(walk)]
-        # `_joined` needs a cycle that begins with a transaction, not with a moment.
+        walk = _shortest_cycle(doubled, min(inner))
+        cycle = [(nodes[at // 2], edge._replace(to=nodes[edge.to // 2])) for at, edge in _to_simple_cycle(walk)]
+        # `_without_helper_nodes` needs a cycle that begins with a transaction, not with a moment.
         first = next(place for place, (number, _) in enumerate(cycle) if number < len(self.ops))
         return cycle[first:] + cycle[:first]
 
-    def _doubled(self, nodes: list[int]) -> list[list[Edge]]:
-        """Return the graph for `_without_two_rw`, in which `nodes[i]` has the numbers 2i and 2i + 1."""
+    def _doubled_graph(self, nodes: list[int]) -> list[list[Edge]]:
+        """Return the graph for `_cycle_without_adjacent_rw`, in which `nodes[i]` has the numbers 2i and 2i + 1."""
         even = {number: 2 * place for place, number in enumerate(nodes)}
         doubled = []
         for number in nodes:
             for after_rw in (False, True):
                 edges = []
-                for edge in self._with_conflicts(number):
+                for edge in self._snapshot_isolation_edges(number):
                     if edge.to not in even or (after_rw and edge.kind == "rw"):
                         continue
                     # An edge without a kind leaves a moment, and only continues the edge that led there.
@@ -435,7 +445,7 @@ class _Graph:
                 doubled.append(edges)
         return doubled
 
-    def _with_conflicts(self, number: int) -> Iterator[Edge]:
+    def _snapshot_isolation_edges(self, number: int) -> Iterator[Edge]:
         """Yield the edges of a node, and those that snapshot isolation implies.
 
         With snapshots, two that append to the same list do not overlap. So the one that did not see the other was the first,
@@ -449,13 +459,13 @@ class _Graph:
                     yield from (Edge(end, "conflict", edge.key) for end in ends if end in self.later[key])
         yield from self.edges[number]
 
-    def _cycle(self, first: str, others: set[str], group: set[int]) -> list[tuple[int, Edge]]:
+    def _find_cycle(self, first: str, others: set[str], group: set[int]) -> list[tuple[int, Edge]]:
         """Return a short cycle with one edge of the kind `first` and else only `others`, or an empty list.
 
         A cycle has an edge that goes back in time, so the search begins with those that go back farthest.
         """
         begins = [
-            (self._end(edge.to) - self.ops[number].start, number, edge)
+            (self._end_time(edge.to) - self.ops[number].start, number, edge)
             for number in group
             if number < len(self.ops)  # a moment has no start, and no edge with a kind
             for edge in self.edges[number]
@@ -470,19 +480,21 @@ class _Graph:
             is_shortest_possible = best_size == 2
             if is_shortest_possible or self.visited > visited_limit:
                 break
-            way_back = self._path(edge.to, number, group, others, best_size)
+            way_back = self._shortest_path(edge.to, number, group, others, best_size)
             if way_back is not None:
                 best = [(number, edge), *way_back]
                 best_size = sum(number < len(self.ops) for number, _ in best)
         return best
 
-    def _end(self, number: int) -> float:
+    def _end_time(self, number: int) -> float:
         """Return when a transaction ended, or the first of those that come after a list's moment."""
         if number < len(self.ops):
             return self.ops[number].end
         return min(self.ops[edge.to].end for edge in self.edges[number])
 
-    def _path(self, begin: int, end: int, group: set[int], kinds: set[str], size: int) -> list[tuple[int, Edge]] | None:
+    def _shortest_path(
+        self, begin: int, end: int, group: set[int], kinds: set[str], size: int
+    ) -> list[tuple[int, Edge]] | None:
         """Return the edges from `begin` to `end` over the fewest transactions, each with the node that it leaves.
 
         Return None if there is no way, or if the whole cycle would have `size` transactions or more.
@@ -514,7 +526,7 @@ class _Graph:
                     waiting.append((edge.to, (number, edge), length + 1))
         return None
 
-    def _joined(self, cycle: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
+    def _without_helper_nodes(self, cycle: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
         """Return the cycle without its moments, from the transaction that began first."""
         found: list[tuple[int, Edge]] = []
         for number, edge in cycle:  # the first is a transaction
@@ -526,7 +538,9 @@ class _Graph:
         return found[first:] + found[:first]
 
 
-def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] | None = None) -> Iterator[set[int]]:
+def _strongly_connected_components(
+    graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] | None = None
+) -> Iterator[set[int]]:
     """Yield groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
     count = len(graph)
     index = [-1] * count  # the order in which the nodes were first visited
@@ -574,7 +588,7 @@ def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] |
                         yield set(group)
 
 
-def _round_trip(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, Edge]]:
+def _shortest_cycle(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, Edge]]:
     """Return a shortest cycle through a node that is on one: its edges, each with the node that it leaves."""
     came: dict[int, tuple[int, Edge]] = {}
     waiting = deque([begin])
@@ -590,7 +604,7 @@ def _round_trip(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, 
     return walk[::-1]
 
 
-def _each_once(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
+def _to_simple_cycle(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
     """Shorten a cycle of the doubled graph until it has at most one of each transaction's two nodes.
 
     The part from an odd node to its even one is a cycle by itself, because the even one has all edges of the odd one.
@@ -604,7 +618,7 @@ def _each_once(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
         walk[0] = odd - 1, walk[0][1]
 
 
-def _words(edge: Edge, one: int, other: int) -> str:
+def _describe_edge(edge: Edge, one: int, other: int) -> str:
     """Say what an edge means for two transactions, by their places in the cycle."""
     match edge.kind:
         case "ww":

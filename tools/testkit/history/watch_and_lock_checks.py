@@ -15,7 +15,7 @@ from shardkv.client.lock import Lock
 from shardkv.client.watch import Watch
 from shardkv.machine.watches import RECENT_KEYS
 from shardkv.wire.replies import Change
-from shardkv.wire.shard_copy import continues
+from shardkv.wire.shard_copy import is_continuous
 
 PREFIX = b"{r}"
 ITEM = PREFIX + b"a-"
@@ -32,7 +32,7 @@ def require(holds: bool, text: str) -> None:
         raise RecipeBroken(text)
 
 
-async def replace_item(kv: Client, rng: Random) -> None:
+async def replace_watched_key(kv: Client, rng: Random) -> None:
     """Replace the only key that begins with `ITEM` by one that never existed. So no later write hides a missed delete."""
     head, new = await kv.get(PREFIX + b"head", default=None), ITEM + b"%d" % rng.getrandbits(60)
     old = [] if head is None else [txn.delete(head.value)]
@@ -40,7 +40,7 @@ async def replace_item(kv: Client, rng: Random) -> None:
     await kv.txn(txn.put(new, b""), *old, txn.put(PREFIX + b"head", new), when=[unchanged])
 
 
-async def flood(kv: Client) -> None:
+async def overflow_watch_history(kv: Client) -> None:
     """Make more changes than a peer remembers, of keys that nobody watches. That takes ten log entries."""
     keys = [b"f%s%d" % (PREFIX, number) for number in range(FLOOD_KEYS)]
     for _ in range(RECENT_KEYS // (2 * FLOOD_KEYS) + 1):
@@ -48,7 +48,7 @@ async def flood(kv: Client) -> None:
         await kv.txn(*[txn.delete(key) for key in keys])
 
 
-class Watcher:
+class MirroringWatcher:
     """A client that keeps a copy of the watched keys, and the position after each change."""
 
     def __init__(self) -> None:
@@ -71,12 +71,12 @@ class Watcher:
         if change.reset:
             self.resets += 1
             if self._from_the_start:
-                self._before_reset = self._before_reset or _numbers(self.position)
+                self._before_reset = self._before_reset or _change_numbers(self.position)
         self._apply(change)
         self.position = self._watch.position
-        if self._before_reset and (now := _numbers(self.position)):
+        if self._before_reset and (now := _change_numbers(self.position)):
             before, self._before_reset = self._before_reset, {}
-            cancelled = not all(continues(before[shard], now[shard]) for shard in now)
+            cancelled = not all(is_continuous(before[shard], now[shard]) for shard in now)
             require(cancelled, f"a watch was reset between {before} and {now}, though no move was cancelled")
 
     def _apply(self, change: Change) -> None:
@@ -105,13 +105,13 @@ class Watcher:
                 await trio.sleep(rng.uniform(0, 3))
 
 
-def _numbers(position: str) -> dict[int, int]:
+def _change_numbers(position: str) -> dict[int, int]:
     """Return the change number of each shard, or {} while the present state is not complete."""
     numbers = {int(shard): int(number) for shard, number in (item.split(":") for item in position.split(",") if item)}
     return {} if (1 << 64) - 1 in numbers.values() else numbers
 
 
-class Holders:
+class LockHolders:
     """The holders of one lock. With `clocks_agree`, no peer's clock is wrong; only then does the lock never expire early."""
 
     def __init__(self, clocks_agree: bool) -> None:

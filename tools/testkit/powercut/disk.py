@@ -8,7 +8,7 @@ others (a `Mark`, bytes to a socket) may be known from `BEGIN` on.
 
 docs/reference/disk-model.md has the rules.
 
-An `Atom` is one thing that may be found in an older version. A `Choice` says which version of each atom is on the disk.
+A `LossUnit` is one thing that may be found in an older version. A `Choice` says which version of each is on the disk.
 """
 
 from __future__ import annotations
@@ -24,7 +24,13 @@ from math import prod
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, TOO_MUCH, lengths, stored_with, unsynced_targets
+from shardkv.tools.testkit.powercut.rules import (
+    SECTOR_BYTES,
+    TOO_MUCH,
+    calls_made_durable,
+    lengths_to_try,
+    unsynced_targets,
+)
 
 ROOT = 0
 """The node of the directory that is recorded. It is durable from the start."""
@@ -32,18 +38,18 @@ SOCKET = "\0socket"
 """The file of a Unix socket counts as a symbolic link with this target, which no real link can have."""
 
 
-class Moment(Enum):
+class CallPhase(Enum):
     """Which end of a call."""
 
     BEGIN = auto()
     END = auto()
 
 
-BEGIN, END = Moment.BEGIN, Moment.END
+BEGIN, END = CallPhase.BEGIN, CallPhase.END
 
 
 @dataclass(frozen=True, slots=True)
-class New:
+class NewNode:
     """A file or directory that did not exist. It has no name yet. With a `target`, it is a symbolic link."""
 
     node: int
@@ -79,7 +85,7 @@ class Resize:
 
 
 @dataclass(frozen=True, slots=True)
-class Names:
+class NameChanges:
     """Names in a directory come to mean a node, or nothing; all of one call together, or none."""
 
     directory: int
@@ -103,7 +109,7 @@ class Mark:
 
 
 @dataclass(frozen=True, slots=True)
-class Talk:
+class SocketData:
     """Bytes on a connection, out or in; no bytes: it is new under this number."""
 
     socket: int
@@ -111,7 +117,7 @@ class Talk:
     data: bytes
 
 
-Action = New | Chmod | Write | Resize | Names | Sync | Mark | Talk
+Action = NewNode | Chmod | Write | Resize | NameChanges | Sync | Mark | SocketData
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +125,7 @@ class Step:
     """One moment of one call. Both moments of a call have its number."""
 
     call: int
-    moment: Moment
+    moment: CallPhase
     action: Action
 
 
@@ -139,7 +145,7 @@ ZEROS = bytes(SECTOR_BYTES)
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Atom:
+class LossUnit:
     """Something of a node that a crash may leave in an older version: `sector` N of a file, `size`, or call N of the `names`
     in a directory."""
 
@@ -151,8 +157,8 @@ class Atom:
         return f"{self.kind} {self.number}" if self.kind != "size" else self.kind
 
 
-Choice = Mapping[Atom, int]
-"""Which version of an atom is found: 0 is the durable one. What is not named is the newest."""
+Choice = Mapping[LossUnit, int]
+"""Which version of a unit is found: 0 is the durable one. What is not named is the newest."""
 
 
 @dataclass(slots=True)
@@ -164,7 +170,7 @@ class File:
     pending: dict[int, list[tuple[int, bytes]]] = field(default_factory=dict)
     sizes: list[tuple[int, int]] = field(default_factory=list)
 
-    def newest(self, sector: int) -> bytes:
+    def newest_sector(self, sector: int) -> bytes:
         """What a reader sees now."""
         versions = self.pending.get(sector)
         return versions[-1][1] if versions else self.durable.get(sector, ZEROS)
@@ -174,7 +180,7 @@ class File:
         """The length that a reader sees now."""
         return self.sizes[-1][1] if self.sizes else self.size_bytes
 
-    def counts(self, most: int) -> list[int]:
+    def combination_counts(self, most: int) -> list[int]:
         """For each version of the length, how many combinations the sectors within it have, up to `most`."""
         sectors = sorted(self.pending)
         products = [1]
@@ -189,7 +195,7 @@ class Directory:
     """`durable` are the names that are, `pending` the calls since."""
 
     durable: dict[str, int] = field(default_factory=dict)
-    pending: list[tuple[int, Names]] = field(default_factory=list)
+    pending: list[tuple[int, NameChanges]] = field(default_factory=list)
 
 
 class Contents(NamedTuple):
@@ -280,7 +286,7 @@ class Disk:
 
     # --- what happens ------------------------------------------------------------------------------------------------
 
-    def take(self, step: Step) -> None:
+    def apply_step(self, step: Step) -> None:
         """Let one step of the recording happen."""
         if step.moment is BEGIN:
             self._running[step.call] = step.action
@@ -291,7 +297,7 @@ class Disk:
 
     def _begin(self, call: int, action: Action) -> None:
         match action:
-            case New(node, is_directory, target):
+            case NewNode(node, is_directory, target):
                 if target:
                     self.links[node] = target
                 elif is_directory:
@@ -302,7 +308,7 @@ class Disk:
                 self._write(call, action)
             case Resize(file, size_bytes):
                 self._resize(call, self.files[file], size_bytes)
-            case Names():
+            case NameChanges():
                 self.directories[action.directory].pending.append((call, action))
             case Sync():
                 self._covered[call] = frozenset(self._running)  # those that run beside it are not covered by it
@@ -312,13 +318,13 @@ class Disk:
     def _end(self, call: int, action: Action) -> None:
         match action:
             case Write(file=file, synced=True):
-                self._settle_file(self.files[file], lambda other: other == call)
+                self._make_file_durable(self.files[file], lambda other: other == call)
             case Sync(node):
                 beside = self._covered.get(call, frozenset())
                 if node in self.files:
-                    self._settle_file(self.files[node], lambda other: other < call and other not in beside)
+                    self._make_file_durable(self.files[node], lambda other: other < call and other not in beside)
                 elif node in self.directories:
-                    self._settle_names(node, beside, call)
+                    self._make_names_durable(node, beside, call)
             case _:
                 pass
 
@@ -329,7 +335,7 @@ class Disk:
             low, high = max(write.offset, start), min(end, start + SECTOR_BYTES)
             data = write.data[low - write.offset : high - write.offset]
             if len(data) < SECTOR_BYTES:
-                before = file.newest(sector)
+                before = file.newest_sector(sector)
                 data = before[: low - start] + data + before[high - start :]
             file.pending.setdefault(sector, []).append((call, data))
         if end > file.newest_size_bytes:
@@ -339,16 +345,16 @@ class Disk:
         if size_bytes < file.newest_size_bytes:
             for sector in sorted(file.durable.keys() | file.pending.keys()):
                 kept = max(0, min(SECTOR_BYTES, size_bytes - sector * SECTOR_BYTES))
-                if kept < SECTOR_BYTES and (before := file.newest(sector)) != ZEROS:
+                if kept < SECTOR_BYTES and (before := file.newest_sector(sector)) != ZEROS:
                     after = before[:kept] + ZEROS[kept:]
                     file.pending.setdefault(sector, []).append((call, after))
         if size_bytes != file.newest_size_bytes:
-            sizes, are_all = lengths(file.newest_size_bytes, size_bytes)
+            sizes, are_all = lengths_to_try(file.newest_size_bytes, size_bytes)
             file.sizes += [(call, size) for size in sizes]
             if not are_all:
                 self.gaps.add(TOO_MUCH)
 
-    def _settle_file(self, file: File, is_covered: Callable[[int], bool]) -> None:
+    def _make_file_durable(self, file: File, is_covered: Callable[[int], bool]) -> None:
         for sector in list(file.pending):
             versions = file.pending[sector]
             upto = max((at for at, (call, _) in enumerate(versions, 1) if is_covered(call)), default=0)
@@ -362,7 +368,7 @@ class Disk:
             file.size_bytes = file.sizes[upto - 1][1]
             file.sizes = file.sizes[upto:]
 
-    def _settle_names(self, node: int, beside: frozenset[int], call: int) -> None:
+    def _make_names_durable(self, node: int, beside: frozenset[int], call: int) -> None:
         synced = {at: names for at, names in self.directories[node].pending if at < call and at not in beside}
         targets = (one.other for one in synced.values() if one.other is not None and one.names[-1][1] is None)
         self.unsynced_targets = unsynced_targets(self.unsynced_targets, node, targets)
@@ -370,65 +376,65 @@ class Disk:
         for directory in self.directories.values():
             for at, names in directory.pending:
                 about.setdefault(at, set()).update((names.directory, name) for name, _ in names.names)
-        stored = stored_with(synced, sorted(about.items(), reverse=True))
+        stored = calls_made_durable(synced, sorted(about.items(), reverse=True))
         for directory in self.directories.values():
             for at, names in directory.pending:
                 if at in stored:
-                    _name(directory.durable, names)
+                    _apply_name_changes(directory.durable, names)
             directory.pending = [one for one in directory.pending if one[0] not in stored]
 
     # --- what a crash leaves -----------------------------------------------------------------------------------------
 
-    def atoms(self) -> dict[Atom, int]:
+    def loss_units(self) -> dict[LossUnit, int]:
         """What may be found in an older version now, with the number of the newest. In a fixed order."""
-        found: dict[Atom, int] = {}
+        found: dict[LossUnit, int] = {}
         for node, file in self.files.items():
-            found.update({Atom(node, "sector", at): len(file.pending[at]) for at in sorted(file.pending)})
+            found.update({LossUnit(node, "sector", at): len(file.pending[at]) for at in sorted(file.pending)})
             if file.sizes:
-                found[Atom(node, "size")] = len(file.sizes)
+                found[LossUnit(node, "size")] = len(file.sizes)
         for node, directory in self.directories.items():
-            atoms = [self._names_atom(node, at) for at in range(len(directory.pending))]
+            atoms = [self._name_change_unit(node, at) for at in range(len(directory.pending))]
             found.update({atom: 1 for atom in atoms if atom.node == node})
         return found
 
     def count(self, most: int) -> int:
         """How many states `combination` has, up to `most`. Sectors beyond a file's end make no difference."""
-        names = sum(atom.kind == "names" for atom in self.atoms())
-        return min(prod(sum(file.counts(most)) for file in self.files.values()) << names, most)
+        names = sum(atom.kind == "names" for atom in self.loss_units())
+        return min(prod(sum(file.combination_counts(most)) for file in self.files.values()) << names, most)
 
     def combination(self, number: int) -> Choice:
         """The state with this number, from 0."""
         choice = {}
         for node, file in self.files.items():
-            number, own = divmod(number, sum(counts := file.counts(number + 1)))
+            number, own = divmod(number, sum(counts := file.combination_counts(number + 1)))
             version = 0
             while own >= counts[version]:
                 own, version = own - counts[version], version + 1
-            choice[Atom(node, "size")] = version
+            choice[LossUnit(node, "size")] = version
             for sector, versions in sorted(file.pending.items()):
-                own, choice[Atom(node, "sector", sector)] = divmod(own, len(versions) + 1)
-        names = (atom for atom in self.atoms() if atom.kind == "names")
+                own, choice[LossUnit(node, "sector", sector)] = divmod(own, len(versions) + 1)
+        names = (atom for atom in self.loss_units() if atom.kind == "names")
         return choice | {atom: number >> at & 1 for at, atom in enumerate(names)}
 
-    def _names_atom(self, node: int, at: int) -> Atom:
-        """A rename between two directories is one atom, that of the older directory."""
+    def _name_change_unit(self, node: int, at: int) -> LossUnit:
+        """A rename between two directories is one unit, that of the older directory."""
         call, names = self.directories[node].pending[at]
         if names.other is None or names.other > node:
-            return Atom(node, "names", at)
+            return LossUnit(node, "names", at)
         calls = [other for other, _ in self.directories[names.other].pending]
-        return Atom(names.other, "names", calls.index(call))
+        return LossUnit(names.other, "names", calls.index(call))
 
-    def atoms_of_call(self, call: int) -> dict[Atom, int]:
-        """The atoms that a call has written, each with the version before it."""
-        found: dict[Atom, int] = {}
+    def units_of_call(self, call: int) -> dict[LossUnit, int]:
+        """The units that a call has written, each with the version before it."""
+        found: dict[LossUnit, int] = {}
         for node, file in self.files.items():
             for sector, versions in file.pending.items():
                 for at, (writer, _) in enumerate(versions):
                     if writer == call:
-                        found[Atom(node, "sector", sector)] = at
+                        found[LossUnit(node, "sector", sector)] = at
         return dict(sorted(found.items()))
 
-    def left(self, choice: Choice) -> Tree:
+    def surviving_tree(self, choice: Choice) -> Tree:
         """The state with these versions."""
         return Tree(dict(self._walk("", ROOT, choice)))
 
@@ -447,26 +453,26 @@ class Disk:
         directory = self.directories[node]
         names = dict(directory.durable)
         for at, (_, change) in enumerate(directory.pending):
-            if choice.get(self._names_atom(node, at), 1):
-                _name(names, change)
+            if choice.get(self._name_change_unit(node, at), 1):
+                _apply_name_changes(names, change)
         return names
 
     def _contents(self, node: int, choice: Choice) -> Contents:
         file = self.files[node]
         size = file.newest_size_bytes
-        if file.sizes and (version := choice.get(Atom(node, "size"))) is not None:
+        if file.sizes and (version := choice.get(LossUnit(node, "size"))) is not None:
             size = file.sizes[version - 1][1] if version else file.size_bytes
         written = (max((*file.durable, *file.pending), default=-1) + 1) * SECTOR_BYTES
         data = bytearray(min(size, written))
         for sector, durable in file.durable.items():
-            _put(data, sector, durable)
+            _put_sector(data, sector, durable)
         for sector, versions in file.pending.items():
-            version = choice.get(Atom(node, "sector", sector), len(versions))
-            _put(data, sector, versions[version - 1][1] if version else file.durable.get(sector, ZEROS))
+            version = choice.get(LossUnit(node, "sector", sector), len(versions))
+            _put_sector(data, sector, versions[version - 1][1] if version else file.durable.get(sector, ZEROS))
         return Contents(bytes(data.rstrip(b"\0")), size)
 
-    def words(self, atom: Atom, paths: Mapping[int, str]) -> str:
-        """What is lost if an atom is found in an older version, for people. `paths` are those of `paths`."""
+    def describe_loss(self, atom: LossUnit, paths: Mapping[int, str]) -> str:
+        """What is lost if a unit is found in an older version, for people. `paths` are those of `paths`."""
         if atom.kind != "names":
             return f"{paths.get(atom.node, 'a file without a name')}: {atom}"
         _, change = self.directories[atom.node].pending[atom.number]
@@ -489,7 +495,7 @@ class Disk:
         return found
 
 
-def _name(names: dict[str, int], change: Names) -> None:
+def _apply_name_changes(names: dict[str, int], change: NameChanges) -> None:
     for name, node in change.names:
         if node is None:
             names.pop(name, None)
@@ -497,7 +503,7 @@ def _name(names: dict[str, int], change: Names) -> None:
             names[name] = node
 
 
-def _put(data: bytearray, sector: int, content: bytes) -> None:
+def _put_sector(data: bytearray, sector: int, content: bytes) -> None:
     start = sector * SECTOR_BYTES
     if start < len(data):
         data[start : start + SECTOR_BYTES] = content[: len(data) - start]

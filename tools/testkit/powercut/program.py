@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.tools.cluster.processes import last_line
-from shardkv.tools.testkit.powercut.campaign import PATIENCE_S, Recorded
-from shardkv.tools.testkit.powercut.disk import BEGIN, Disk, Mark, Names, Recording, Resize, Step, Tree, Write
+from shardkv.tools.testkit.powercut.campaign import PATIENCE_S, RecordedProgram
+from shardkv.tools.testkit.powercut.disk import BEGIN, Disk, Mark, NameChanges, Recording, Resize, Step, Tree, Write
 from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace, read_recording, record
 
 FILES_BYTES_MAX = 16 << 20
@@ -30,14 +30,14 @@ class CheckFails(Exception):
     """The check does not accept what the program left, though there was no power cut."""
 
 
-class PrintedSoFar:
-    """A `Witness` of what the program has printed."""
+class OutputTracker:
+    """A `PromiseTracker` of what the program has printed."""
 
     def __init__(self) -> None:
         self._text = ""
 
-    def take(self, step: Step) -> None:
-        """See `Witness`."""
+    def apply_step(self, step: Step) -> None:
+        """See `PromiseTracker`."""
         if step.moment is BEGIN and isinstance(step.action, Mark):
             self._text += step.action.text
 
@@ -46,19 +46,19 @@ class PrintedSoFar:
         return {"printed": self._text}
 
     def covered(self) -> dict[str, int]:
-        """See `Witness`."""
+        """See `PromiseTracker`."""
         return {"lines printed": self._text.count("\n")}
 
 
 class CommandCheck:
-    """A `Check` that runs a command in the folder. Exit code 0 means that the files are right. Otherwise the last line that
-    the command wrote says what is wrong."""
+    """A `StateChecker` that runs a command in the folder. Exit code 0 means that the files are right. Otherwise the
+    last line that the command wrote says what is wrong."""
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
 
-    def wrong(self, root: Path, owed: dict[str, Any]) -> list[str]:
-        """See `Check`."""
+    def find_problems(self, root: Path, owed: dict[str, Any]) -> list[str]:
+        """See `StateChecker`."""
         try:
             done = subprocess.run(
                 self._command,
@@ -76,16 +76,16 @@ class CommandCheck:
         return [said or f"exit code {done.returncode}"] if done.returncode else []
 
     def close(self) -> None:
-        """See `Check`."""
+        """See `StateChecker`."""
 
 
-def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> Recorded:
+def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> RecordedProgram:
     """Run a program in a copy of the current folder, and return what it did, with `check` as the judge of its files.
 
     Raises `FileNotFoundError` if strace or one of the programs is missing, `BadTrace` if the program fails or does something
     that cannot be recorded, and `CheckFails`.
     """
-    program, check, folder = _found(program), _found(check), Path.cwd()
+    program, check, folder = _resolve_command(program), _resolve_command(check), Path.cwd()
     with tempfile.TemporaryDirectory(prefix="powercut-") as working:
         root = Path(working).resolve() / (folder.name or "files")
         _copy(folder, root)
@@ -93,68 +93,76 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
         trace = root.parent / "trace"
         record(trace, program, cwd=root, env=_environment(root))
         recording = read_recording(trace, root, before=before)
-        if not any(isinstance(step.action, Write | Resize | Names) for step in recording.steps[recording.before :]):
+        if not any(
+            isinstance(step.action, Write | Resize | NameChanges) for step in recording.steps[recording.before :]
+        ):
             unchanged = "the program changed no file in this folder, so a power cut cannot harm it"
-            raise BadTrace("; not tried: ".join([unchanged, *_outside(recording)]))
-        gaps = (*_outside(recording), *_unrecorded(recording, root), *_made_anew(folder, root))
-        recorded = Recorded(program[0], seed, recording, PrintedSoFar, partial(CommandCheck, check), gaps)
+            raise BadTrace("; not tried: ".join([unchanged, *_describe_outside_writes(recording)]))
+        gaps = (
+            *_describe_outside_writes(recording),
+            *_describe_unrecorded_changes(recording, root),
+            *_describe_recreated_folders(folder, root),
+        )
+        recorded = RecordedProgram(program[0], seed, recording, OutputTracker, partial(CommandCheck, check), gaps)
         _check_without_cut(recorded, Path(working) / "whole" / root.name)
         return recorded
 
 
-def not_copied(folder: Path) -> list[str]:
+def skipped_folders(folder: Path) -> list[str]:
     """Return the hidden folders and virtual environments that a copy of `folder` lacks, as relative paths."""
     paths = (Path(place, name) for place, left_out, _ in _walk(folder) for name in left_out - {"__pycache__"})
     return sorted(str(path.relative_to(folder)) for path in paths)
 
 
-def named(paths: Sequence[str]) -> str:
+def format_paths(paths: Sequence[str]) -> str:
     """Quote the first few paths, and count the others."""
     others = f" and {len(paths) - MOST_NAMED} more" if len(paths) > MOST_NAMED else ""
     return ", ".join(map(repr, paths[:MOST_NAMED])) + others
 
 
-def _made_anew(folder: Path, root: Path) -> tuple[str, ...]:
+def _describe_recreated_folders(folder: Path, root: Path) -> tuple[str, ...]:
     """Return the gap for folders that the program had to create, because its copy `root` lacked them."""
-    paths = [path for path in not_copied(folder) if os.path.lexists(root / path)]
-    return (f"the old files in {named(paths)}, which the program uses, but which were not copied",) if paths else ()
+    paths = [path for path in skipped_folders(folder) if os.path.lexists(root / path)]
+    return (
+        (f"the old files in {format_paths(paths)}, which the program uses, but which were not copied",) if paths else ()
+    )
 
 
-def _outside(recording: Recording) -> tuple[str, ...]:
+def _describe_outside_writes(recording: Recording) -> tuple[str, ...]:
     """The gap for real files that the program has written. Temporary files are gone by now, and pipes hold no data."""
     paths = [path for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
-    gap = f"the loss of {named(paths)}, which the program changed outside of its copy (use relative paths)"
+    gap = f"the loss of {format_paths(paths)}, which the program changed outside of its copy (use relative paths)"
     return (gap,) if paths else ()
 
 
-def _unrecorded(recording: Recording, root: Path) -> tuple[str, ...]:
+def _describe_unrecorded_changes(recording: Recording, root: Path) -> tuple[str, ...]:
     """Compare the real files under `root` with what the recording says they should be. If some differ, return a sentence
     for the report's list of what was not tested; otherwise return nothing."""
     disk = Disk()
     for step in recording.steps:
-        disk.take(step)
+        disk.apply_step(step)
     if sum(file.newest_size_bytes for file in disk.files.values()) > 4 * FILES_BYTES_MAX:
         return ()  # sparse files can be too large to read
     try:
         real = Tree.read(root)
     except PermissionError:
         return ()
-    names = sorted({name for name, _ in disk.left({}).entries.items() ^ real.entries.items()})
+    names = sorted({name for name, _ in disk.surviving_tree({}).entries.items() ^ real.entries.items()})
     wrong = [name for name in names if not name.endswith(SHARED_FILES)][:1]
     return tuple(f"the changes of {name!r}, which ends up otherwise than the recording says" for name in wrong)
 
 
-def _check_without_cut(recorded: Recorded, root: Path) -> None:
+def _check_without_cut(recorded: RecordedProgram, root: Path) -> None:
     disk, witness = Disk(), recorded.make_witness()
     for step in recorded.recording.steps:
-        disk.take(step)
-        witness.take(step)
-    disk.left({}).write(root)
-    if wrong := recorded.make_check().wrong(root, witness.owed()):
+        disk.apply_step(step)
+        witness.apply_step(step)
+    disk.surviving_tree({}).write(root)
+    if wrong := recorded.make_check().find_problems(root, witness.owed()):
         raise CheckFails(f"the check fails on the files as the program left them, without a power cut: {wrong[0]}")
 
 
-def _found(command: Sequence[str]) -> list[str]:
+def _resolve_command(command: Sequence[str]) -> list[str]:
     """The command with the full path of its program, so that it can run in another folder."""
     place = shutil.which(command[0])
     if place is None:
@@ -184,13 +192,13 @@ def _copy(folder: Path, root: Path) -> None:
         else:
             os.link(other, target)
 
-    shutil.copytree(folder, root, symlinks=True, ignore=_left_out, copy_function=copy)
+    shutil.copytree(folder, root, symlinks=True, ignore=_tool_folders, copy_function=copy)
 
 
 def _walk(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
     """Yield each folder that is copied, with the folders in it that are not, and the names of its files."""
     for place, folders, names in os.walk(folder):
-        left_out = _left_out(place, folders)
+        left_out = _tool_folders(place, folders)
         folders[:] = [name for name in folders if name not in left_out]
         yield place, left_out, names
 
@@ -200,7 +208,7 @@ def _files(folder: Path) -> Iterator[Path]:
         yield from (path for name in names if (path := Path(place, name)).is_file())
 
 
-def _left_out(place: str, names: list[str]) -> set[str]:
+def _tool_folders(place: str, names: list[str]) -> set[str]:
     """Folders that belong to tools, such as `.git` and virtual environments."""
     folders = [name for name in names if Path(place, name).is_dir()]
     return {

@@ -30,13 +30,13 @@ from shardkv.tools.testkit.powercut.disk import (
     Chmod,
     Contents,
     Mark,
-    Names,
-    New,
+    NameChanges,
+    NewNode,
     Recording,
     Resize,
+    SocketData,
     Step,
     Sync,
-    Talk,
     Tree,
     Write,
 )
@@ -70,7 +70,7 @@ class BadTrace(Exception):
 
 
 @dataclass(slots=True)
-class Call:
+class Syscall:
     """A system call. `result` is negative for a failed one. Where it begins and ends is where it stands in the trace."""
 
     number: int
@@ -100,12 +100,12 @@ def _unhex(text: str) -> bytes:
         raise BadTrace(f"a string that is not all hex: {text[:40]!r}") from None
 
 
-def calls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool, Call]]:
+def parse_syscalls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool, Syscall]]:
     """(whether it begins, the call), each successful call twice. Those that failed or never ended are left out; a call that
     began and did not end when the recording ended is told as begun. With `failed`, failed calls are told too."""
     waiting: dict[str, tuple[int, str, str]] = {}
     told: list[tuple[bool, int]] = []
-    found: dict[int, Call] = {}
+    found: dict[int, Syscall] = {}
     for number, line in enumerate(lines):
         line = line.rstrip("\n")
         match = _LINE.match(line)
@@ -127,12 +127,12 @@ def calls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool,
         if end is None:
             raise BadTrace(f"line {number + 1} of the trace has no result: {line[:80]!r}")
         result = -1 if end[2] == "?" else int(end[2], 8 if name == "umask" else 0)
-        found[began] = Call(began, int(pid), name, end[1], result)
+        found[began] = Syscall(began, int(pid), name, end[1], result)
         told.append((False, began))
     for pid, (began, name, arguments) in waiting.items():
         if name in ("write", "writev", "pwrite64", "pwritev", "pwritev2"):  # cut off by the end: it may have written
             size = sum(len(text) // 4 for text in _QUOTED.findall(arguments))
-            found[began] = Call(began, int(pid), name, arguments, size)
+            found[began] = Syscall(began, int(pid), name, arguments, size)
     for begins, began in told:
         if began in found and (failed or found[began].result >= 0):
             yield begins, found[began]
@@ -188,25 +188,27 @@ def read_recording(trace: Path, root: Path, marks: Path | None = None, before: T
     are what the program wrote to its standard output. With `before`, the program began in `root`, and this was in it. Raises
     `BadTrace`."""
     with trace.open(encoding="ascii") as lines:
-        return recorded(lines, root, marks, before)
+        return parse_recording(lines, root, marks, before)
 
 
-def recorded(lines: Iterable[str], root: Path, marks: Path | None = None, before: Tree | None = None) -> Recording:
+def parse_recording(
+    lines: Iterable[str], root: Path, marks: Path | None = None, before: Tree | None = None
+) -> Recording:
     """See `read_recording`."""
     first = _Process(str(Path.cwd() if before is None else root))
     if marks is None:
-        first.files[_STANDARD_OUTPUT] = _Open(marks=True)
-    watcher = _Watcher(str(root), None if marks is None else str(marks), first)
+        first.files[_STANDARD_OUTPUT] = _OpenFile(marks=True)
+    watcher = _RecordingBuilder(str(root), None if marks is None else str(marks), first)
     watcher.start(before or Tree({}))
     there = len(watcher.steps)
-    for begins, call in calls(lines):
-        watcher.take(begins, call)
+    for begins, call in parse_syscalls(lines):
+        watcher.add_call(begins, call)
     watcher.end()
     return Recording(root.name, tuple(watcher.steps), there, tuple(sorted(watcher.outside | watcher.outside_folders)))
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenFile:
     """An open file: a node under the directory, the marks, a socket, or anything else (none of them)."""
 
     node: int | None = None
@@ -224,7 +226,7 @@ class _Process:
     runs another program."""
 
     folder: str
-    files: dict[int, _Open] = field(default_factory=dict)
+    files: dict[int, _OpenFile] = field(default_factory=dict)
     private: set[int] = field(default_factory=set)
     umask: int = 0
 
@@ -232,7 +234,7 @@ class _Process:
         """Another process, which has the same files open."""
         return _Process(self.folder, dict(self.files), set(self.private), self.umask)
 
-    def set(self, descriptor: int, opened: _Open | None, private: bool) -> None:
+    def set(self, descriptor: int, opened: _OpenFile | None, private: bool) -> None:
         """From now on the descriptor stands for this. None: for something that is not followed."""
         self.close(descriptor)
         if opened is not None:
@@ -246,23 +248,23 @@ class _Process:
         self.private.discard(descriptor)
 
 
-def _write_flags(call: Call) -> set[str]:
+def _write_flags(call: Syscall) -> set[str]:
     """Return the names of the flags of a `pwritev2` call, as strace has printed them; other calls have none. An older
     strace has no name for RWF_NOAPPEND, and prints 0x20."""
     return set(re.findall(r"\w+", call.arguments.rpartition(", ")[2])) if call.name == "pwritev2" else set()
 
 
-def _appends(opened: _Open, call: Call) -> bool:
+def _appends(opened: _OpenFile, call: Syscall) -> bool:
     flags = _write_flags(call)
     return "RWF_APPEND" in flags or (opened.append and not flags & {"RWF_NOAPPEND", "0x20"})
 
 
-def _subject(action: Action) -> int | None:
+def _affected_node(action: Action) -> int | None:
     """Return the number of the file or directory that a recorded action creates, changes or syncs, or None for other
     actions."""
     if isinstance(action, Write | Resize):
         return action.file
-    if isinstance(action, New | Chmod | Sync):
+    if isinstance(action, NewNode | Chmod | Sync):
         return action.node
     return None
 
@@ -276,7 +278,7 @@ def _device(path: str) -> int | None:
     return None
 
 
-class _Watcher:
+class _RecordingBuilder:
     def __init__(self, root: str, marks: str | None, first: _Process) -> None:
         self.steps: list[Step] = []
         self.outside: set[str] = set()
@@ -294,7 +296,7 @@ class _Watcher:
         self._first = first
         self._processes: dict[int, _Process] = {}  # by thread
         self._process = first  # whose call it is
-        self._opening: dict[int, tuple[_Open | None, bool]] = {}
+        self._opening: dict[int, tuple[_OpenFile | None, bool]] = {}
         self._ends: dict[int, list[Action]] = {}
         self._sockets = 0
 
@@ -306,18 +308,23 @@ class _Watcher:
         for path in sorted(before.entries):
             contents = before.entries[path]
             if path in before.hard_links:
-                actions += self._name(f"{self._root}/{path}", self._node(f"{self._root}/{before.hard_links[path]}"))
+                actions += self._link_node(
+                    f"{self._root}/{path}", self._node(f"{self._root}/{before.hard_links[path]}")
+                )
                 continue
-            actions += self._make(
+            actions += self._create_at(
                 f"{self._root}/{path}", contents is None, contents if isinstance(contents, str) else ""
             )
             if isinstance(contents, Contents):
-                actions += [Write(self._nodes, 0, contents.data), *self._resized(self._nodes, contents.size_bytes)]
+                actions += [
+                    Write(self._nodes, 0, contents.data),
+                    *self._resize_actions(self._nodes, contents.size_bytes),
+                ]
         actions += [Sync(node) for node in range(self._nodes + 1)] if actions else []
         for number, action in enumerate(actions, -len(actions)):
             self.steps += [Step(number, BEGIN, action), Step(number, END, action)]
 
-    def take(self, begins: bool, call: Call) -> None:
+    def add_call(self, begins: bool, call: Syscall) -> None:
         """One moment of a call. Effects stand at its begin, but for what is only known at its end: what was read, and new
         descriptors."""
         self._process = self._processes.setdefault(call.thread, self._first)
@@ -333,13 +340,13 @@ class _Watcher:
             if call.number in self._opening:
                 self._process.set(call.result, *self._opening.pop(call.number))
 
-    def _note_outside(self, call: Call) -> None:
+    def _note_outside(self, call: Syscall) -> None:
         """Remember the path if the call changes a file outside of the root."""
         path, name, arguments = "", call.name, call.arguments
         if name.startswith(("write", "pwrite", "ftruncate", "fallocate")):
-            path = self._process.files.get(call.descriptor(), _Open()).path
+            path = self._process.files.get(call.descriptor(), _OpenFile()).path
         elif name == "mmap" and "MAP_SHARED" in arguments and "PROT_WRITE" in arguments:
-            path = self._process.files.get(int(arguments.split(", ")[4]), _Open()).path
+            path = self._process.files.get(int(arguments.split(", ")[4]), _OpenFile()).path
         elif name.startswith(("rename", "link")):
             path = self._two_paths(call)[1]
         elif name in ("creat", "truncate") or (name.startswith("open") and re.search("O_TRUNC|O_EXCL", arguments)):
@@ -348,7 +355,7 @@ class _Watcher:
             self.outside.add(path)
         self._note_outside_folder(call)
 
-    def _note_outside_folder(self, call: Call) -> None:
+    def _note_outside_folder(self, call: Syscall) -> None:
         name, folder = call.name, ""
         if name.startswith("mkdir"):
             self._created.add(folder := self._path(call))
@@ -366,32 +373,32 @@ class _Watcher:
             self._node(path)
         for node in self._unnamed:  # no crash leaves a file that never got a name
             self._sizes[node] = 0
-        self.steps = [step for step in self.steps if _subject(step.action) not in self._unnamed]
+        self.steps = [step for step in self.steps if _affected_node(step.action) not in self._unnamed]
 
     # --- processes ---------------------------------------------------------------------------------------------------
 
-    def _on_clone(self, call: Call) -> None:
+    def _on_clone(self, call: Syscall) -> None:
         shares = "CLONE_FILES" in call.arguments
         self._processes[call.result] = self._process if shares else self._process.fork()
 
     _on_clone3 = _on_fork = _on_vfork = _on_clone
 
-    def _on_execve(self, call: Call) -> None:
+    def _on_execve(self, call: Syscall) -> None:
         for descriptor in list(self._process.private):
             self._process.close(descriptor)
 
     _on_execveat = _on_execve
 
-    def _on_chdir(self, call: Call) -> None:
+    def _on_chdir(self, call: Syscall) -> None:
         self._process.folder = self._path(call)
 
-    def _on_fchdir(self, call: Call) -> None:
+    def _on_fchdir(self, call: Syscall) -> None:
         opened = self._process.files.get(call.descriptor())
         self._process.folder = opened.path if opened else ""
 
     # --- names -------------------------------------------------------------------------------------------------------
 
-    def _path(self, call: Call, which: int = 0) -> str:
+    def _path(self, call: Syscall, which: int = 0) -> str:
         """Argument `which` that is a path, made absolute, with symbolic links followed as the call follows them."""
         text, base, folder = os.fsdecode(call.strings()[which]), call.arguments.partition(", ")[0], self._process.folder
         if base.isdigit() and not text:  # AT_EMPTY_PATH
@@ -399,7 +406,7 @@ class _Watcher:
         if text.startswith("/"):
             folder = "/"
         elif base.isdigit():
-            folder = self._process.files.get(int(base), _Open()).path
+            folder = self._process.files.get(int(base), _OpenFile()).path
         follows = (
             call.name.startswith(("open", "creat", "truncate", "chdir", "chmod", "fchmod"))
             and "_NOFOLLOW" not in call.arguments
@@ -414,13 +421,13 @@ class _Watcher:
             if not parts:
                 return done
             path = os.path.normpath(f"{done.rstrip('/')}/{parts.pop(0)}")
-            if (parts or follows_last) and (target := self._target(path, is_last=not parts)):
+            if (parts or follows_last) and (target := self._link_target(path, is_last=not parts)):
                 done, parts = "/" if target[0] == "/" else done, [*filter(None, target.split("/")), *parts]
             else:
                 done = path
         raise BadTrace("the program used a loop of symbolic links")
 
-    def _target(self, path: str, *, is_last: bool) -> str:
+    def _link_target(self, path: str, *, is_last: bool) -> str:
         """Return where the symbolic link `path` points, or "" if it is not a link. Links outside of the recorded folder are
         read as they are after the recording. `is_last` says that the link is the last part of the path being resolved."""
         if self._is_inside(path):
@@ -429,19 +436,19 @@ class _Watcher:
         if path == "/proc/self/cwd":
             return self._process.folder
         if f"{path}/".startswith("/proc/"):
-            return "" if is_last else self._reopened(path).path
+            return "" if is_last else self._file_of_fd_path(path).path
         if path not in self._links:
             self._links[path] = ""
             with suppress(OSError):
                 self._links[path] = "" if f"{self._root}/".startswith(f"{path}/") else str(Path(path).readlink())
         return self._links[path]
 
-    def _reopened(self, path: str) -> _Open:
-        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_Open` if it is not known."""
+    def _file_of_fd_path(self, path: str) -> _OpenFile:
+        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_OpenFile` if it is not known."""
         if not (match := _DESCRIPTOR.fullmatch(path)):
-            return _Open()
+            return _OpenFile()
         process = self._processes.get(int(match[1])) if match[1].isdigit() else self._process
-        return process.files.get(int(match[2]), _Open()) if process else _Open()
+        return process.files.get(int(match[2]), _OpenFile()) if process else _OpenFile()
 
     def _is_inside(self, path: str) -> bool:
         return path.startswith(self._root + "/")
@@ -461,31 +468,31 @@ class _Watcher:
         parent, _, name = path.rpartition("/")
         return (ROOT if parent == self._root else self._node(parent)), name
 
-    def _make(self, path: str, is_directory: bool, target: str = "") -> list[Action]:
+    def _create_at(self, path: str, is_directory: bool, target: str = "") -> list[Action]:
         if not self._is_inside(path):
             return []
-        new = self._new(is_directory, target)
-        return [new, *self._name(path, new.node)]
+        new = self._new_node(is_directory, target)
+        return [new, *self._link_node(path, new.node)]
 
-    def _new(self, is_directory: bool, target: str = "") -> New:
+    def _new_node(self, is_directory: bool, target: str = "") -> NewNode:
         self._nodes += 1
         self._sizes[self._nodes] = 0
         if target:
             self.targets[self._nodes] = target
-        return New(self._nodes, is_directory, target)
+        return NewNode(self._nodes, is_directory, target)
 
-    def _name(self, path: str, node: int) -> list[Action]:
+    def _link_node(self, path: str, node: int) -> list[Action]:
         where = self._parent(path)
         assert where is not None
         self._paths[path] = node
-        return [Names(where[0], ((where[1], node),))]
+        return [NameChanges(where[0], ((where[1], node),))]
 
-    def _on_mkdir(self, call: Call) -> list[Action]:
-        return self._make(self._path(call), True)
+    def _on_mkdir(self, call: Syscall) -> list[Action]:
+        return self._create_at(self._path(call), True)
 
     _on_mkdirat = _on_mkdir
 
-    def _on_unlink(self, call: Call) -> list[Action]:
+    def _on_unlink(self, call: Syscall) -> list[Action]:
         path = self._path(call)
         where = self._parent(path)
         if where is None:
@@ -495,11 +502,11 @@ class _Watcher:
             return []
         self._node(path)
         del self._paths[path]
-        return [Names(where[0], ((where[1], None),))]
+        return [NameChanges(where[0], ((where[1], None),))]
 
     _on_unlinkat = _on_rmdir = _on_unlink
 
-    def _on_rename(self, call: Call) -> list[Action]:
+    def _on_rename(self, call: Syscall) -> list[Action]:
         old, new = self._two_paths(call)
         source, target = self._parent(old), self._parent(new)
         if source is None and target is None:  # both are outside of the recorded folder
@@ -515,12 +522,12 @@ class _Watcher:
         self._rename_in_processes(old, new)
         old_directory, old_name = source
         new_directory, new_name = target
-        # A `Names` is an atomic change of one directory. A move between two takes one for each, which names the other.
+        # A `NameChanges` is an atomic change of one directory. A move between two takes one for each, which names the other.
         if old_directory == new_directory:
-            return [Names(old_directory, ((old_name, None), (new_name, node)))]
+            return [NameChanges(old_directory, ((old_name, None), (new_name, node)))]
         return [
-            Names(new_directory, ((new_name, node),), old_directory),
-            Names(old_directory, ((old_name, None),), new_directory),
+            NameChanges(new_directory, ((new_name, node),), old_directory),
+            NameChanges(old_directory, ((old_name, None),), new_directory),
         ]
 
     def _rename_paths(self, old: str, new: str, node: int) -> None:
@@ -538,21 +545,21 @@ class _Watcher:
     def _rename_in_processes(self, old: str, new: str) -> None:
         """Let the open files and the current folders of all processes follow a rename."""
         # Several descriptors may share one open file.
-        open_files = {id(opened): opened for process in self._all() for opened in process.files.values()}
+        open_files = {id(opened): opened for process in self._all_processes() for opened in process.files.values()}
         for opened in open_files.values():
             if opened.path == old or opened.path.startswith(old + "/"):
                 opened.path = new + opened.path.removeprefix(old)
-        for process in self._all():
+        for process in self._all_processes():
             if f"{process.folder}/".startswith(old + "/"):
                 process.folder = new + process.folder.removeprefix(old)
 
     _on_renameat = _on_renameat2 = _on_rename
 
-    def _all(self) -> list[_Process]:
+    def _all_processes(self) -> list[_Process]:
         # Threads have ids of their own, but share one `_Process`.
         return list({id(process): process for process in self._processes.values()}.values())
 
-    def _two_paths(self, call: Call) -> tuple[str, str]:
+    def _two_paths(self, call: Syscall) -> tuple[str, str]:
         """The two paths of a rename or link. Each may have a directory of its own."""
         # Only renameat, renameat2 and linkat have a directory's descriptor before each path.
         if "at" not in call.name:
@@ -561,20 +568,20 @@ class _Watcher:
         # In linkat(2), AT_SYMLINK_FOLLOW applies only to the first path.
         return self._path(call), self._path(replace(call, arguments=second.replace("AT_SYMLINK_FOLLOW", "")))
 
-    def _on_link(self, call: Call) -> list[Action]:
+    def _on_link(self, call: Syscall) -> list[Action]:
         old, new = self._two_paths(call)
-        node = self._node(old) if self._is_inside(old) else self._reopened(old).node
+        node = self._node(old) if self._is_inside(old) else self._file_of_fd_path(old).node
         if node is None and not self._is_inside(new):
             return []
         if node is None or not self._is_inside(new):
             raise BadTrace(f"{old} was linked to {new}: only links inside the recorded folder are modelled")
         if self._unnamed.pop(node, False):
             raise BadTrace(f"{new} is written through memory: that cannot be recorded")
-        return self._name(new, node)
+        return self._link_node(new, node)
 
     _on_linkat = _on_link
 
-    def _on_symlink(self, call: Call) -> list[Action]:
+    def _on_symlink(self, call: Syscall) -> list[Action]:
         where = call.arguments.partition(", ")[2]
         if self._is_inside(path := self._path(replace(call, arguments=where))):
             self._links[path] = os.fsdecode(call.strings()[0])
@@ -584,17 +591,17 @@ class _Watcher:
 
     # --- descriptors -------------------------------------------------------------------------------------------------
 
-    def _on_open(self, call: Call) -> list[Action]:
+    def _on_open(self, call: Syscall) -> list[Action]:
         path = self._path(call)
         flags = call.arguments.rpartition('"')[2] if call.name != "creat" else "O_CREAT|O_WRONLY|O_TRUNC"
-        opened = _Open(path=path, append="O_APPEND" in flags, synced="O_DSYNC" in flags or "O_SYNC" in flags)
-        again = self._reopened(path)
+        opened = _OpenFile(path=path, append="O_APPEND" in flags, synced="O_DSYNC" in flags or "O_SYNC" in flags)
+        again = self._file_of_fd_path(path)
         opened.marks = path == self._marks or again.marks
         actions: list[Action] = []
         if "O_TMPFILE" in flags:
             opened.path = f"{path}/(a file without a name)"
             if self._is_inside(opened.path):
-                actions.append(new := self._new(False))
+                actions.append(new := self._new_node(False))
                 opened.node, self._unnamed[new.node] = new.node, False
         elif again.node is not None:
             opened.node, opened.path = again.node, again.path
@@ -602,19 +609,19 @@ class _Watcher:
             opened.node = ROOT
         elif self._is_inside(path):
             if path not in self._paths and "O_CREAT" in flags:
-                actions = self._make(path, False)
+                actions = self._create_at(path, False)
             opened.node = self._node(path)
         if opened.node is not None and "O_TRUNC" in flags:
-            actions += self._resized(opened.node, 0)
+            actions += self._resize_actions(opened.node, 0)
         self._opening[call.number] = opened, "O_CLOEXEC" in flags
         return actions
 
     _on_openat = _on_openat2 = _on_creat = _on_open
 
-    def _on_close(self, call: Call) -> None:
+    def _on_close(self, call: Syscall) -> None:
         self._process.close(call.descriptor())
 
-    def _on_close_range(self, call: Call) -> None:
+    def _on_close_range(self, call: Syscall) -> None:
         first, last, flags = call.arguments.split(", ")
         for descriptor in [each for each in self._process.files if int(first, 0) <= each <= int(last, 0)]:
             if "CLOEXEC" in flags:
@@ -622,37 +629,37 @@ class _Watcher:
             else:
                 self._process.close(descriptor)
 
-    def _on_dup(self, call: Call) -> None:
+    def _on_dup(self, call: Syscall) -> None:
         opened = self._process.files.get(call.descriptor())
         self._opening[call.number] = opened, "CLOEXEC" in call.arguments
 
     _on_dup2 = _on_dup3 = _on_dup
 
-    def _on_fcntl(self, call: Call) -> None:
+    def _on_fcntl(self, call: Syscall) -> None:
         if "F_DUPFD" in call.arguments:
             self._on_dup(call)
         elif "F_SETFL" in call.arguments and (opened := self._process.files.get(call.descriptor())):
             opened.append = "O_APPEND" in call.arguments  # Linux ignores O_SYNC and O_DSYNC here
         elif "F_SETFD" in call.arguments:
-            self._set_private(call.descriptor(), "FD_CLOEXEC" in call.arguments)
+            self._set_close_on_exec(call.descriptor(), "FD_CLOEXEC" in call.arguments)
 
-    def _on_ioctl(self, call: Call) -> None:
+    def _on_ioctl(self, call: Syscall) -> None:
         if "FIOCLEX" in call.arguments or "FIONCLEX" in call.arguments:
-            self._set_private(call.descriptor(), "FIOCLEX" in call.arguments)
+            self._set_close_on_exec(call.descriptor(), "FIOCLEX" in call.arguments)
         elif "FICLONE" in call.arguments:
             raise BadTrace("a file was cloned: that is not modelled")
 
-    def _set_private(self, descriptor: int, private: bool) -> None:
+    def _set_close_on_exec(self, descriptor: int, private: bool) -> None:
         if private and descriptor in self._process.files:
             self._process.private.add(descriptor)
         else:
             self._process.private.discard(descriptor)
 
-    def _on_lseek(self, call: Call) -> None:
+    def _on_lseek(self, call: Syscall) -> None:
         if (opened := self._process.files.get(call.descriptor())) is not None:
             opened.offset = call.result
 
-    def _on_read(self, call: Call) -> list[Action]:
+    def _on_read(self, call: Syscall) -> list[Action]:
         if (opened := self._process.files.get(call.descriptor())) is not None:
             opened.offset += call.result
         return self._on_recvfrom(call) if call.name == "read" else []  # it may be a socket
@@ -661,7 +668,7 @@ class _Watcher:
 
     # --- bytes -------------------------------------------------------------------------------------------------------
 
-    def _on_write(self, call: Call) -> list[Action]:
+    def _on_write(self, call: Syscall) -> list[Action]:
         opened = self._process.files.get(call.descriptor())
         if opened is None or (opened.node is None and not opened.marks and opened.socket is None):
             return []
@@ -669,41 +676,45 @@ class _Watcher:
         if opened.marks:
             return [Mark(line) for line in data.decode(errors="replace").splitlines(keepends=True)]
         if opened.socket is not None:
-            return [Talk(opened.socket, True, data)]
+            return [SocketData(opened.socket, True, data)]
         at = self._sizes[opened.node or 0] if _appends(opened, call) else opened.offset
         opened.offset = at + len(data)
-        return self._written(opened, at, data, call)
+        return self._write_actions(opened, at, data, call)
 
     _on_writev = _on_write
 
-    def _on_pwrite64(self, call: Call) -> list[Action]:
+    def _on_pwrite64(self, call: Syscall) -> list[Action]:
         if (offset := call.numbers_after_strings()[1]) == -1:  # pwritev2 then writes at the file's position
             return self._on_write(call)
         opened = self._process.files.get(call.descriptor())
         if opened is None or opened.node is None:
             return []
         at = self._sizes[opened.node] if _appends(opened, call) else offset  # Linux appends, whatever the offset
-        return self._written(opened, at, b"".join(call.strings())[: call.result], call)
+        return self._write_actions(opened, at, b"".join(call.strings())[: call.result], call)
 
     _on_pwritev = _on_pwritev2 = _on_pwrite64
 
-    def _written(self, opened: _Open, at: int, data: bytes, call: Call | None = None) -> list[Action]:
+    def _write_actions(self, opened: _OpenFile, at: int, data: bytes, call: Syscall | None = None) -> list[Action]:
         assert opened.node is not None
         if data:
             self._sizes[opened.node] = max(self._sizes[opened.node], at + len(data))
         is_synced = opened.synced or bool(call and {"RWF_DSYNC", "RWF_SYNC"} & _write_flags(call))
         return [Write(opened.node, at, data, is_synced)]
 
-    def _on_ftruncate(self, call: Call) -> list[Action]:
+    def _on_ftruncate(self, call: Syscall) -> list[Action]:
         opened = self._process.files.get(call.descriptor())
         size = int(call.arguments.rpartition(", ")[2])
-        return [] if opened is None or opened.node is None else self._resized(opened.node, size)
+        return [] if opened is None or opened.node is None else self._resize_actions(opened.node, size)
 
-    def _on_truncate(self, call: Call) -> list[Action]:
+    def _on_truncate(self, call: Syscall) -> list[Action]:
         path = self._path(call)
-        return self._resized(self._node(path), int(call.arguments.rpartition(", ")[2])) if self._is_inside(path) else []
+        return (
+            self._resize_actions(self._node(path), int(call.arguments.rpartition(", ")[2]))
+            if self._is_inside(path)
+            else []
+        )
 
-    def _on_fallocate(self, call: Call) -> list[Action]:
+    def _on_fallocate(self, call: Syscall) -> list[Action]:
         opened = self._process.files.get(call.descriptor())
         if opened is None or opened.node is None:
             return []
@@ -713,19 +724,19 @@ class _Watcher:
         if mode != "0":
             raise BadTrace(f"fallocate with mode {mode} is not modelled")
         end = int(offset) + int(length)
-        return self._resized(opened.node, end) if end > self._sizes[opened.node] else []
+        return self._resize_actions(opened.node, end) if end > self._sizes[opened.node] else []
 
-    def _resized(self, node: int, size: int) -> list[Action]:
+    def _resize_actions(self, node: int, size: int) -> list[Action]:
         self._sizes[node] = size
         return [Resize(node, size)]
 
-    def _on_fsync(self, call: Call) -> list[Action]:
+    def _on_fsync(self, call: Syscall) -> list[Action]:
         opened = self._process.files.get(call.descriptor())
         return [] if opened is None or opened.node is None else [Sync(opened.node)]
 
     _on_fdatasync = _on_fsync
 
-    def _on_mmap(self, call: Call) -> None:
+    def _on_mmap(self, call: Syscall) -> None:
         _, _, protection, flags, descriptor, _ = call.arguments.split(", ")
         opened = self._process.files.get(int(descriptor))
         if opened is None or opened.node is None or "MAP_SHARED" not in flags or "PROT_WRITE" not in protection:
@@ -735,17 +746,17 @@ class _Watcher:
         elif not opened.path.endswith(SHARED_FILES):
             raise BadTrace(f"{opened.path} is written through memory: that cannot be recorded")
 
-    def _on_sync(self, call: Call) -> list[Action]:
+    def _on_sync(self, call: Syscall) -> list[Action]:
         return [Sync(node) for node in range(self._nodes + 1)]
 
-    def _on_syncfs(self, call: Call) -> list[Action]:
-        opened = self._process.files.get(call.descriptor(), _Open())
+    def _on_syncfs(self, call: Syscall) -> list[Action]:
+        opened = self._process.files.get(call.descriptor(), _OpenFile())
         is_ours = opened.node is not None or _device(opened.path) == _device(self._root)
         return self._on_sync(call) if is_ours else []
 
-    def _on_splice(self, call: Call) -> None:
+    def _on_splice(self, call: Syscall) -> None:
         source, offset, target, *_ = call.arguments.split(", ")
-        opened = self._process.files.get(int(target), _Open())
+        opened = self._process.files.get(int(target), _OpenFile())
         if opened.marks or opened.node is not None:
             name = opened.path or "the standard output"
             raise BadTrace(f"{name} is not as the recording says: a trace lacks the bytes that splice has written")
@@ -754,27 +765,27 @@ class _Watcher:
 
     # --- sockets -----------------------------------------------------------------------------------------------------
 
-    def _on_socket(self, call: Call) -> list[Action]:
+    def _on_socket(self, call: Syscall) -> list[Action]:
         self._sockets += 1
-        self._opening[call.number] = _Open(socket=self._sockets), "SOCK_CLOEXEC" in call.arguments
-        return [Talk(self._sockets, True, b"")]
+        self._opening[call.number] = _OpenFile(socket=self._sockets), "SOCK_CLOEXEC" in call.arguments
+        return [SocketData(self._sockets, True, b"")]
 
     _on_accept = _on_accept4 = _on_socket
 
-    def _on_bind(self, call: Call) -> list[Action]:
+    def _on_bind(self, call: Syscall) -> list[Action]:
         _, has_path, rest = call.arguments.partition('sun_path="')
         if not has_path:
             return []
         self._created.add(path := self._path(replace(call, arguments=f'"{rest}')))
-        return self._make(path, False, SOCKET)
+        return self._create_at(path, False, SOCKET)
 
     _on_sendto = _on_sendmsg = _on_write
 
-    def _on_recvfrom(self, call: Call) -> list[Action]:
+    def _on_recvfrom(self, call: Syscall) -> list[Action]:
         opened = self._process.files.get(call.descriptor())
         looked = "MSG_PEEK" in call.arguments  # what was looked at is read later
         if opened is None or opened.socket is None or not call.result or looked:
             return []
-        return [Talk(opened.socket, False, b"".join(call.strings())[: call.result])]
+        return [SocketData(opened.socket, False, b"".join(call.strings())[: call.result])]
 
     _on_recvmsg = _on_recvfrom

@@ -19,18 +19,18 @@ ONE_SIDED = "the loss of a rename between two folders of which only the source w
 TOO_MUCH = "some states of very many or very large unsynced changes"
 
 
-def tears(before_bytes: int, after_bytes: int) -> range:
+def torn_lengths(before_bytes: int, after_bytes: int) -> range:
     """Where a file can end while it grows from one length to the other."""
     return range((before_bytes // SECTOR_BYTES + 1) * SECTOR_BYTES, after_bytes, SECTOR_BYTES)
 
 
-def lengths(before_bytes: int, after_bytes: int) -> tuple[list[int], bool]:
+def lengths_to_try(before_bytes: int, after_bytes: int) -> tuple[list[int], bool]:
     """The new lengths to try for one call, and whether they are all. If not, that is the gap `TOO_MUCH`."""
-    ends = tears(before_bytes, after_bytes)
+    ends = torn_lengths(before_bytes, after_bytes)
     return [*ends[:: max(len(ends) // MOST_TEARS, 1)], after_bytes], len(ends) <= MOST_TEARS
 
 
-def stored_with(synced: Collection[int], newest_first: Iterable[tuple[int, Set[Hashable]]]) -> set[int]:
+def calls_made_durable(synced: Collection[int], newest_first: Iterable[tuple[int, Set[Hashable]]]) -> set[int]:
     """The synced calls, and the earlier ones about the same names. Each pending call comes with its names."""
     stored, names = set(synced), set[Hashable]()
     for call, about in newest_first:

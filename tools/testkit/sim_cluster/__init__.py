@@ -8,32 +8,31 @@ are simulated. One such simulation is a *world*, and a simulated machine in it i
 
 From a world to a cluster:
 
-    world        the clock, network, disks, hosts and trace of one simulation. Begin to read here
-    network      delivers, delays and drops messages between hosts
-    disk         what survives a crash, and how long a commit takes
-    hardware     the disks and clocks of one peer
-    node         runs one peer on the network of messages
-    group        a Raft group whose peers can crash, start again and lose their disks
-    cluster      controllers, shard groups and clients
-    client       clients of a group that runs a user's own state machine
+    world            the clock, network, disks, hosts and trace of one simulation. Begin to read here
+    network          delivers, delays and drops messages between hosts
+    disk             what survives a crash, and how long a commit takes
+    hardware         the disks and clocks of one peer
+    node             runs one peer on the network of messages
+    group            a Raft group whose peers can crash, start again and lose their disks
+    cluster          controllers, shard groups and clients
+    client           clients of a group that runs a user's own state machine
 
 Among the hosts of a `World` (`shardkv.tools.testkit.world`), which has simulated sockets for any program:
 
-    joined       puts a cluster there, so that users can test their own service with it
-    tcp          uses that world's TCP in place of `network`
-    real_peer    runs the complete peer of production on such a host
+    world_adapter    puts a cluster there, so that users can test their own service with it
+    tcp              uses that world's TCP in place of `network`
+    real_peer        runs the complete peer of production on such a host
 
 Faults and checks:
 
-    crashable    carries out the faults of `Cluster` (`shardkv.tools.testkit.harness`) on simulated peers
-    faults       injects random faults into users' tests
-    points       finds out which peer has reached a named crash point
-    point_sweep  runs a test again with a crash at each point that it reaches
-    watch        checks Raft's invariants after each step of each peer
-    causes       checks that each peer records the true cause of its elections
-    checks       lets a group or a cluster recover at the end of a test, and checks that its peers agree
-    directories  writes simulated disks to real directories, for `shardkv inspect`
-    both         the fixture `shardkv_both`, which runs one test on simulated and on real peers
-    simulated_half
-                 the simulated cluster of that fixture
+    crashable        carries out the faults of `Cluster` (`shardkv.tools.testkit.harness`) on simulated peers
+    faults           injects random faults into users' tests
+    crash_points     finds out which peer has reached a named crash point
+    point_sweep      runs a test again with a crash at each point that it reaches
+    invariants       checks Raft's invariants after each step of each peer
+    election_causes  checks that each peer records the true cause of its elections
+    checks           lets a group or a cluster recover at the end of a test, and checks that its peers agree
+    directories      writes simulated disks to real directories, for `shardkv inspect`
+    both             the fixture `shardkv_both`, which runs one test on simulated and on real peers
+    fixture_cluster  the simulated cluster of that fixture
 """

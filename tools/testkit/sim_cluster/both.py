@@ -18,22 +18,22 @@ from shardkv.config import NSHARDS
 from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.testkit.harness.await_checks import WatchedClients
+from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.cluster import Cluster
-from shardkv.tools.testkit.harness.crash_points import down_lines
-from shardkv.tools.testkit.harness.disk_verdict import disk_faults
+from shardkv.tools.testkit.harness.crash_points import format_down_peers
+from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
 from shardkv.tools.testkit.harness.fault_log import FaultLog
-from shardkv.tools.testkit.harness.peer_exits import PeerEnd, process_ends
+from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
-from shardkv.tools.testkit.harness.progress import Progress, stored_progress
-from shardkv.tools.testkit.harness.timeline import story_lines
+from shardkv.tools.testkit.harness.progress import Progress, format_stored_progress
+from shardkv.tools.testkit.harness.timeline import format_test_timeline
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedHalf
     from shardkv.tools.testkit.world import World
 
 
-class _RealHalf(WatchedClients, ProcessCluster):
+class _RealHalf(AwaitCheckedCluster, ProcessCluster):
     """The cluster of `shardkv_both` for the run on real processes."""
 
 
@@ -69,16 +69,20 @@ class ClusterFactory:
         and waits until they have settled. With `join=False`, group 1 has all shards, and the other groups wait to be
         joined. The end of the block kills all peers. A test has one cluster. Raises `ClusterError`."""
         layout = Layout(ctrl_peers, groups, replicas, shards=shards, join=join, lease_reads=lease_reads)
-        return self._faults.must_enter("shardkv_both", partial(self._running, layout))
+        return self._faults.require_async_with("shardkv_both", partial(self._run_cluster, layout))
 
     @asynccontextmanager
-    async def _running(self, layout: Layout) -> AsyncIterator[Cluster]:
+    async def _run_cluster(self, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
         if not self._runs:
             raise WrongCall("shardkv_both works only in a test that pytest-trio runs, not anyio or pytest-asyncio")
         if self._cluster is not None:
             raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
-        async with self._real(layout) if self._world is None else self._simulated(self._world, layout) as cluster:
+        async with (
+            self._run_real_cluster(layout)
+            if self._world is None
+            else self._run_simulated_cluster(self._world, layout) as cluster
+        ):
             self._faults.awaits.watch(cluster)
             self._ready_ms = int(time.time() * 1000)
             try:
@@ -88,27 +92,27 @@ class ClusterFactory:
                 with trio.CancelScope(shield=True):
                     progress = await cluster._progress(cluster._running())
                 self._peers = {name: progress.get(name) or cluster._state(name) for name in cluster.addresses()}
-                self._judge_ends(cluster)
+                self._judge_peer_exits(cluster)
 
-    def _judge_ends(self, cluster: Cluster) -> None:
+    def _judge_peer_exits(self, cluster: Cluster) -> None:
         """Record each peer's unrequested exit for the test's report. An exit that a bug has caused fails the test. Any
         other is at most a remark, because a test can also send signals or delete files on purpose."""
-        for end in sorted(self._ends(cluster)):
+        for end in sorted(self._collect_peer_exits(cluster)):
             self._faults.events.append((end.time_ms, end.peer, f"is down: {end.why}"))
             if end.traceback:
-                self._faults.missed.append(_died_of_a_bug(end))
+                self._faults.missed.append(_format_bug_exit(end))
             elif not (end.is_planned or {f"disk_error {end.peer}", f"damage {end.peer}"} & {*self._faults.lines}):
                 self._faults.remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
 
-    def _ends(self, cluster: Cluster) -> Iterator[PeerEnd]:
+    def _collect_peer_exits(self, cluster: Cluster) -> Iterator[PeerExit]:
         if isinstance(cluster, ProcessCluster):
             for process in cluster._local.processes.values():
-                yield from process_ends(process, cluster._ended_by_test)
+                yield from unexpected_exits(process, cluster._ended_by_test)
         elif self._simulated_half is not None:
             yield from self._simulated_half._peer_ends
 
     @asynccontextmanager
-    async def _real(self, layout: Layout) -> AsyncIterator[Cluster]:
+    async def _run_real_cluster(self, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
         cluster = self._cluster = _RealHalf(self._folder, cuts=True)
         cluster.layout, cluster._faults, cluster._seed = layout, self._faults, self._seed
@@ -117,7 +121,7 @@ class ClusterFactory:
             yield cluster
 
     @asynccontextmanager
-    async def _simulated(self, world: World, layout: Layout) -> AsyncIterator[Cluster]:
+    async def _run_simulated_cluster(self, world: World, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
         from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedHalf
 
@@ -128,7 +132,7 @@ class ClusterFactory:
     @cached_property
     def _faults_on_disks(self) -> list[str]:
         """Judge the disks, once. Ask only after the test's event loop has ended."""
-        return disk_faults(self._final_disks, self._faults.lines) if self._ready_ms else []
+        return unexpected_disk_findings(self._final_disks, self._faults.lines) if self._ready_ms else []
 
     def _final_disks(self) -> AbstractContextManager[Path]:
         return nullcontext(self._folder) if self._simulated_half is None else self._simulated_half._final_disks()
@@ -142,28 +146,28 @@ class ClusterFactory:
 
     def _report(self) -> list[str]:
         """For the report of a failed test."""
-        lines = [*self._faults.at_end(), *down_lines(self._down)]
+        lines = [*self._faults.take_unreported_mistakes(), *format_down_peers(self._down)]
         if self._cluster is None:
             return lines
         if not self._ready_ms:  # the start has failed, so nobody has judged the ends
-            lines += [_died_of_a_bug(end) for end in self._ends(self._cluster) if end.traceback]
+            lines += [_format_bug_exit(end) for end in self._collect_peer_exits(self._cluster) if end.traceback]
         folder = self._cluster._all_disks()
         calls = zip(self._faults.lines.times_ms, self._faults.lines, strict=True)
         own = [*((time_ms, "the test", line) for time_ms, line in calls), *self._faults.events]
-        lines += story_lines(folder, own, self._ready_ms)
-        lines += [*self._peer_lines(self._cluster, folder), *self._faults_on_disks]
+        lines += format_test_timeline(folder, own, self._ready_ms)
+        lines += [*self._format_peer_states(self._cluster, folder), *self._faults_on_disks]
         logs = self._cluster._log_lines() if isinstance(self._cluster, ProcessCluster) else []
         return [*lines, f"their disks: {command('shardkv inspect', folder)}", *logs]
 
-    def _peer_lines(self, cluster: Cluster, folder: Path) -> Iterator[str]:
+    def _format_peer_states(self, cluster: Cluster, folder: Path) -> Iterator[str]:
         if not self._ready_ms:
             yield "the cluster did not start"
             return
         yield "the peers at the end:"
         # A timeout can break the event loop off before the block's end has asked the peers.
         for name, state in (self._peers or dict.fromkeys(cluster.addresses(), "not asked")).items():
-            yield f"  {name}: {stored_progress(state, folder / name) if isinstance(state, str) else state}"
+            yield f"  {name}: {format_stored_progress(state, folder / name) if isinstance(state, str) else state}"
 
 
-def _died_of_a_bug(end: PeerEnd) -> str:
+def _format_bug_exit(end: PeerExit) -> str:
     return f"{end.peer} died of a bug:\n{end.traceback}"

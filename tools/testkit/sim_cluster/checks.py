@@ -33,12 +33,12 @@ async def settle(target: SimGroup | SimCluster, within_s: float = 30.0) -> None:
         group._world.net.heal()
         group.resume()
     with trio.move_on_after(within_s):
-        while not all(map(_at_rest, groups)):
+        while not all(map(_is_settled, groups)):
             for group in groups:
                 group.start()  # also a peer that has ended meanwhile because of its disk
             await trio.sleep(0.02)
         return
-    late = [group for group in groups if not _at_rest(group)]
+    late = [group for group in groups if not _is_settled(group)]
     peers = {
         group.names[i]: f"{peer.node.core.state.role_name.name.lower()}, applied {peer.node.rsm.applied}"
         for group in late
@@ -47,7 +47,7 @@ async def settle(target: SimGroup | SimCluster, within_s: float = 30.0) -> None:
     raise AssertionError(f"after {within_s:g} virtual s not all peers have applied the whole log: {peers}")
 
 
-def _at_rest(group: SimGroup) -> bool:
+def _is_settled(group: SimGroup) -> bool:
     leaders = group.leaders()
     if len(leaders) != 1 or len(group.peers) < len(group.names):
         return False
@@ -80,23 +80,25 @@ def _check_group(group: SimGroup, rows: bool) -> None:
         witness.observe(core)
     witness.check_logs(cores)
     states = sorted(
-        (peer.node.rsm.applied, group.names[i], _state(peer.machine, peer.node.view, rows))
+        (peer.node.rsm.applied, group.names[i], _read_state(peer.machine, peer.node.view, rows))
         for i, peer in group.peers.items()
     )
     for (at, one, state), (also_at, two, other) in pairwise(states):
         if at == also_at:
-            _compare(f"{one} and {two}, which have both applied entry {at.index},", state, other)
+            _check_states_equal(f"{one} and {two}, which have both applied entry {at.index},", state, other)
     for at, name, state in states[-1:]:
-        replayed = _replayed(group, witness, at, rows)
+        replayed = _replayed_state(group, witness, at, rows)
         if replayed is not None:
-            _compare(f"{name} and a new machine that applied the same log up to entry {at.index}", state, replayed)
+            _check_states_equal(
+                f"{name} and a new machine that applied the same log up to entry {at.index}", state, replayed
+            )
 
 
-def _state(machine: StateMachine, view: ReadTxn, rows: bool) -> State:
+def _read_state(machine: StateMachine, view: ReadTxn, rows: bool) -> State:
     return machine.state_hash(view).hex(), {table: list(view.scan(table)) for table in machine.tables if rows}
 
 
-def _compare(who: str, one: State, two: State) -> None:
+def _check_states_equal(who: str, one: State, two: State) -> None:
     for table, found in one[1].items():
         other = two[1][table]
         differing = sorted(set(found) ^ set(other))[:4]
@@ -104,7 +106,7 @@ def _compare(who: str, one: State, two: State) -> None:
     assert one[0] == two[0], f"{who} have different state hashes: {one[0]} and {two[0]}"
 
 
-def _replayed(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> State | None:
+def _replayed_state(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> State | None:
     """The state of a new machine after the committed log. None if the witness has not seen the whole log."""
     entries = [witness.committed.get(index) for index in range(1, upto.index + 1)]
     machine, time_ms = group._machine(), 0
@@ -119,4 +121,4 @@ def _replayed(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -
                 for operation in decode_operations(entry.data):
                     at = AppliedAt(entry.id, time_ms, entry.level)
                     apply_operation(machine, txn, operation, at, sessions_max=group._sessions_max)
-        return _state(machine, txn, rows)
+        return _read_state(machine, txn, rows)

@@ -45,7 +45,7 @@ class CommandServer:
             request.reply(self._encode(outcome))
 
 
-class _Group(Protocol):
+class _AddressedGroup(Protocol):
     """What a client needs of a `SimGroup`."""
 
     _world: SimWorld
@@ -61,14 +61,14 @@ class GroupClient(CommandClient):
     The client can be cut off, and its commands and their replies can be lost.
     """
 
-    def __init__(self, group: _Group) -> None:
+    def __init__(self, group: _AddressedGroup) -> None:
         world = group._world
         name = next(name for n in count(1) if (name := f"client-{n}") not in world.net.hosts)
         self.host = world._host(name)
         super().__init__(world.net.rpc(self.host), group._addresses, world.rng("group client", name), gid=group._gid)
 
-    def _decoded(self, reply: Any) -> OperationOutcome:
+    def _decode_reply(self, reply: Any) -> OperationOutcome:
         match reply:
             case [Code.OK, returned]:  # the state machine has returned something else than bytes
                 return Applied(returned, ZERO)
-        return super()._decoded(reply)
+        return super()._decode_reply(reply)

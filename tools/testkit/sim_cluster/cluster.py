@@ -47,18 +47,25 @@ from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
 from shardkv.tools.cluster.procedures.members import KNOWN_S
 from shardkv.tools.legacy.names import with_old_members
-from shardkv.tools.testkit.harness.controller_clients import client_of_one
-from shardkv.tools.testkit.harness.crash_points import REMOVED, crashed_at
+from shardkv.tools.testkit.harness.controller_clients import pinned_controller_client
+from shardkv.tools.testkit.harness.crash_points import REMOVED, format_crash_reason
 from shardkv.tools.testkit.sim_cluster.crashable import CrashableGroups
-from shardkv.tools.testkit.sim_cluster.directories import Copies
+from shardkv.tools.testkit.sim_cluster.directories import DiskCopies
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
-from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup, SimPeer, _Living, methods_of, server_name
+from shardkv.tools.testkit.sim_cluster.group import (
+    ON_READY,
+    SimGroup,
+    SimPeer,
+    _RunningPeers,
+    rpc_methods_for,
+    server_name,
+)
 from shardkv.tools.testkit.sim_cluster.network import SimHost
-from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, TcpDriver, TcpNetwork
+from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, FirstAttemptDriver, TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
-from shardkv.tools.testkit.sim_cluster.world_adapter import JoinedWorld, sim_world_of
+from shardkv.tools.testkit.sim_cluster.world_adapter import WorldAdapter, sim_world_of
 from shardkv.tools.testkit.world import World
-from shardkv.tools.testkit.world.base.current import playing
+from shardkv.tools.testkit.world.base.current import active
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import CONTROL_METHODS, Method
@@ -100,7 +107,7 @@ class SimKvServer:
         self._writer = self.world._writer(host, "state", disk, lambda error: self.crash())
         self.server = KvServer(machine, self._writer, partial(self.world._wall_ms, name), clock=self.world._clock(name))
         host.serve(
-            self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, methods_of(self._gid))
+            self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, rpc_methods_for(self._gid))
         )
 
     def crash(self, *peers: int) -> None:
@@ -139,7 +146,7 @@ class SimCluster(CrashableGroups):
         level: int = LEVEL,
     ) -> None:
         super().__init__()
-        self._world, self._faults, self._copies = world, world._faults, Copies(world)
+        self._world, self._faults, self._copies = world, world._faults, DiskCopies(world)
         self._left, self._seed = {}, world.seed
         self._lease_reads = lease_reads
         self._sessions_max = sessions_max
@@ -165,7 +172,7 @@ class SimCluster(CrashableGroups):
         if store == "kvsrv":
             self.store = SimKvServer(world)
         else:
-            serve = self._serve if service else None
+            serve = self._serve_controller if service else None
             self.store = SimGroup(
                 world,
                 0,
@@ -179,7 +186,7 @@ class SimCluster(CrashableGroups):
             )
             self.store._controllers = self.store._addresses
 
-    def _serve(self, group: SimGroup, peer: int, alive: SimPeer) -> None:
+    def _serve_controller(self, group: SimGroup, peer: int, alive: SimPeer) -> None:
         server = alive.server
         assert server is not None
         rpc = self._world.net.rpc(alive.host) if alive.replica is None else alive.replica.rpc
@@ -187,7 +194,7 @@ class SimCluster(CrashableGroups):
         service = ControllerService(
             alive.node,
             server.machine,
-            self._group_of(rpc, alive.host.name),
+            self._group_caller_factory(rpc, alive.host.name),
             server.not_leader,
             nonce=nonce,
             shards=self._shards,
@@ -204,7 +211,7 @@ class SimCluster(CrashableGroups):
         server.extra = lambda call: service.on_request(call) if call.method in CONTROL_METHODS else refuse_unknown(call)
         alive.tasks.append(service.run)
 
-    def _group_of(self, rpc: RpcClient, name: str) -> Any:
+    def _group_caller_factory(self, rpc: RpcClient, name: str) -> Any:
         known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
 
         def group_of(gid: int, addresses: tuple[str, ...]) -> GroupCaller:
@@ -266,7 +273,7 @@ class SimCluster(CrashableGroups):
         controllers must be told the addresses of its groups."""
         new = copy(self)
         new._id, new._listed = name.encode(), {}
-        new.store = self.group(0)._start_copy(name, KvMachine, new._serve if self._service else None)
+        new.store = self.group(0)._start_copy(name, KvMachine, new._serve_controller if self._service else None)
         machine = partial(GroupMachine, self._shards)
         new._groups = {gid: group._start_copy(name, machine) for gid, group in self._groups.items() if group.peers}
         return new
@@ -287,17 +294,17 @@ class SimCluster(CrashableGroups):
         client = make_group_client(rpc, self.store._addresses, rng=rng, sessions=self._store_sessions)
         controller = Controller(
             RemoteStore(client),
-            self._group_of(rpc, host.name),
+            self._group_caller_factory(rpc, host.name),
             nonce=self._world.rng("nonce", host.name).randbytes(12),
             shards=self._shards,
             wall_ms=partial(self._world._wall_ms, host.name),
             page_bytes=self._page_bytes,
             cluster=self._id,
-            level=self._level_now,
+            level=self._feature_level,
         )
         return SimController(host, controller)
 
-    def _level_now(self) -> int:
+    def _feature_level(self) -> int:
         """The cluster's level, for a controller outside of group 0."""
         peers = self.store.peers.values() if isinstance(self.store, SimGroup) else ()
         return max((self._level, *(peer.level.committed() for peer in peers)))
@@ -324,17 +331,19 @@ class SimCluster(CrashableGroups):
         if own_controller is False or (own_controller is None and self._service):
             kv = make_client(rpc, self.store._addresses, rng, deadline_s=deadline_s, sessions=sessions, resend=resend)
         else:
-            kv = Client(self._own_router(rpc, machine, rng), deadline_s=deadline_s, sessions=sessions, resend=resend)
+            kv = Client(self._store_router(rpc, machine, rng), deadline_s=deadline_s, sessions=sessions, resend=resend)
         if type(self._world.net) is TcpNetwork:  # in a `World` the client shares its host
-            kv._use(Runtime.with_driver(kv, TcpDriver(rpc)))
-        elif playing.loop is not None:
-            kv._use(Runtime(run=playing.loop.run_on_trio))
+            kv._use(Runtime.with_driver(kv, FirstAttemptDriver(rpc)))
+        elif active.loop is not None:
+            kv._use(Runtime(run=active.loop.run_on_trio))
         return kv
 
-    def _own_router(self, rpc: RpcClient, machine: SimHost, rng: Random) -> Router:
+    def _store_router(self, rpc: RpcClient, machine: SimHost, rng: Random) -> Router:
         """A router that reads the configuration from the store."""
         store = RemoteStore(make_group_client(rpc, self.store._addresses, rng=rng))
-        reader = Controller(store, self._group_of(rpc, machine.name), nonce=b"", shards=self._shards, cluster=self._id)
+        reader = Controller(
+            store, self._group_caller_factory(rpc, machine.name), nonce=b"", shards=self._shards, cluster=self._id
+        )
 
         async def query() -> Routing:
             return await reader.query()
@@ -347,12 +356,12 @@ class SimCluster(CrashableGroups):
         host = self._client_host()
         rpc, rng = self._world.net.rpc(host), self._world.rng("control", host.name)
         if only is not None:
-            return client_of_one(rpc, only, rng)
+            return pinned_controller_client(rpc, only, rng)
         self._controller_clients.add(client := ControllerClient(rpc, self.store._addresses, rng))
         return client
 
     def _workload_rng(self) -> Random:
-        if isinstance(self._world, JoinedWorld):
+        if isinstance(self._world, WorldAdapter):
             return super()._workload_rng()
         return self._world.rng("workload", len(self._faults.lines))  # a `SimWorld` does not seed `SystemRandom`
 
@@ -370,7 +379,7 @@ class SimCluster(CrashableGroups):
             self._members_changed(group)
         while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
             name = server_name(gid, peer)
-            if any(self._down().get(name) == crashed_at(point) for _, point in self._awaited):
+            if any(self._down().get(name) == format_crash_reason(point) for _, point in self._awaited):
                 return name
             await trio.sleep(STATUS_S)
         if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves
@@ -380,17 +389,19 @@ class SimCluster(CrashableGroups):
     async def _remove_peer(self, name: str) -> None:
         group, peer = self._find(name)
         with trio.move_on_after(KNOWN_S):
-            while not group._gid and not self._are_known({at for one, at in self.addresses(0).items() if one != name}):
+            while not group._gid and not self._all_know_controllers(
+                {at for one, at in self.addresses(0).items() if one != name}
+            ):
                 await trio.sleep(STATUS_S)
         await self._change_members(group, Method.PEER_REMOVE, peer)
         if peer in group.peers:
             await self._stop(name)
             self._world._down[name] = REMOVED
-        self._left.setdefault(name, (_as_known_now(group), peer))
+        self._left.setdefault(name, (_copy_with_current_members(group), peer))
         group.names.pop(peer, None)
         self._members_changed(group)
 
-    def _are_known(self, controllers: set[str]) -> bool:
+    def _all_know_controllers(self, controllers: set[str]) -> bool:
         """Return whether every running peer of the shard groups knows these addresses of controllers. `shardkv peer remove`
         waits for that too."""
         replicas = (alive.replica for group in self._groups.values() for alive in group.peers.values())
@@ -411,7 +422,7 @@ class SimCluster(CrashableGroups):
         for one in self._raft_groups():
             one._controllers = self.store._addresses
         for client in self._controller_clients:  # those of a real cluster read the addresses for each call
-            client._group.know(self.store._addresses, replace=False)
+            client._group.add_addresses(self.store._addresses, replace=False)
         if any(self._cuts):
             self._cut(self._cuts)
 
@@ -424,7 +435,7 @@ class SimCluster(CrashableGroups):
         """Start all peers, and create the first configuration."""
         for gid in range(1, groups + 1):
             self.group(gid)
-        if isinstance(self._world, JoinedWorld):  # real peers ask for the controllers' leader often until there is one
+        if isinstance(self._world, WorldAdapter):  # real peers ask for the controllers' leader often until there is one
             await self.start_group(0).wait_leader()
         for group in self._raft_groups():
             group.start()
@@ -449,10 +460,10 @@ class SimCluster(CrashableGroups):
         return (await controller.current())[0]
 
 
-def _as_known_now(group: SimGroup) -> SimGroup:
+def _copy_with_current_members(group: SimGroup) -> SimGroup:
     """Return a copy that keeps the present members and runs none of them, from which a removed peer can start."""
     known = copy(group)
-    known.names, known._incarnations, known.peers = dict(group.names), dict(group._incarnations), _Living(known)
+    known.names, known._incarnations, known.peers = dict(group.names), dict(group._incarnations), _RunningPeers(known)
     known._disk_faults = {}
     return known
 

@@ -9,27 +9,29 @@ from contextlib import contextmanager
 import trio
 
 from shardkv.store.failpoints import OBSERVERS, Failpoint
-from shardkv.tools.testkit.harness.crash_points import crashed_at
+from shardkv.tools.testkit.harness.crash_points import format_crash_reason
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
-from shardkv.tools.testkit.sim_cluster.world import StartEnded
-from shardkv.tools.testkit.world.base.tasks import runs_below
+from shardkv.tools.testkit.sim_cluster.world import CrashedDuringStart
+from shardkv.tools.testkit.world.base.tasks import is_running_under
 
 
 @contextmanager
-def watching(group: SimGroup, seen: Callable[[int, str], None]) -> Iterator[None]:
+def watching_points(group: SimGroup, seen: Callable[[int, str], None]) -> Iterator[None]:
     """While the block runs, call `seen(peer, point)` whenever a peer of the group is at a point. It may `kill` peers."""
-    with watching_all(lambda: [group], lambda _, peer, point: seen(peer, point)):
+    with watching_all_points(lambda: [group], lambda _, peer, point: seen(peer, point)):
         yield
 
 
 @contextmanager
-def watching_all(groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup, int, str], None]) -> Iterator[None]:
-    """As `watching`, for the groups that exist at each moment."""
+def watching_all_points(
+    groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup, int, str], None]
+) -> Iterator[None]:
+    """As `watching_points`, for the groups that exist at each moment."""
 
     def observe(point: Failpoint, by: object) -> None:
         for group in groups():
-            if (peer := _who(group, by)) is not None:
+            if (peer := _peer_at_point(group, by)) is not None:
                 seen(group, peer, point.name)
                 return
 
@@ -40,30 +42,30 @@ def watching_all(groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup,
         OBSERVERS.remove(observe)
 
 
-def _who(group: SimGroup, by: object) -> int | None:
+def _peer_at_point(group: SimGroup, by: object) -> int | None:
     if (starting := group._world._starting) is not None:
         return next((peer for peer, name in group.names.items() if name == starting), None)
-    return next((peer for peer, alive in group.peers.items() if _is_at_work(alive, by)), None)
+    return next((peer for peer, alive in group.peers.items() if _is_executing(alive, by)), None)
 
 
-def _is_at_work(peer: SimPeer, by: object) -> bool:
+def _is_executing(peer: SimPeer, by: object) -> bool:
     if by is not None:
         return by is peer.node or by is peer.log or by is peer.state
     if isinstance(peer.host, TcpHost):
         root = peer.host.machine._system.root
     else:
         root = None if peer.nursery is None else peer.nursery.parent_task
-    return trio.lowlevel.in_trio_task() and runs_below(root)
+    return trio.lowlevel.in_trio_task() and is_running_under(root)
 
 
 def kill(group: SimGroup, peer: int, why: str, *, powered: bool = True) -> None:
     """End a peer as `kill -9` does, also in the middle of its own code. That may run on until it waits, but reaches neither
-    disk nor network. A start is ended by `StartEnded`. Unless the host stays `powered`, nobody hears of it."""
+    disk nor network. A start is ended by `CrashedDuringStart`. Unless the host stays `powered`, nobody hears of it."""
     world, name = group._world, group.names[peer]
     world._down[name] = why
     world.net.hosts[name]._powered = powered
     if world._starting == name:
-        raise StartEnded
+        raise CrashedDuringStart
     group.crash(peer)
 
 
@@ -73,8 +75,8 @@ def kill_all(group: SimGroup, peers: Iterable[int], why: str) -> None:
         kill(group, peer, why)
 
 
-class SimTrap:
-    """See `shardkv.tools.testkit.harness.crash_points.Trap`. `seen` is for `watching`."""
+class SimCrashTrap:
+    """See `shardkv.tools.testkit.harness.crash_points.CrashTrap`. `seen` is for `watching_points`."""
 
     def __init__(self, group: SimGroup, peer: int, point: str, occurrence: int) -> None:
         self._group = group
@@ -88,7 +90,7 @@ class SimTrap:
         """Whether the peer has crashed there."""
         return self._struck
 
-    def seen(self, peer: int, point: str) -> None:
+    def on_point_reached(self, peer: int, point: str) -> None:
         """A peer of the group is at a point."""
         if self._struck or (peer, point) != (self._peer, self._point):
             return
@@ -98,4 +100,4 @@ class SimTrap:
         if self._reached == self._occurrence:
             self._struck = True
             world.note(f"{name} reaches {point}")
-            kill(self._group, peer, crashed_at(point))
+            kill(self._group, peer, format_crash_reason(point))

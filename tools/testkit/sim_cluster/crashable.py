@@ -23,18 +23,18 @@ from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import HAND_OVER_S
 from shardkv.tools.inspect.api import DiskError, Disks, Peer
-from shardkv.tools.testkit.harness.cluster import Cluster, State, cannot_return
-from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED, Trap
+from shardkv.tools.testkit.harness.cluster import Cluster, State, removed_peer_error
+from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED, CrashTrap
 from shardkv.tools.testkit.harness.damage import Chooser
 from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import Compact, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
-from shardkv.tools.testkit.sim_cluster.crash_points import SimTrap, kill, watching
-from shardkv.tools.testkit.sim_cluster.directories import Copies, cluster_id, open_copies, write_copies
+from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, kill, watching_points
+from shardkv.tools.testkit.sim_cluster.directories import DiskCopies, cluster_id, open_copies, write_copies
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
-from shardkv.tools.testkit.world.base.current import for_real
+from shardkv.tools.testkit.world.base.current import unpatched
 
 
 class CrashableGroups(Cluster):
@@ -42,7 +42,7 @@ class CrashableGroups(Cluster):
 
     _world: SimWorld
     _shards: int
-    _copies: Copies
+    _copies: DiskCopies
     _left: dict[str, tuple[SimGroup, int]]
     """For each removed peer, its group as it last knew it, and its number there."""
 
@@ -54,11 +54,11 @@ class CrashableGroups(Cluster):
         groups = self._raft_groups()
         found = [(group, peer) for group in groups for peer, its in group.names.items() if its == name]
         if not found:  # only then, for the check lists all addresses, and `settle` looks for each peer in each round
-            self._need_peer(name)
+            self._check_peer_exists(name)
         return found[0]
 
     def _group(self, gid: int) -> SimGroup:
-        self._need_group(gid)
+        self._check_group_exists(gid)
         return next(group for group in self._raft_groups() if group._gid == gid)
 
     def _gids(self) -> list[int]:
@@ -148,7 +148,7 @@ class CrashableGroups(Cluster):
     async def _start_removed(self, name: str, limit_s: float) -> None:
         __tracebackhide__ = True
         if (name, "log") not in self._world._disks:
-            raise cannot_return(name)
+            raise removed_peer_error(name)
         await self._start(name, limit_s)
 
     async def _replace(self, name: str, limit_s: float) -> None:
@@ -215,14 +215,14 @@ class CrashableGroups(Cluster):
     async def _disk(self, name: str) -> Peer:
         group, peer = self._find(name)
         await trio.lowlevel.checkpoint()
-        return self._copies.of(
+        return self._copies.copy_peer(
             name, [one for one in self._raft_groups() if one is group or not one._gid], running=peer in group.peers
         )
 
     async def _stored_config(self, name: str) -> ShardConfig:
         try:
             await trio.lowlevel.checkpoint()
-            with for_real(), TemporaryDirectory() as folder:
+            with unpatched(), TemporaryDirectory() as folder:
                 write_copies([self._group(0)], Path(folder))
                 return read_stored_config(Path(folder, name), cluster_id(self._world), self._shards)
         except DiskError as error:
@@ -249,15 +249,15 @@ class CrashableGroups(Cluster):
         return self._world.net._real
 
     @asynccontextmanager
-    async def _trap(self, name: str, point: str, occurrence: int) -> AsyncIterator[Trap]:
+    async def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AsyncIterator[CrashTrap]:
         if name not in self.addresses() and (numbers := split_name(name)):  # `add_peer` will start it
             group, peer = self._group(numbers[0]), numbers[1]
         else:
             group, peer = self._find(name)
         if self._faults.strict and point.partition(".")[0] in ("shrink", "write"):
             raise WrongCall(f"simulated peers have no LMDB, so they never reach {point}: use shardkv_cluster")
-        trap = SimTrap(group, peer, point, occurrence)
-        with watching(group, trap.seen):
+        trap = SimCrashTrap(group, peer, point, occurrence)
+        with watching_points(group, trap.on_point_reached):
             yield trap
 
     def _down(self) -> dict[str, str]:

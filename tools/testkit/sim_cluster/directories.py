@@ -30,7 +30,7 @@ from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.messages.peer_starts import Start
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
-from shardkv.tools.testkit.world.base.current import for_real
+from shardkv.tools.testkit.world.base.current import unpatched
 
 
 def cluster_id(world: SimWorld) -> bytes:
@@ -50,7 +50,7 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
                     stamp = Stamp(
                         kind, cluster_id(world), group._gid, peer, group._incarnations[peer], version=format_of(LEVEL)
                     )
-                    LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_fill, disk))
+                    LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_copy_records, disk))
                     made.add(folder / name)
             if folder / name not in made:
                 continue
@@ -62,7 +62,7 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
     return sorted(made)
 
 
-def _fill(disk: MemoryDisk, txn: Any) -> None:
+def _copy_records(disk: MemoryDisk, txn: Any) -> None:
     """The records are copied with their checksums, so that damage stays."""
     for name, table in disk.tables.items():
         for key in table.keys:
@@ -78,7 +78,7 @@ def write_copies(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
         raise DiskError(f"the simulated disks cannot be copied: {error}") from None
 
 
-class Copies:
+class DiskCopies:
     """The copies of one cluster's disks. They stay in `folder`, or else in a temporary one until the process exits."""
 
     def __init__(self, world: SimWorld, folder: Path | None = None) -> None:
@@ -91,15 +91,17 @@ class Copies:
 
     def write(self, groups: Sequence[SimGroup], *, whole: bool = False) -> Path:
         """A new directory with their disks. If they are the `whole` cluster, it lists them, so that a lost one is missed."""
-        with for_real():
+        with unpatched():
             if self._folder is None:
                 self._folder = Path(mkdtemp(prefix="shardkv-disks-"))
                 atexit.register(shutil.rmtree, self._folder, ignore_errors=True)
             folder = Path(mkdtemp(prefix="copy-", dir=self._folder))
-            self._marks |= {place: _marks(place) for place in write_copies(groups, folder)}
+            self._marks |= {place: _file_fingerprints(place) for place in write_copies(groups, folder)}
             if whole:
                 head = f'# Copies of simulated disks: they can be read, not started.\ncluster = "{self._id.hex()}"\n'
-                (folder / MANIFEST_FILE).write_text(head + "".join(_listed(group) for group in groups if group._made))
+                (folder / MANIFEST_FILE).write_text(
+                    head + "".join(_format_group_toml(group) for group in groups if group._made)
+                )
         return folder
 
     @contextmanager
@@ -112,26 +114,28 @@ class Copies:
             self._marks = {place: marks for place, marks in self._marks.items() if place.parent != folder}
             shutil.rmtree(folder)
 
-    def of(self, name: str, groups: Sequence[SimGroup], *, running: bool) -> Peer:
+    def copy_peer(self, name: str, groups: Sequence[SimGroup], *, running: bool) -> Peer:
         """A new copy of a peer's disk. The other peers lie beside it, for they know what is committed. Raises `DiskError`."""
-        with for_real():
+        with unpatched():
             return _Copy(**{**vars(open_peer(self.write(groups) / name)), "running": running})
 
     def changed(self, name: str | None = None) -> list[str]:
         """Describe, once, each copy whose log or state the test has changed or deleted: of one peer, or of all."""
-        with for_real():
-            places = [at for at, marks in self._marks.items() if name in (None, at.name) and _marks(at) != marks]
+        with unpatched():
+            places = [
+                at for at, marks in self._marks.items() if name in (None, at.name) and _file_fingerprints(at) != marks
+            ]
         for place in places:
             del self._marks[place]
         way = "which has no effect on the simulated peer: use `cluster.wipe` or `cluster.damage`"
         return [f"the test has changed a copy of the disk of {place.name}, {way}" for place in places]
 
 
-def _marks(place: Path) -> list[tuple[int, int]]:
+def _file_fingerprints(place: Path) -> list[tuple[int, int]]:
     return [(file.stat().st_size, file.stat().st_ctime_ns) for file in sorted(place.glob(f"*/{DATA_FILE}"))]
 
 
-def _listed(group: SimGroup) -> str:
+def _format_group_toml(group: SimGroup) -> str:
     return (
         f"\n[groups.{group._gid}]\ncreated = true\npeers = {list(group.names)}\n"
         f"incarnations = {[group._incarnations[peer] for peer in group.names]}\n"
@@ -139,8 +143,8 @@ def _listed(group: SimGroup) -> str:
 
 
 def open_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
-    """`shardkv.disks.open` for what `Copies.write` has written."""
-    with for_real():
+    """`shardkv.disks.open` for what `DiskCopies.write` has written."""
+    with unpatched():
         found = open_disks(folder)
     peers = {name: _Copy(**{**vars(peer), "running": is_running(name)}) for name, peer in found.peers.items()}
     return _AllCopies(**{**vars(found), "peers": MappingProxyType(peers)})
@@ -149,10 +153,10 @@ def open_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
 class _AllCopies(Disks):
     """See `_Copy`."""
 
-    configurations = for_real()(Disks.configurations)
-    timeline = for_real()(Disks.timeline)
-    verdict = for_real()(Disks.verdict)
-    lost_writes = for_real()(Disks.lost_writes)
+    configurations = unpatched()(Disks.configurations)
+    timeline = unpatched()(Disks.timeline)
+    verdict = unpatched()(Disks.verdict)
+    lost_writes = unpatched()(Disks.lost_writes)
 
 
 @dataclass(frozen=True)
@@ -163,7 +167,7 @@ class _Copy(Peer):
         """See `Peer.entries`. The world must not stay switched off while the caller goes through them."""
         found: list[Entry] = []
         try:
-            with for_real():
+            with unpatched():
                 found.extend(super().entries(first, last))
         except DiskError:
             yield from found
@@ -172,10 +176,10 @@ class _Copy(Peer):
 
     def starts(self) -> tuple[Start, ...]:
         """See `Peer.starts`."""
-        with for_real():
+        with unpatched():
             return super().starts()
 
     def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
         """See `Peer.state`."""
-        with for_real():
+        with unpatched():
             return super().state(index, prefix=prefix)

@@ -18,7 +18,7 @@ import trio
 from shardkv.store.engine import EngineFenced, StoreError, WriteTxn
 from shardkv.store.failpoints import UNNAMED, DurableStep
 from shardkv.store.memory_engine import MemoryEngine
-from shardkv.store.writer import SPACE_LOOK_S
+from shardkv.store.writer import SPACE_POLL_S
 
 T = TypeVar("T")
 
@@ -128,7 +128,7 @@ class SimWriter:
             self._idle = trio.Event()
         self._jobs.append(item)
         if not self._running:
-            self._begin()
+            self._start_next_job()
 
     def submit_inline(
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
@@ -146,7 +146,7 @@ class SimWriter:
         kept, self._kept = self._kept, None
         if kept is not None:
             self.before_commit()
-        if kept is None or self._fenced or not self._carry_out(kept):
+        if kept is None or self._fenced or not self._run_job(kept):
             return False
         on_done, result = kept[1], self._result
         if self._fenced:
@@ -157,7 +157,7 @@ class SimWriter:
             self._on_fatal(error)
         return True
 
-    def _begin(self) -> None:
+    def _start_next_job(self) -> None:
         self._running = True
         drawn = self._rng.uniform(*self.conditions.commit_s)
         if self.conditions.stall and self._rng.random() < self.conditions.stall:
@@ -171,12 +171,12 @@ class SimWriter:
             self._looks += 1
             self._idle.set()  # for `drain`
             self._idle = trio.Event()
-            self._later(SPACE_LOOK_S, self._commit)
-        elif not self._fenced and self._carry_out(self._jobs[0]):
+            self._later(SPACE_POLL_S, self._commit)
+        elif not self._fenced and self._run_job(self._jobs[0]):
             result = self._result
-            self._later(self._rng.uniform(*self.conditions.announce_s), lambda: self._announce(result))
+            self._later(self._rng.uniform(*self.conditions.announce_s), lambda: self._notify_done(result))
 
-    def _carry_out(self, item: _Job) -> bool:
+    def _run_job(self, item: _Job) -> bool:
         """Do one job now, and put its result into `_result`. Returns False if it failed or the peer is dead."""
         job, _, _, step = item
         try:
@@ -201,13 +201,13 @@ class SimWriter:
             self.trap(step.name)
         return True
 
-    def _announce(self, result: Any) -> None:
-        if self._fenced or self._hold(lambda: self._announce(result)):
+    def _notify_done(self, result: Any) -> None:
+        if self._fenced or self._hold(lambda: self._notify_done(result)):
             return
         _, on_done, _, _ = self._jobs.popleft()
         self._running = False
         if self._jobs:
-            self._begin()
+            self._start_next_job()
         else:
             self._idle.set()
         try:

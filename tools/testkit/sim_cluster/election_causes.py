@@ -11,7 +11,7 @@ from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, Snapsho
 from shardkv.raftlog.state import CoreState, Leader
 
 
-class CauseWitness:
+class ElectionCauseChecker:
     """A check that one peer records the true cause of each election that it starts, such as a timeout or a handover.
 
     It keeps its own record of what has reached the peer, so it must see every input from the peer's start on. `state` is

@@ -17,13 +17,13 @@ import trio
 
 from shardkv.raftlog.types import Mode
 from shardkv.tools.common.cuts import CUTS, Cut, between, describe
-from shardkv.tools.common.fault_names import kinds_in
+from shardkv.tools.common.fault_names import resolve_fault_kinds
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import UNRELIABLE
 from shardkv.tools.testkit.world import World
 
-Fault = Callable[[SimGroup, int, Random], AbstractAsyncContextManager[str]]
+GroupFault = Callable[[SimGroup, int, Random], AbstractAsyncContextManager[str]]
 """The fault lasts as long as its block. It gives a text that says whom it has hit. A fault may ignore the peer, and hit the
 whole group or all hosts."""
 
@@ -53,7 +53,7 @@ async def _pause(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def _loss(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+async def _lose_messages(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
     net = group._world.net
     before, net.conditions = net.conditions, UNRELIABLE
     try:
@@ -63,19 +63,19 @@ async def _loss(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def _cut(cut: Cut, group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+async def _cut_links(cut: Cut, group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
     links = cut.draw(group._hosts(peer), rng)
     with group._world.cut(links):
         yield describe(links)
 
 
-def cut_fault(cut: Cut) -> Fault:
+def cut_fault(cut: Cut) -> GroupFault:
     """The fault that cuts the network like this."""
-    return partial(_cut, cut)
+    return partial(_cut_links, cut)
 
 
 @asynccontextmanager
-async def _disk(
+async def _degrade_disk(
     group: SimGroup, peer: int, rng: Random, *, stall: float = 0.0, error: float = 0.0
 ) -> AsyncIterator[str]:
     writers = (group.peers[peer].log, group.peers[peer].state)
@@ -90,7 +90,7 @@ async def _disk(
 
 
 @asynccontextmanager
-async def _snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+async def _force_snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
     nodes = [alive.node for number, alive in group.peers.items() if number != peer]
     before = [node.limits for node in nodes]
     for node in nodes:
@@ -116,15 +116,15 @@ async def _lose_disk(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[s
         await trio.sleep(0.05)
 
 
-FAULTS: dict[str, Fault] = {
+FAULTS: dict[str, GroupFault] = {
     "crash": _crash,
     "crash-group": _crash_group,
     "pause": _pause,
-    "loss": _loss,
-    "disk-slow": partial(_disk, stall=0.5),
-    "disk-errors": partial(_disk, error=0.3),
+    "loss": _lose_messages,
+    "disk-slow": partial(_degrade_disk, stall=0.5),
+    "disk-errors": partial(_degrade_disk, error=0.3),
     "disk-lost": _lose_disk,
-    "snapshot": _snapshot,
+    "snapshot": _force_snapshot,
     **{name: cut_fault(cut) for name, cut in CUTS.items()},
 }
 """All kinds, by name. `docs/reference/faults.md` says what each of them does."""
@@ -151,7 +151,7 @@ async def inject_faults(
         chosen: dict[str, Any] = {} if kinds is ALL_KINDS else {"kinds": kinds}
         await target.inject_faults(seconds, every_s=every_s, lasts_s=lasts_s, **chosen)
         return
-    kinds = kinds_in(kinds, FAULTS)
+    kinds = resolve_fault_kinds(kinds, FAULTS)
     groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
     await inject(groups, seconds, FAULTS, kinds, every_s, lasts_s)
 
@@ -159,7 +159,7 @@ async def inject_faults(
 async def inject(
     groups: Sequence[SimGroup],
     seconds: float,
-    faults: Mapping[str, Fault],
+    faults: Mapping[str, GroupFault],
     kinds: Sequence[str],
     every_s: float,
     lasts_s: float,

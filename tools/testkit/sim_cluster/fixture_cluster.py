@@ -11,17 +11,17 @@ from pathlib import Path
 
 from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.testkit.harness.await_checks import WatchedClients
+from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.crash_points import KILLED, POWER_CUT, STOPPED
 from shardkv.tools.testkit.harness.fault_log import FaultLog
-from shardkv.tools.testkit.harness.peer_exits import PeerEnd
+from shardkv.tools.testkit.harness.peer_exits import PeerExit
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.directories import Copies
+from shardkv.tools.testkit.sim_cluster.directories import DiskCopies
 from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
 from shardkv.tools.testkit.world import World
 
 
-class SimulatedHalf(WatchedClients, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
+class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
     """A cluster among the hosts of `world`. The copies of its disks go into `folder`."""
 
     def __init__(self, world: World, layout: Layout, faults: FaultLog, folder: Path) -> None:
@@ -35,15 +35,15 @@ class SimulatedHalf(WatchedClients, SimCluster):  # type: ignore[misc]  # the tw
             service=True,
             lease_reads=layout.lease_reads,
         )
-        self._copies = Copies(inner, folder)
+        self._copies = DiskCopies(inner, folder)
         self._layout = layout
-        self._peer_ends: list[PeerEnd] = []
+        self._peer_ends: list[PeerExit] = []
 
     @asynccontextmanager
     async def _started(self) -> AsyncIterator[None]:
         """Run the peers for the duration of the block."""
         __tracebackhide__ = True
-        self._world._trace.log = partial(self._note_end, set())
+        self._world._trace.log = partial(self._record_peer_exit, set())
         try:
             await self._begin(self._layout.groups, join=self._layout.join)
             yield
@@ -54,7 +54,7 @@ class SimulatedHalf(WatchedClients, SimCluster):  # type: ignore[misc]  # the tw
                     alive.host._powered = True
                 group.crash()
 
-    def _note_end(self, seen: set[BaseException], kind: str, _: float, name: str, *rest: object) -> None:
+    def _record_peer_exit(self, seen: set[BaseException], kind: str, _: float, name: str, *rest: object) -> None:
         """Listen to the trace of the peers, and record each crash that the test has not ordered directly.
 
         Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer. `seen`
@@ -66,7 +66,7 @@ class SimulatedHalf(WatchedClients, SimCluster):  # type: ignore[misc]  # the tw
         seen.update(died)
         bugs = (error for error in died if not isinstance(error, StoreError | OSError))
         text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
-        self._peer_ends.append(PeerEnd(int(time.time() * 1000), name, str(why), text, is_planned=not died))
+        self._peer_ends.append(PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died))
 
     def _final_disks(self) -> AbstractContextManager[Path]:
         """Copy the disks only for the duration of a block: a sweep would otherwise leave a copy for each of its runs."""

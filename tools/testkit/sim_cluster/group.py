@@ -30,7 +30,14 @@ from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
 from shardkv.places import peer_name
-from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS, RaftConfig, slowed
+from shardkv.raftlog.config import (
+    ELECTION_MOST_MS,
+    ELECTION_MS,
+    HEARTBEAT_MOST_MS,
+    HEARTBEAT_MS,
+    RaftConfig,
+    scale_timeouts,
+)
 from shardkv.raftlog.levels import GroupLevel, Level
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
@@ -48,16 +55,16 @@ from shardkv.tools.common.cuts import Hosts
 from shardkv.tools.testkit.harness.crash_points import STOPPED
 from shardkv.tools.testkit.sim_cluster.client import CommandServer, GroupClient
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
-from shardkv.tools.testkit.sim_cluster.hardware import SimHardware, empty_state, put_back
+from shardkv.tools.testkit.sim_cluster.hardware import SimHardware, empty_state, restore_rescued_copy
 from shardkv.tools.testkit.sim_cluster.network import SimHost
 from shardkv.tools.testkit.sim_cluster.node import SimNode
-from shardkv.tools.testkit.sim_cluster.real_peer import empty, start_real_peer
+from shardkv.tools.testkit.sim_cluster.real_peer import clear_peer_files, start_real_peer
 from shardkv.tools.testkit.sim_cluster.tcp import CLUSTER, PORT, TOKENS, TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
 from shardkv.tools.testkit.world import World
 from shardkv.wire.codes import Code
-from shardkv.wire.methods import METHODS, Methods, Way
+from shardkv.wire.methods import METHODS, Dispatch, Methods
 from shardkv.wire.protocol import Method
 
 T = TypeVar("T")
@@ -106,7 +113,7 @@ class SimPeer:
         self.scope.cancel()
 
 
-def _about_the_group(forming: Formation, peer: Callable[[Call], None], sink: RequestSink) -> RequestSink:
+def _with_admin_requests(forming: Formation, peer: Callable[[Call], None], sink: RequestSink) -> RequestSink:
     def on_requests(requests: Sequence[Request]) -> None:
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
@@ -119,7 +126,7 @@ def _about_the_group(forming: Formation, peer: Callable[[Call], None], sink: Req
     return on_requests
 
 
-class _Living(dict[int, SimPeer]):
+class _RunningPeers(dict[int, SimPeer]):
     """The peers of a group that are up. The `KeyError` for another one says what is wrong."""
 
     def __init__(self, group: SimGroup) -> None:
@@ -133,7 +140,7 @@ class _Living(dict[int, SimPeer]):
         raise KeyError(f"{name} is down: {group._world._down.get(name, 'it was never started')}")
 
 
-def methods_of(gid: int) -> Methods:
+def rpc_methods_for(gid: int) -> Methods:
     """The calls of a group, as with real peers."""
     return CONTROLLERS_METHODS if gid == 0 else METHODS
 
@@ -181,7 +188,7 @@ class SimGroup:
         self.names = {i: server_name(gid, i) for i in range(peers)}
         self._membership = Membership(tuple(Member(i, i + 1) for i in range(peers)), level=level)
         self._incarnations = {m.id: m.incarnation for m in self._membership.voters}
-        self.peers: dict[int, SimPeer] = _Living(self)
+        self.peers: dict[int, SimPeer] = _RunningPeers(self)
         """The peers that are up, by number. `peers[0].node.status().snapshots` counts the snapshots that peer 0 has
         installed."""
         self._made: set[str] = set()
@@ -206,20 +213,20 @@ class SimGroup:
 
     def _hosts(self, peer: int = 0) -> Hosts:
         """The hosts of the network, for a cut around this peer."""
-        return Hosts(*self._world.net._everybody(), tuple(self.names.values()), self.names[peer])
+        return Hosts(*self._world.net._host_and_client_names(), tuple(self.names.values()), self.names[peer])
 
     def start(self, *peers: int) -> None:
         """Start these peers from their disks, or without arguments all that are down. A new peer gets new disks."""
         for peer in peers or tuple(self.names):
             if peer not in self.peers:
-                with self._world._start_of(self.names[peer]):
+                with self._world._starting_peer(self.names[peer]):
                     self._start(peer)
         # Callers use at once what `service` makes. Our own services come later, because they need the peer's server.
         for peer, alive in list(self.peers.items()):
             if isinstance(alive.host, TcpHost) and not isinstance(alive.machine, VersionedMachine):
-                alive.host.machine._system.in_context(self._serve_once, peer)
+                alive.host.machine._system.in_context(self._start_service_once, peer)
 
-    def _serve_once(self, peer: int) -> None:
+    def _start_service_once(self, peer: int) -> None:
         if self._service is not None and peer in self._unserved and peer in self.peers:
             self._unserved.remove(peer)
             self._service(self, peer, self.peers[peer])
@@ -235,7 +242,7 @@ class SimGroup:
         """Start a peer with new, empty disks, like `serve --new`. What it had is lost."""
         self._lose_disks(peer)
         if self._world._watch is not None:
-            self._world._watch.emptied(self._gid, peer)
+            self._world._watch.note_disk_emptied(self._gid, peer)
         self._start(peer, new=True)
 
     def _start_copy(
@@ -256,7 +263,7 @@ class SimGroup:
         return new
 
     @property
-    def _slowest(self) -> RaftConfig:
+    def _slowest_config(self) -> RaftConfig:
         """The longest time-outs that a peer may have. They are to `config` what those of a file are to the defaults."""
         config = self._config
         if not self._mixes_timeouts:
@@ -264,26 +271,26 @@ class SimGroup:
         elections = min(ELECTION_MOST_MS / ELECTION_MS, 2 * ELECTION_MOST_MS / 1000 / config.election_max_s)
         longest_s = min(config.idle_heartbeat_s, config.election_min_s * HEARTBEAT_MOST_MS / ELECTION_MS)
         heartbeat_s = min(longest_s, config.heartbeat_s * min(elections, HEARTBEAT_MOST_MS / HEARTBEAT_MS))
-        return replace(slowed(config, elections, 1), heartbeat_s=heartbeat_s)
+        return replace(scale_timeouts(config, elections, 1), heartbeat_s=heartbeat_s)
 
     def _config_at_start(self, name: str, boot: int) -> RaftConfig:
         if not self._mixes_timeouts:
             return self._config
-        usual, slowest = self._config, self._slowest
-        between = slowed(usual, (slowest.election_min_s / usual.election_min_s) ** 0.5, 1)
+        usual, slowest = self._config, self._slowest_config
+        between = scale_timeouts(usual, (slowest.election_min_s / usual.election_min_s) ** 0.5, 1)
         return self._world.rng("time-outs", name, boot).choice((usual, usual, between, slowest))
 
     def _start(self, peer: int, *, new: bool = False) -> None:
         world, name = self._world, self.names[peer]
         host = world._host(name)
-        host._crash_peer, host._start_peer = partial(self._host_ends, peer), partial(self._host_starts, peer)
-        put_back(world, name)
+        host._crash_peer, host._start_peer = partial(self._on_host_crash, peer), partial(self._on_host_start, peer)
+        restore_rescued_copy(world, name)
         log_disk, fresh = world._disk(name, "log", LOG_TABLES)
         if fresh and name in self._made and not new:
             raise CannotOpen(f"{name} was made before and its directory is empty: it may not vote")
         self._made.add(name)
         if fresh:
-            self._fill_log(log_disk, peer, forming=new or self._forms_itself)
+            self._initialize_log(log_disk, peer, forming=new or self._forms_itself)
             self._known.pop(name, None)
         machine = self._machine()
         if (name, "state") not in world._disks or peer in self._damaged:
@@ -319,7 +326,7 @@ class SimGroup:
             # `names` may have removed peers, too. A file has no room for all, so the oldest are left out.
             too_many = sorted(self.names.keys() - {peer})[: max(0, len(self.names) - MAX_VOTERS)]
             self._known[host.name] = tuple(other for other in self.names if other not in too_many)
-            host.machine._system.in_context(empty, host.machine.folder)
+            host.machine._system.in_context(clear_peer_files, host.machine.folder)
         known = [other for other in self._known[host.name] if other in self.names]
         config = self._config_at_start(host.name, self._world._boots[host.name])
         return PeerSettings(
@@ -359,7 +366,7 @@ class SimGroup:
         def make_service(replica: Replica, server: GroupServer) -> Service:
             alive = self.peers[peer]
             alive.server = server
-            self._serve_once(peer)
+            self._start_service_once(peer)
             for task in alive.tasks:
                 host.run(task)
             return alive.service or AddressReport(replica)
@@ -376,7 +383,7 @@ class SimGroup:
             self._settings(peer, host, machine),
             hardware,
             lambda: unused.pop() if unused else self._machine(),
-            methods=methods_of(self._gid),
+            methods=rpc_methods_for(self._gid),
             make_service=make_service,
             reopening=partial(self._world._reopening, host.name),
             opened=opened,
@@ -413,18 +420,21 @@ class SimGroup:
         )
         audit(node)
         transport.listen(peer, node.at_once(node.deliver) if world._turns_at_once else node.deliver)
-        forming = self._forming(host, node, initial)
+        forming = self._new_formation(host, node, initial)
         server = None
         if isinstance(machine, VersionedMachine):
             PastKeeper(hardware.past_files(), machine.tables, world._past_bytes).attach(rsm)
-            server = GroupServer(node, machine, self._address_of, methods=methods_of(self._gid))
-            server.extra = partial(self._for_a_backup, peer, ShardViews(node, server))
+            server = GroupServer(node, machine, self._address_of, methods=rpc_methods_for(self._gid))
+            server.extra = partial(self._handle_backup_call, peer, ShardViews(node, server))
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
-            sink = _about_the_group(forming, partial(self._about_the_peer, peer), turn)
-            host.serve(self._gid, Gate(self._guarded(sink, fatal), methods_of(self._gid)))
+            sink = _with_admin_requests(forming, partial(self._handle_peer_request, peer), turn)
+            host.serve(self._gid, Gate(self._catching_store_errors(sink, fatal), rpc_methods_for(self._gid)))
         else:
-            host.serve(self._gid, self._guarded(CommandServer(node, machine, self._address_of).on_requests, fatal))
-        host.resume_request = self._guarded(lambda again: again(), fatal)
+            host.serve(
+                self._gid,
+                self._catching_store_errors(CommandServer(node, machine, self._address_of).on_requests, fatal),
+            )
+        host.resume_request = self._catching_store_errors(lambda again: again(), fatal)
         alive = SimPeer(host, node, machine, server, log, state, trio.CancelScope(), fatal)
         alive.tasks += [] if forming.disk_ids.formed else [forming.run]
         alive.tasks += [] if server is None else [server.watchers.run]
@@ -435,23 +445,23 @@ class SimGroup:
         if self._service is not None:
             self._service(self, peer, alive)
 
-    def _for_a_backup(self, peer: int, views: ShardViews, call: Call) -> None:
+    def _handle_backup_call(self, peer: int, views: ShardViews, call: Call) -> None:
         alive = self.peers.get(peer)
-        if call.row.way is not Way.BACKUP:
+        if call.row.way is not Dispatch.BACKUP:
             refuse_unknown(call)
         elif alive is not None and alive.nursery is not None:
             views.on_request(call, alive.nursery)
 
-    def _host_ends(self, peer: int) -> None:
+    def _on_host_crash(self, peer: int) -> None:
         if peer in self.peers:
             self.crash(peer)
 
-    def _host_starts(self, peer: int) -> None:
+    def _on_host_start(self, peer: int) -> None:
         """A peer that has lost its disks waits for its replacement."""
         if peer in self.names and (self.names[peer], "log") in self._world._disks:
             self.start(peer)
 
-    def _about_the_peer(self, peer: int, request: Call) -> None:
+    def _handle_peer_request(self, peer: int, request: Call) -> None:
         alive = self.peers.get(peer)
         if alive is not None and request.method == Method.PEER_INFO:
             request.reply([int(Code.OK), {**levels_of(alive.level), "controllers": list(self._controllers)}])
@@ -468,7 +478,7 @@ class SimGroup:
             self._world._down[self.names[peer]] = f"it ended with {type(error).__name__}: {error}"
         self.crash(peer)
 
-    def _fill_log(self, disk: MemoryDisk, peer: int, *, forming: bool) -> None:
+    def _initialize_log(self, disk: MemoryDisk, peer: int, *, forming: bool) -> None:
         disk_id = self._world.rng("disk_id", self.names[peer], self._world.now()).getrandbits(32)
         with MemoryEngine(disk).write() as txn:
             if forming:
@@ -476,7 +486,7 @@ class SimGroup:
             else:
                 fill_log(txn, self._membership)
 
-    def _forming(self, host: SimHost, node: Node, initial: InitialState) -> Formation:
+    def _new_formation(self, host: SimHost, node: Node, initial: InitialState) -> Formation:
         rpc = self._world.net.rpc(host)
 
         async def ask(peer: int) -> list[Any]:
@@ -506,7 +516,7 @@ class SimGroup:
                         if not is_lost:
                             self._incarnations[peer] = tried[peer]
                             self._lose_disks(peer)
-                        self._succeed(peer, at)
+                        self._start_replacement(peer, at)
                         return True
                 await trio.sleep(0.1)
         return False
@@ -514,9 +524,9 @@ class SimGroup:
     def _add(self, peer: int, at: LogId) -> None:
         """Start a peer that the group has taken as a learner at this position."""
         self.names[peer], self._incarnations[peer] = server_name(self._gid, peer), 1
-        self._succeed(peer, at)
+        self._start_replacement(peer, at)
 
-    def _succeed(self, peer: int, at: LogId) -> None:
+    def _start_replacement(self, peer: int, at: LogId) -> None:
         world, name = self._world, self.names[peer]
         log_disk, _ = world._disk(name, "log", LOG_TABLES)
         with MemoryEngine(log_disk).write() as txn:
@@ -542,7 +552,9 @@ class SimGroup:
             if peer.host.alive:  # the last step of a dead peer reaches nothing, so it may fail
                 peer.died(leaves(errors)[0])
 
-    def _guarded(self, work: Callable[[T], None], fatal: Callable[[BaseException], None]) -> Callable[[T], None]:
+    def _catching_store_errors(
+        self, work: Callable[[T], None], fatal: Callable[[BaseException], None]
+    ) -> Callable[[T], None]:
         def guarded(argument: T) -> None:
             try:
                 work(argument)
@@ -588,11 +600,11 @@ class SimGroup:
     async def wait_leader(self, within_s: float = 10.0) -> int:
         """Wait until a majority follows a leader, and return its number."""
         with trio.fail_after(within_s):
-            while (leader := self._followed()) is None:
-                await self._world._until(lambda: self._followed() is not None, 0.02)
+            while (leader := self._leader_with_quorum()) is None:
+                await self._world._until(lambda: self._leader_with_quorum() is not None, 0.02)
         return leader
 
-    def _followed(self) -> int | None:
+    def _leader_with_quorum(self) -> int | None:
         claims = [(self.peers[i].node.core.state.term, i) for i in self.leaders()]
         if not claims:
             return None

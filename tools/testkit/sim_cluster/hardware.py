@@ -10,10 +10,10 @@ from random import Random
 from typing import Any
 
 from shardkv.peer import cut_entries
-from shardkv.peer.disk import PeerDisk, PeerEngine, with_state
+from shardkv.peer.disk import PeerDisk, PeerEngine, open_or_renew_state
 from shardkv.peer.hardware import Hardware, OnStarted, no_audit
 from shardkv.peer.open_databases import OpenDatabases
-from shardkv.peer.put_back import Promises
+from shardkv.peer.put_back import LogProgress
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
@@ -63,24 +63,26 @@ class _SimDatabases(OpenDatabases):
         return self.directory / "rescued"
 
 
-def put_back(world: SimWorld, host: str) -> None:
+def restore_rescued_copy(world: SimWorld, host: str) -> None:
     """Put a host's rescued copy back, as a real start does (`shardkv.peer.put_back`). Raises `CannotOpen` if the log in its
     place is newer. Simulated disks have no files, so the marker and the single renames are left to the power cut tests."""
     disks = world._disks
     if (saved := disks.get((host, "rescued/log"))) is None:
         return
-    if (present := disks.get((host, "log"))) is not None and not _promises(saved).include(_promises(present)):
+    if (present := disks.get((host, "log"))) is not None and not _read_promises(saved).is_at_or_after(
+        _read_promises(present)
+    ):
         raise CannotOpen(f"the log/ of {host} has a start, a vote or an entry that its rescued copy lacks")
     for kind in ("log", "state"):
         disks[host, kind] = disks.pop((host, f"rescued/{kind}"))
 
 
-def _promises(log: MemoryDisk) -> Promises:
+def _read_promises(log: MemoryDisk) -> LogProgress:
     with MemoryEngine(log.copy()).read() as txn:
-        return Promises.read(txn)
+        return LogProgress.read(txn)
 
 
-def _roomy_copy(engine: Engine) -> MemoryEngine:
+def _copy_with_free_space(engine: Engine) -> MemoryEngine:
     """Copy a database to a disk that is not full."""
     assert isinstance(engine, MemoryEngine)
     disk = engine.disk.copy()
@@ -123,7 +125,7 @@ class SimHardware(Hardware):
         # A trap or a sweep would take this start for the peer's own.
         observers, OBSERVERS[:] = OBSERVERS[:], []
         try:
-            return recover(_roomy_copy(log), _roomy_copy(state), self.wall_ms())
+            return recover(_copy_with_free_space(log), _copy_with_free_space(state), self.wall_ms())
         finally:
             OBSERVERS[:] = observers
 
@@ -147,14 +149,16 @@ class SimHardware(Hardware):
 
         def opened(renewed: str) -> tuple[MemoryEngine, InitialState]:
             state = MemoryEngine(disks[name, "state"])
-            return state, recover(log, state, self.wall_ms(), renewed, config_after, alone, self._save_cut)
+            return state, recover(
+                log, state, self.wall_ms(), renewed, config_after, alone, self._save_truncated_entries
+            )
 
         def renew() -> None:
             disks[name, "state"] = empty_state(machine)
 
-        return PeerDisk(log, *with_state(log, directory, damage, opened, renew))
+        return PeerDisk(log, *open_or_renew_state(log, directory, damage, opened, renew))
 
-    def _save_cut(self, entries: Sequence[Entry]) -> str:
+    def _save_truncated_entries(self, entries: Sequence[Entry]) -> str:
         """Do in memory what `save_cut_entries` does."""
         saves = self._world._cut_entries.setdefault(self._host.name, [])
         if saves[-1:] != [entries]:
@@ -182,7 +186,7 @@ class SimHardware(Hardware):
         watch = self._world._watch
         if watch is None or self._watched is None:
             return super().core(me, config, initial, rng)
-        make = watch.core_of(self._watched, self.writers["log"].engine.disk, self.clock)
+        make = watch.core_factory(self._watched, self.writers["log"].engine.disk, self.clock)
         return make(me, config, initial, rng, self.clock())
 
     def rsm(self, machine: StateMachine, state: Writer) -> Rsm:

@@ -18,10 +18,10 @@ from shardkv.raftlog.invariants import (
     ALL_BYTES,
     GroupWitness,
     InvariantBroken,
+    capture_core,
     check,
     check_effects,
     check_step,
-    core_now,
 )
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
@@ -39,18 +39,18 @@ from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, Mo
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.records import open_record
-from shardkv.tools.testkit.sim_cluster.election_causes import CauseWitness
+from shardkv.tools.testkit.sim_cluster.election_causes import ElectionCauseChecker
 
 
-class Watch:
+class InvariantMonitor:
     """Watches all cores of a world. `steps` counts the calls. `marks` counts rare events in the cores. With
     `invariants=False` it counts, but checks nothing."""
 
     def __init__(self, *, invariants: bool = True) -> None:
         self.invariants = invariants
         self.groups: dict[int, GroupWitness] = {}
-        self.cores: list[tuple[int, WatchedCore]] = []
-        self.latest: dict[tuple[int, PeerId], WatchedCore] = {}
+        self.cores: list[tuple[int, MonitoredCore]] = []
+        self.latest: dict[tuple[int, PeerId], MonitoredCore] = {}
         """For each peer, its core that runs, or that ran last."""
         self.promised: dict[tuple[int, PeerId], int] = {}
         """For each peer, the latest term in which it promised something. It may not forget that term when it
@@ -61,14 +61,14 @@ class Watch:
         self.on_role: Callable[[int, PeerId, str, int], None] | None = None
         """Called with (group, peer, role, term) when a role or a term changes."""
 
-    def core_of(
+    def core_factory(
         self, gid: int, disk: MemoryDisk, clock: Callable[[], float]
     ) -> Callable[[PeerId, RaftConfig, InitialState, Random, float], RaftCore]:
         """Returns a function that creates the watched cores of one peer. `clock` is the clock of its node."""
         witness = self.groups.setdefault(gid, GroupWitness())
 
         def make(me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> RaftCore:
-            core = WatchedCore(self, gid, witness, disk, clock, me, config, initial, rng, now)
+            core = MonitoredCore(self, gid, witness, disk, clock, me, config, initial, rng, now)
             self.cores.append((gid, core))
             self.latest[gid, me] = core
             return core
@@ -88,18 +88,18 @@ class Watch:
         """The peer has lost its disk, and gets a replacement that knows nothing. What its group has committed still
         holds."""
         self.promised.pop((gid, peer), None)
-        self.emptied(gid, peer)
+        self.note_disk_emptied(gid, peer)
 
-    def put_back(self, gid: int, peer: PeerId, acknowledged: LogId) -> None:
-        """The peer's disk is an old copy now. It has forgotten its promises, and may find that out until `filled`."""
+    def note_disk_rollback(self, gid: int, peer: PeerId, acknowledged: LogId) -> None:
+        """The peer's disk is an old copy now. It has forgotten its promises, and may find that out until `mark_caught_up`."""
         self.forget(gid, peer)
         self.groups[gid].put_back[peer] = acknowledged
 
-    def filled(self, gid: int, peer: PeerId) -> None:
+    def mark_caught_up(self, gid: int, peer: PeerId) -> None:
         """The peer that was put back has everything again."""
         del self.groups[gid].put_back[peer]
 
-    def emptied(self, gid: int, peer: PeerId) -> None:
+    def note_disk_emptied(self, gid: int, peer: PeerId) -> None:
         """The disk of a peer is empty now. Its promises still hold."""
         if gid in self.groups:
             self.groups[gid].forget(peer)
@@ -109,7 +109,7 @@ class Watch:
         if self.invariants:
             self.groups[gid].check_logs(cores)
             for core in cores:
-                if isinstance(core, WatchedCore):
+                if isinstance(core, MonitoredCore):
                     core.check_log_on_disk()
 
 
@@ -117,27 +117,27 @@ class Watch:
 
 
 @lru_cache(maxsize=256)
-def _hard_in(record: bytes) -> HardState:
+def _decode_hard_state(record: bytes) -> HardState:
     return unpack_hard_state(loads(open_record("meta", b"hard", record)))
 
 
 @lru_cache(maxsize=256)
-def _base_in(record: bytes) -> LogId:
+def _decode_log_base(record: bytes) -> LogId:
     return unpack_log_id(loads(open_record("meta", b"base", record))[0])
 
 
 @lru_cache(maxsize=256)
-def _term_in(key: bytes, record: bytes) -> int:
+def _decode_entry_term(key: bytes, record: bytes) -> int:
     """The term of an entry."""
     return unpack_entry(loads(open_record("entries", key, record))).term
 
 
-class WatchedCore(RaftCore):
+class MonitoredCore(RaftCore):
     """A core that is checked after each call."""
 
     def __init__(
         self,
-        watch: Watch,
+        watch: InvariantMonitor,
         gid: int,
         witness: GroupWitness,
         disk: MemoryDisk,
@@ -156,13 +156,13 @@ class WatchedCore(RaftCore):
         self._witness = witness
         self._disk = disk
         self._clock = clock
-        self._before = core_now(self)
-        self._causes = CauseWitness(self.state)
+        self._before = capture_core(self)
+        self._causes = ElectionCauseChecker(self.state)
         promised = watch.promised.get((gid, me), 0)
         if watch.invariants and initial.hard.mode is not Mode.FORMING and initial.hard.term < promised:
             raise InvariantBroken(f"peer {me} starts in term {initial.hard.term}, and has promised in term {promised}")
 
-    def _look(self) -> None:
+    def _check_step(self) -> None:
         self._watch.steps += 1
         if (
             self._watch.on_role is not None
@@ -185,7 +185,7 @@ class WatchedCore(RaftCore):
         """See `RaftCore.on_time`."""
         old_events = len(self.state.events)
         super().on_time(now)
-        self._look()
+        self._check_step()
         if self._watch.invariants:
             self._causes.check(old_events)
 
@@ -193,7 +193,7 @@ class WatchedCore(RaftCore):
         """See `RaftCore.step`."""
         old_events = len(self.state.events)
         super().step(envelope, now)
-        self._look()
+        self._check_step()
         if self._watch.invariants:
             self._causes.check(old_events, envelope)
 
@@ -203,23 +203,23 @@ class WatchedCore(RaftCore):
         self._causes.unreachable(peer)
         if self.state.loss.lost and self.state.loss.without_lease is not None:
             self._watch.lost.add((self._gid, self.state.loss.without_lease[0]))
-        self._look()
+        self._check_step()
 
     def propose_many(self, items: Any, now: float) -> list[LogId | ProposalRefusal]:
         """See `RaftCore.propose_many`."""
         outcomes = super().propose_many(items, now)
-        self._look()
+        self._check_step()
         return outcomes
 
     def read(self, token: Any, now: float) -> None:
         """See `RaftCore.read`."""
         super().read(token, now)
-        self._look()
+        self._check_step()
 
     def transfer(self, to: PeerId, now: float) -> bool:
         """See `RaftCore.transfer`."""
         taken = super().transfer(to, now)
-        self._look()
+        self._check_step()
         return taken
 
     def formed(self, now: float) -> None:
@@ -229,7 +229,7 @@ class WatchedCore(RaftCore):
                 f"peer {self.state.me} becomes a voter as a new one, and another disk in its place was one"
             )
         super().formed(now)
-        self._look()
+        self._check_step()
 
     def saved(self, ticket: int, now: float) -> None:
         """See `RaftCore.saved`."""
@@ -237,24 +237,24 @@ class WatchedCore(RaftCore):
         if self._watch.invariants and save is not None and save.first is not None:
             self._check_saved(save.first + len(save.entries) - 1)
         super().saved(ticket, now)
-        self._look()
+        self._check_step()
         if self._watch.invariants:
             self._causes.check(len(self.state.events))  # its own vote may have made it the leader
 
     def applied(self, index: int) -> None:
         """See `RaftCore.applied`."""
         super().applied(index)
-        self._look()
+        self._check_step()
 
     def compacted(self, to: LogId, first_stored: int | None = None) -> None:
         """See `RaftCore.compacted`."""
         super().compacted(to, first_stored)
-        self._look()
+        self._check_step()
 
     def installed(self, at: LogId, membership: Membership) -> None:
         """See `RaftCore.installed`."""
         super().installed(at, membership)
-        self._look()
+        self._check_step()
         if self._watch.invariants:
             self.check_log_on_disk()
 
@@ -277,7 +277,7 @@ class WatchedCore(RaftCore):
             check_effects(self, effects)
             for envelope in effects.send:
                 self._check_promise(envelope)
-        self._look()
+        self._check_step()
         return effects
 
     def _lease_left_s(self) -> float:
@@ -327,12 +327,12 @@ class WatchedCore(RaftCore):
             return
         match message:
             case RequestVote(pre=False):
-                self._promised()
-                hard = self._hard()
+                self._record_promised_term()
+                hard = self._stored_hard_state()
                 self._require(hard.term == term and hard.vote == self.state.me, message)
             case VoteReply(granted=True, pre=False):
-                self._promised()
-                hard = self._hard()
+                self._record_promised_term()
+                hard = self._stored_hard_state()
                 self._require(hard.term == term and hard.vote == envelope.to, message)
             case AppendReply(match=int(index)) | HeartbeatReply(match=index) if index > 0:
                 self._check_durable(index, message)
@@ -347,23 +347,23 @@ class WatchedCore(RaftCore):
         if not entries.keys:
             return
         last = entries.keys[-1]
-        _term_in(last, entries.records[last])  # ends the peer here if the entry is damaged
+        _decode_entry_term(last, entries.records[last])  # ends the peer here if the entry is damaged
         if (left := int.from_bytes(last, "big")) > end:
             raise InvariantBroken(f"peer {self.state.me}: entry {left} is on the disk behind a save up to {end}")
 
     def _check_durable(self, index: int, message: Message) -> None:
         """The term, and the entry at `index`, must be on the disk as the core has them. The entries before it were
         checked when they were promised, and `check_step` makes sure that they stay."""
-        self._promised()
-        self._require(self._hard().term >= self.state.term, message)
+        self._record_promised_term()
+        self._require(self._stored_hard_state().term >= self.state.term, message)
         log = self.state.log
         if index <= log.base.index:
             return
-        if index <= _base_in(self._disk.tables["meta"].records[b"base"]).index:
+        if index <= _decode_log_base(self._disk.tables["meta"].records[b"base"]).index:
             return
         key = index_key(index)
         record = self._disk.tables["entries"].records.get(key)
-        self._require(record is not None and _term_in(key, record) == log.term_at(index), message)
+        self._require(record is not None and _decode_entry_term(key, record) == log.term_at(index), message)
 
     def check_log_on_disk(self) -> None:
         """All entries that the core counts as durable must be on the disk."""
@@ -384,12 +384,12 @@ class WatchedCore(RaftCore):
             if at not in found:
                 raise InvariantBroken(f"peer {self.state.me} counts {at} as durable, its disk has no such entry")
 
-    def _promised(self) -> None:
+    def _record_promised_term(self) -> None:
         if self.state.mode is not Mode.FORMING:  # the messages of a peer that forms say that they do not count
             self._watch.promised[self._gid, self.state.me] = self.state.term
 
-    def _hard(self) -> HardState:
-        return _hard_in(self._disk.tables["meta"].records[b"hard"])
+    def _stored_hard_state(self) -> HardState:
+        return _decode_hard_state(self._disk.tables["meta"].records[b"hard"])
 
     def _require(self, holds: bool, message: Message) -> None:
         if not holds:

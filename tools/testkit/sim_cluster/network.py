@@ -34,14 +34,14 @@ from shardkv.raftlog.net.base import (
     REDIALS_TOLD,
     CallFailed,
     EnvelopeSink,
+    ReplyPending,
     RequestSink,
-    StillOut,
     TooLong,
     WrongServer,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
 from shardkv.raftlog.net.tcp_client import BACKOFF_S
-from shardkv.tools.common.cuts import CutLinks, between, partitioned
+from shardkv.tools.common.cuts import CutLinks, between, partition_links
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
@@ -265,7 +265,7 @@ class SimNetwork:
         """What callers write for the peer on this host."""
         return name
 
-    def _everybody(self) -> tuple[list[str], list[str]]:
+    def _host_and_client_names(self) -> tuple[list[str], list[str]]:
         """The names of all hosts, and of those that are no peers."""
         names = sorted(self.hosts)
         return names, [name for name in names if not name.startswith("server")]
@@ -284,7 +284,7 @@ class SimNetwork:
                 transport.disconnected(target)
 
     @contextmanager
-    def _rejecting(self, sources: Sequence[str], target: str) -> Iterator[None]:
+    def _firewall_rejecting(self, sources: Sequence[str], target: str) -> Iterator[None]:
         """While the block runs, a firewall rejects what these peers send to the target: their connections break, and
         their dials are refused. They still hear the target."""
         for source in sources:
@@ -313,7 +313,7 @@ class SimNetwork:
         side_of = {name: number for number, side in enumerate(sides) for name in side}
         parts = [[name for name in side_of if side_of[name] == number] for number in range(len(sides))]
         self._named.update(side_of)
-        links = partitioned(parts, self.hosts, others)
+        links = partition_links(parts, self.hosts, others)
         self._blocked.clear()
         self._blocked.cut(links)
 
@@ -430,13 +430,13 @@ class SimTransport:
     def disconnected(self, name: str) -> None:
         """Its connection to this host breaks. It notices that a little later."""
         broken_s = self.net.conditions_of(name, self.host.name).broken_s
-        self.net.later(self.net.rng.uniform(*broken_s), lambda: self._broken(name))
+        self.net.later(self.net.rng.uniform(*broken_s), lambda: self._on_connection_broken(name))
 
-    def _broken(self, name: str) -> None:
+    def _on_connection_broken(self, name: str) -> None:
         if (
             self.host.alive
             and self.net.reaches(name, self.host.name)
-            and not self.host.hold(lambda: self._broken(name))
+            and not self.host.hold(lambda: self._on_connection_broken(name))
         ):
             for peer in [peer for peer, its in self.names.items() if its == name]:
                 self.on_broken(peer)
@@ -522,7 +522,7 @@ class SimRpcClient:
         if call.body is not None:
             return loads(call.body)[1]
         text = f"no answer from {call.address} in {timeout_s:g} s"
-        raise StillOut(text, partial(self._reply, call, False)) if keep else CallFailed(text, sent=True)
+        raise ReplyPending(text, partial(self._reply, call, False)) if keep else CallFailed(text, sent=True)
 
 
 class _Call:
@@ -617,9 +617,9 @@ class _Call:
         if lost:
             self._lose("the reply was lost", net.conditions_of(source, target), delay_s)
         else:
-            net.later(delay_s, lambda: self._back(server, data))
+            net.later(delay_s, lambda: self._deliver_reply(server, data))
 
-    def _back(self, server: SimHost, data: bytes) -> None:
+    def _deliver_reply(self, server: SimHost, data: bytes) -> None:
         if server.alive and self.net.reaches(server.name, self.host.name):
             self.net.on_event("reply", self.net.clock.now, server.name, self.host.name, data)
             self._end(None, data)

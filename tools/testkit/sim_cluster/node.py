@@ -24,21 +24,21 @@ class SimNode(Node):
         self._timer = float("inf")
         self._ended = trio.Event()
 
-    def _soon(self) -> None:
+    def _schedule_turn(self) -> None:
         """Process input as soon as the current messages are delivered."""
         if not self._due:
             self._due = True
-            self._world.net.later(0.0, self._now)
+            self._world.net.later(0.0, self._run_turn)
 
-    async def _live(self) -> None:
-        self._ring = self._soon
-        self._soon()
+    async def _run_turns(self) -> None:
+        self._ring = self._schedule_turn
+        self._schedule_turn()
         await self._ended.wait()
         if self.failure is not None:
             raise self.failure
 
-    def _now(self) -> None:
-        if not self._host.alive or self._ended.is_set() or self._host.hold(self._now):
+    def _run_turn(self) -> None:
+        if not self._host.alive or self._ended.is_set() or self._host.hold(self._run_turn):
             return
         self._due = False
         if self.failure is None:
@@ -46,25 +46,25 @@ class SimNode(Node):
         if self.failure is not None or self._stopping:
             self._ended.set()
         elif self.has_work:
-            self._soon()
+            self._schedule_turn()
         else:
-            self._ring_by()
+            self._schedule_wakeup()
 
-    def _ring_by(self) -> None:
-        self._turn_at(self._world.now() + max(self.due() - self.clock(), 0.0002))
+    def _schedule_wakeup(self) -> None:
+        self._wake_at(self._world.now() + max(self.due() - self.clock(), 0.0002))
 
-    def _turn_at(self, at: float) -> None:
+    def _wake_at(self, at: float) -> None:
         """Wake up at this time, or earlier: an earlier timer stays."""
         if at < self._timer - 1e-9:
             self._timer = at
-            self._world.net.later(at - self._world.now(), lambda: self._timed(at))
+            self._world.net.later(at - self._world.now(), lambda: self._on_timer(at))
 
-    def _timed(self, at: float) -> None:
+    def _on_timer(self, at: float) -> None:
         if at != self._timer:
             return  # there was an earlier timer
         self._timer = float("inf")
         idle = not self.has_work and self.maintenance.due is None and not self._host.paused
         if idle and self.clock() < self.due():
-            self._ring_by()  # it was put off, like an election after each heartbeat
+            self._schedule_wakeup()  # it was put off, like an election after each heartbeat
         else:
-            self._soon()
+            self._schedule_turn()

@@ -1,5 +1,5 @@
 """Sweeps a test of a simulated cluster: one run finds the named points that its peers reach, and one more run for each
-occurrence crashes there. The seed leads each run to the same occurrence, and `Run` checks that it did.
+occurrence crashes there. The seed leads each run to the same occurrence, and `PointSweepRun` checks that it did.
 
 By default, crashed peers restart in the same virtual instant, so a test never finds a peer down that it did not kill itself.
 """
@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from shardkv.tools.testkit.harness.crash_points import swept_at
-from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_all
+from shardkv.tools.testkit.harness.crash_points import format_sweep_reason
+from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_all_points
 from shardkv.tools.testkit.sim_cluster.group import ON_READY, SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.seeds import sub_rng
-from shardkv.tools.testkit.world.sweeps.sweep import Ending
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 MOST_CRASHES = 100
 MOST_FAILURES = 20
@@ -27,7 +27,7 @@ Target = str | int
 """A pattern for names of peers, which crash one at a time; or the number of a group, whose peers crash together."""
 
 
-class Crash(NamedTuple):
+class PlannedCrash(NamedTuple):
     """A crash when `peer` reaches `point` for the `occurrence`-th time since `start_cluster` returned."""
 
     peer: str
@@ -39,18 +39,18 @@ class Crash(NamedTuple):
         return f"{self.peer}:{self.point}:{self.occurrence}{':group' if self.whole_group else ''}"
 
     @classmethod
-    def parse(cls, text: str) -> Crash:
+    def parse(cls, text: str) -> PlannedCrash:
         """The opposite of `str`."""
         peer, point, occurrence, *group = text.split(":")
         return cls(peer, point, int(occurrence), bool(group))
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         """For reports."""
         who = f"the whole group crashes when {self.peer} is" if self.whole_group else f"{self.peer} crashes"
         return f"{who} at {self.point}, occurrence {self.occurrence}"
 
 
-class Visit(NamedTuple):
+class PointVisit(NamedTuple):
     """A peer has reached a point."""
 
     peer: str
@@ -60,17 +60,19 @@ class Visit(NamedTuple):
     time_s: float
 
 
-class Run:
+class PointSweepRun:
     """One run of the test, with at most one crash. `expected` are the visits of the run without a crash."""
 
-    def __init__(self, crash: Crash | None = None, expected: Sequence[Visit] = (), down_s: float = 0.0) -> None:
+    def __init__(
+        self, crash: PlannedCrash | None = None, expected: Sequence[PointVisit] = (), down_s: float = 0.0
+    ) -> None:
         self.crash, self._expected, self._down_s = crash, expected, down_s
         self._reset()
 
     def _reset(self) -> None:
         self.seed: int | None = None
         """None until the test starts a cluster."""
-        self.visits: list[Visit] = []
+        self.visits: list[PointVisit] = []
         """Up to the crash."""
         self.preparation = 0
         """So many of the visits came before `sweep_from_here`."""
@@ -86,8 +88,8 @@ class Run:
         with ExitStack() as stack:
 
             def ready(world: SimWorld, groups: Callable[[], list[SimGroup]]) -> None:
-                self.seed, world._on_prepared = world.seed, self._prepared
-                stack.enter_context(watching_all(groups, self._seen))
+                self.seed, world._on_prepared = world.seed, self._mark_setup_done
+                stack.enter_context(watching_all_points(groups, self._on_point_reached))
 
             ON_READY.append(ready)
             stack.callback(ON_READY.remove, ready)
@@ -96,21 +98,21 @@ class Run:
             finally:
                 self.still_down = self.still_down().copy  # so that a finished run does not keep its world in memory
 
-    def _prepared(self) -> None:
+    def _mark_setup_done(self) -> None:
         self.preparation = len(self.visits)
 
-    def _seen(self, group: SimGroup, peer: int, point: str) -> None:
+    def _on_point_reached(self, group: SimGroup, peer: int, point: str) -> None:
         world, name = group._world, group.names[peer]
         if self._crashed or world._nursery.cancel_scope.cancel_called:  # the test has ended
             return
         self._counts[name, point] += 1
-        self.visits.append(visit := Visit(name, point, self._counts[name, point], group._gid, world.now()))
+        self.visits.append(visit := PointVisit(name, point, self._counts[name, point], group._gid, world.now()))
         if self.crash is not None and visit[:3] == self.crash[:3]:
             self._crashed = True
-            world.note(line := f"the sweep: {self.crash.in_words()}")
+            world.note(line := f"the sweep: {self.crash.describe()}")
             world._faults.lines.append(line)
             victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
-            why = swept_at(point)
+            why = format_sweep_reason(point)
             self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]
             world._after_crash(self._down_s, lambda: self._restart(group))
             kill_all(group, victims, why)
@@ -145,42 +147,42 @@ class PointSweep:
     most: int | None = MOST_CRASHES
     down_s: float = 0.0
     most_failures: int | None = MOST_FAILURES
-    failures: list[tuple[Run, Ending]] = field(default_factory=list)
+    failures: list[tuple[PointSweepRun, RunOutcome]] = field(default_factory=list)
     problem: str = ""
     """Why the sweep fails, whatever the test says."""
-    first: Ending = field(default_factory=Ending)
+    first: RunOutcome = field(default_factory=RunOutcome)
     """How the run without a crash ended."""
-    _found: list[Crash] = field(default_factory=list)
-    _tried: list[Crash] = field(default_factory=list)
+    _found: list[PlannedCrash] = field(default_factory=list)
+    _tried: list[PlannedCrash] = field(default_factory=list)
     _skipped: int = 0
     _not_restarted: int = 0
     _has_preparation: bool = False
     _stopped: bool = False
 
-    def run(self, test: Callable[[Run], Ending]) -> None:
-        """`test` runs the test once, inside `Run.watching`."""
-        self.first = test(first := Run())
-        if self.first != Ending():
+    def run(self, test: Callable[[PointSweepRun], RunOutcome]) -> None:
+        """`test` runs the test once, inside `PointSweepRun.watching`."""
+        self.first = test(first := PointSweepRun())
+        if self.first != RunOutcome():
             return
         if first.seed is None:
             self.problem = "The test starts no simulated cluster: call `await start_cluster(world)` or `start_group`."
             return
         visits, self._has_preparation = first.visits[first.preparation :], first.preparation > 0
-        found = _crashes(visits, self.targets, self.points)
-        self.problem = self._unmatched(visits)
+        found = _select_crashes(visits, self.targets, self.points)
+        self.problem = self._why_unmatched(visits)
         if self.problem:
             return
         self._found = found
-        for crash in _sample(found, self.most, first.seed):
+        for crash in _sample_crashes(found, self.most, first.seed):
             if self.problem or len(self.failures) == self.most_failures:
                 self._stopped = True
                 return
-            run = Run(crash, first.visits, self.down_s)
-            self._count(crash, run, test(run))
+            run = PointSweepRun(crash, first.visits, self.down_s)
+            self._record_result(crash, run, test(run))
         if not self._tried:
             self.problem = self.problem or "The test skipped itself after every crash, so it checked none."
 
-    def _count(self, crash: Crash, run: Run, ending: Ending) -> None:
+    def _record_result(self, crash: PlannedCrash, run: PointSweepRun, ending: RunOutcome) -> None:
         self.problem = f"The sweep was stopped at {crash}: {ending.error}" if ending.stops else run.missed()
         if self.problem:
             return
@@ -193,19 +195,20 @@ class PointSweep:
         elif run.still_down():
             self._not_restarted += 1
 
-    def _unmatched(self, visits: Sequence[Visit]) -> str:
+    def _why_unmatched(self, visits: Sequence[PointVisit]) -> str:
         """A target or a pattern that selects nothing is a mistake, even if the others select something."""
         for target in self.targets:
-            if not _crashes(visits, [target], ["*"]):
+            if not _select_crashes(visits, [target], ["*"]):
                 busy = ", ".join(sorted({visit.peer for visit in visits})) or "none"
                 since = "sweep_from_here" if self._has_preparation else "start_cluster"
-                return f"No point is reached by {_named(target)} after `{since}`. Peers that reach one: {busy}."
+                return f"No point is reached by {_format_target(target)} after `{since}`. Peers that reach one: {busy}."
         choices = [(self.targets, [point]) for point in self.points] + [([one], self.points) for one in self.targets]
         for targets, points in choices:
-            if not _crashes(visits, targets, points):
-                reached = ", ".join(sorted({crash.point for crash in _crashes(visits, targets, ["*"])}))
+            if not _select_crashes(visits, targets, points):
+                reached = ", ".join(sorted({crash.point for crash in _select_crashes(visits, targets, ["*"])}))
                 return (
-                    f"No point {' or '.join(points)} is reached by {' or '.join(map(_named, targets))}, only {reached}."
+                    f"No point {' or '.join(points)} is reached by {' or '.join(map(_format_target, targets))}, "
+                    f"only {reached}."
                 )
         return ""
 
@@ -226,7 +229,7 @@ class PointSweep:
         reached = {crash.point for crash in self._found}
         kinds = sorted({point.partition(".")[0] for point in tried})
         parts = [
-            f"{len(self._tried)} of {len(self._found)} crashes of {', '.join(map(_named, self.targets))}, "
+            f"{len(self._tried)} of {len(self._found)} crashes of {', '.join(map(_format_target, self.targets))}, "
             f"at {len(tried)} of {len(reached)} points ({', '.join(kinds)})"
         ]
         if "*" not in self.points:
@@ -246,14 +249,16 @@ class PointSweep:
         return "; ".join(parts)
 
 
-def _named(target: Target) -> str:
+def _format_target(target: Target) -> str:
     return f"group {target}" if isinstance(target, int) else target
 
 
-def _crashes(visits: Sequence[Visit], targets: Sequence[Target], points: Sequence[str]) -> list[Crash]:
+def _select_crashes(
+    visits: Sequence[PointVisit], targets: Sequence[Target], points: Sequence[str]
+) -> list[PlannedCrash]:
     """The crashes that these targets and patterns select, in the order of time."""
     chosen = (
-        Crash(visit.peer, visit.point, visit.occurrence, isinstance(target, int))
+        PlannedCrash(visit.peer, visit.point, visit.occurrence, isinstance(target, int))
         for visit in visits
         if any(fnmatchcase(visit.point, pattern) for pattern in points)
         for target in targets
@@ -262,7 +267,7 @@ def _crashes(visits: Sequence[Visit], targets: Sequence[Target], points: Sequenc
     return list(dict.fromkeys(chosen))
 
 
-def _sample(crashes: list[Crash], most: int | None, seed: int) -> list[Crash]:
+def _sample_crashes(crashes: list[PlannedCrash], most: int | None, seed: int) -> list[PlannedCrash]:
     """At most so many, in their order. The points take turns, so a rare point is not crowded out by a frequent one."""
     turns: Counter[str] = Counter()
     turn_of = {}

@@ -26,25 +26,25 @@ from shardkv.store.directory import sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
-from shardkv.tools.testkit.sim_cluster.world import StartEnded
+from shardkv.tools.testkit.sim_cluster.world import CrashedDuringStart
 from shardkv.tools.testkit.state_machines.machine_peer import HostedMachine
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import Methods
 
 
-class _Hosted(HostedMachine):
+class _SimHostedMachine(HostedMachine):
     def for_client(self, reply: bytes) -> Any:
         """The client would take anything but bytes for an error, and send the command again and again."""
         return reply if type(reply) is bytes else [int(Code.OK), reply]
 
 
-class _Replica(RaftReplica):
+class _FailFastReplica(RaftReplica):
     def failed(self, text: str, error: BaseException) -> None:
         """A real peer lives on after a request has met a bug. A simulation must fail."""
         raise error
 
 
-def empty(directory: Path) -> None:
+def clear_peer_files(directory: Path) -> None:
     """Remove the small files of a peer whose disk is new."""
     if files := sorted(directory.iterdir()):
         for file in files:
@@ -72,9 +72,11 @@ def start_real_peer(
 
     def make(**after: Any) -> RaftReplica:
         own = machine()
-        hosted = own if isinstance(own, VersionedMachine) else _Hosted(own)
+        hosted = own if isinstance(own, VersionedMachine) else _SimHostedMachine(own)
         config = config_after if settings.gid == 0 and isinstance(own, KvMachine) else None
-        replica = _Replica(settings, hosted, lambda event: None, hardware=hardware, config_after=config, **after)
+        replica = _FailFastReplica(
+            settings, hosted, lambda event: None, hardware=hardware, config_after=config, **after
+        )
         opened(replica, own, after.get("damage", ""))
         return replica
 
@@ -86,7 +88,7 @@ def start_real_peer(
         stop, error = on.stop, None
         try:
             await run_replicas(make_again, lambda replica: host(replica, stop, make_service, methods), first)
-        except* StartEnded:
+        except* CrashedDuringStart:
             on._crash_peer()
         except* StoreError as errors:
             error = leaves(errors)[0]

@@ -27,7 +27,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.testkit.world import Host, HostCrashed, LinkConditions, World
-from shardkv.tools.testkit.world.base.current import HOST, for_real, playing
+from shardkv.tools.testkit.world.base.current import HOST, active, unpatched
 
 CLUSTER = bytes(16)
 PORT = 7000
@@ -36,12 +36,12 @@ ACCESS = Access({token.verifier: role for role, token in TOKENS.items() if role 
 
 
 @lru_cache
-def _link(delay_s: tuple[float, float], loss: float, bytes_per_s: float) -> LinkConditions:
+def _link_conditions(delay_s: tuple[float, float], loss: float, bytes_per_s: float) -> LinkConditions:
     """What TCP makes of it. A lost packet costs at least 0.2 s here, so fewer get lost."""
     return LinkConditions(latency_s=delay_s, bytes_per_s=bytes_per_s, loss=loss / 20, split=0.3)
 
 
-class Machine(Host):
+class PeerMachine(Host):
     """The machine of a host. It tells its peer what happens to it, unless the peer is the cause."""
 
     peer: TcpHost | None = None
@@ -49,7 +49,7 @@ class Machine(Host):
     _agreeing = _has_current_folder = _has_foreign_code = False
 
     @contextmanager
-    def agreeing(self) -> Iterator[bool]:
+    def syncing_state(self) -> Iterator[bool]:
         """While one of the two follows the other. Gives False if that is under way already."""
         before, self._agreeing = self._agreeing, True
         try:
@@ -59,21 +59,21 @@ class Machine(Host):
 
     def start(self) -> None:
         """See `Host.start`. That would make a deleted folder again."""
-        self.look_for_folder()
+        self.detect_deleted_folder()
         super().start()
 
-    def look_for_folder(self) -> None:
+    def detect_deleted_folder(self) -> None:
         """Note it if the test has deleted the folder of a peer's host."""
-        with for_real():
+        with unpatched():
             self.lost_folder |= self.peer is not None and not self.folder.exists()
 
-    def _becomes(self, state: str, text: str) -> None:
-        super()._becomes(state, text)
-        with self.agreeing() as first:
+    def _record_state(self, state: str, text: str) -> None:
+        super()._record_state(state, text)
+        with self.syncing_state() as first:
             if first and self.peer is not None:
-                self.peer.follow(state)
+                self.peer.mirror_run_state(state)
 
-    def _watch(self, program: partial[Any]) -> None:
+    def _watch_module_state(self, program: partial[Any]) -> None:
         """Our programs keep nothing in modules, and looking for it takes long."""
 
 
@@ -87,7 +87,7 @@ class TcpHost(SimHost):
         """Tells the peer on it to end in good order."""
         self._rng = rng
 
-    def follow(self, state: str) -> None:
+    def mirror_run_state(self, state: str) -> None:
         """Its machine is "up", "paused", "killed" or "off" now."""
         if state == "paused":
             super().pause()
@@ -102,7 +102,7 @@ class TcpHost(SimHost):
         """Run a program there until the host dies."""
         if not self.machine._system.on_asyncio:
             self.machine._world._spawn(self._run, program)
-        elif self.machine._process is not None and not playing.dying:
+        elif self.machine._process is not None and not active.dying:
             self.machine._process.loop.start_simulated_thread(program)
 
     async def _run(self, program: Callable[[], Awaitable[Any]]) -> None:
@@ -120,7 +120,7 @@ class TcpHost(SimHost):
     def died(self) -> None:
         """See `SimHost.died`."""
         powered = self._rng.random() >= 0.5 if self._powered is None else self._powered
-        with self.machine.agreeing() if isinstance(self.machine, Machine) else nullcontext(True) as first:
+        with self.machine.syncing_state() if isinstance(self.machine, PeerMachine) else nullcontext(True) as first:
             if first:
                 (self.machine.kill if powered else self.machine.crash)()
 
@@ -142,9 +142,9 @@ class TcpCaller:
         self._host = host
         self._client = TcpRpcClient(CLUSTER, token=TOKENS[host.role])
         self._ready = trio.Event()
-        host.run(self._live)
+        host.run(self._keep_client_open)
 
-    async def _live(self) -> None:
+    async def _keep_client_open(self) -> None:
         async with self._client:
             self._ready.set()
             await trio.sleep_forever()
@@ -191,7 +191,7 @@ class TcpCaller:
             HOST.reset(caller)
 
 
-class TcpDriver(TrioDriver):
+class FirstAttemptDriver(TrioDriver):
     """Makes the first attempts of a client on the connections of a `TcpCaller`, as `shardkv.connect` does on Trio."""
 
     def __init__(self, caller: TcpCaller) -> None:
@@ -219,23 +219,23 @@ class TcpNetwork(SimNetwork):
         self._bandwidths: dict[tuple[str, str], float] = {}
         """The bytes a second of the links that have a limit."""
         self._blocked = wire.net._blocked
-        wire.net._adjust = self._slowed
+        wire.net._adjust = self._conditions_with_delay
 
-    def _slowed(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
-        link = self._adjusted(source, target, usual)
+    def _conditions_with_delay(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
+        link = self._conditions_for_link(source, target, usual)
         if self._late_s and (late_s := self._late_s.get((source, target))):
             return replace(link, latency_s=(link.latency_s[0] + late_s, link.latency_s[1] + late_s))
         return link
 
-    def _adjusted(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
+    def _conditions_for_link(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
         net = self.links.get(link := (source, target), self.conditions)
-        return _link(net.delay_s, net.request_loss + net.reply_loss, self._bandwidths.get(link, inf))
+        return _link_conditions(net.delay_s, net.request_loss + net.reply_loss, self._bandwidths.get(link, inf))
 
     def _without_effect(self) -> Iterator[str]:
         """See `SimNetwork._without_effect`."""
         for name, machine in self.wire.net.hosts.items():
-            if isinstance(machine, Machine):
-                machine.look_for_folder()
+            if isinstance(machine, PeerMachine):
+                machine.detect_deleted_folder()
                 if machine.lost_folder:
                     yield f"the deleted folder of the host {name} does not hold that peer's log and state: use `cluster.wipe`"
 
@@ -246,9 +246,9 @@ class TcpNetwork(SimNetwork):
         """See `SimNetwork.host`."""
         self.crash(name)
         machine = self.wire.net.hosts.get(name)
-        if not isinstance(machine, Machine):
-            machine = self.wire._new_host(name, (), Machine)
-        with machine.agreeing():
+        if not isinstance(machine, PeerMachine):
+            machine = self.wire._new_host(name, (), PeerMachine)
+        with machine.syncing_state():
             machine.start()
         host = self.hosts[name] = TcpHost(name, machine, self.rng)
         if name.startswith(PEER_PREFIX):
@@ -256,7 +256,7 @@ class TcpNetwork(SimNetwork):
         else:
             self.later(self.rng.random(), partial(self._read_slowly, host))
         if machine.paused:
-            host.follow("paused")
+            host.mirror_run_state("paused")
         return host
 
     def _break(self, source: str, target: str) -> None:
@@ -274,9 +274,9 @@ class TcpNetwork(SimNetwork):
         rests = not host.paused and self.rng.random() < self.conditions.slow_reader
         if rests:
             host.machine.pause()
-        self.later(self.rng.uniform(0.001, 0.3), partial(self._read_on, host, rests))
+        self.later(self.rng.uniform(0.001, 0.3), partial(self._resume_reading, host, rests))
 
-    def _read_on(self, host: TcpHost, rested: bool) -> None:
+    def _resume_reading(self, host: TcpHost, rested: bool) -> None:
         if rested and host.alive and not host.paused:
             host.machine.resume()
         self.later(self.rng.random(), partial(self._read_slowly, host))

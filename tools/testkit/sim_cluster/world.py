@@ -20,11 +20,11 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
 from shardkv.tools.common.cuts import Link
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.testkit.audit.results import Results
-from shardkv.tools.testkit.harness.crash_points import down_lines
+from shardkv.tools.testkit.audit.results import AuditResults
+from shardkv.tools.testkit.harness.crash_points import format_down_peers
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
 from shardkv.tools.testkit.world import World
@@ -45,7 +45,7 @@ NOTES_SHOWN = 20
 """How many notes the report of a failed test shows."""
 
 
-class StartEnded(BaseException):
+class CrashedDuringStart(BaseException):
     """A peer has crashed in the middle of its start."""
 
 
@@ -73,9 +73,9 @@ class SimWorld:
         self._turns_at_once = False
         """Whether a peer processes each message as soon as it arrives, like a real peer. Otherwise it first collects
         all messages that arrive at the same time."""
-        self._watch: Watch | None = None
+        self._watch: InvariantMonitor | None = None
         """Checks each step of each peer that starts from now on."""
-        self._audit: Results | None = None
+        self._audit: AuditResults | None = None
         """Gets the result of each restart from now on. Without it, no restart is audited."""
         self._story: list[tuple[float, str]] = []
         """The notes, with their times."""
@@ -152,14 +152,14 @@ class SimWorld:
         return self.net.host(name)
 
     @contextmanager
-    def _start_of(self, name: str) -> Iterator[None]:
+    def _starting_peer(self, name: str) -> Iterator[None]:
         """Around the start of a peer, which a crash at one of its points may end
         (`shardkv.tools.testkit.sim_cluster.crash_points`)."""
-        self._faults.tell(self._changed_copies(name))
+        self._faults.report_mistakes(self._changed_copies(name))
         before, self._starting = self._starting, name
         try:
             yield
-        except StartEnded:
+        except CrashedDuringStart:
             self.net.crash(name)
         finally:
             self._starting = before
@@ -168,7 +168,7 @@ class SimWorld:
 
     @contextmanager
     def _reopening(self, name: str) -> Iterator[None]:
-        """Mark a start inside of a peer's running process. A crash at one of its points raises `StartEnded`."""
+        """Mark a start inside of a peer's running process. A crash at one of its points raises `CrashedDuringStart`."""
         before, self._starting = self._starting, name
         try:
             yield
@@ -184,14 +184,14 @@ class SimWorld:
         else:
             self._after_start.append(act)
 
-    def _down_lines(self, limit_s: float) -> list[str]:
+    def _format_down_peers(self, limit_s: float) -> list[str]:
         """How the report of a failed test begins."""
         hint = "cluster.client() has no deadline here, so its calls wait for ever: give it `deadline_s`"
-        return down_lines(self._down) + ([hint] if self._has_patient_client and self.now() >= limit_s else [])
+        return format_down_peers(self._down) + ([hint] if self._has_patient_client and self.now() >= limit_s else [])
 
     def _check_faults(self) -> None:
         """At the end of a test: tell it of its faults that had no effect."""
-        self._faults.tell([*self._faults.at_end(), *self.net._without_effect()])
+        self._faults.report_mistakes([*self._faults.take_unreported_mistakes(), *self.net._without_effect()])
 
     def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
         """The disk of a host, and whether it is new. A disk survives its host."""
@@ -264,7 +264,7 @@ class Simulation:
         self.limit_s = limit_s
         self._world: SimWorld | None = None
         self._ended_s = 0.0
-        self._audit = Results()
+        self._audit = AuditResults()
 
     def __call__(
         self,
@@ -289,9 +289,9 @@ class Simulation:
         async def watched(world: SimWorld) -> T:
             __tracebackhide__ = True
             self._world = world
-            world._watch, world._audit = Watch(), self._audit
+            world._watch, world._audit = InvariantMonitor(), self._audit
             root = trio.lowlevel.current_task()
-            world.net.later(self.limit_s * JUST_BEFORE, lambda: places.extend(hangs.waiting(root)))
+            world.net.later(self.limit_s * JUST_BEFORE, lambda: places.extend(hangs.format_waiting_tasks(root)))
             try:
                 result = await body(world)
                 self._audit.check()
@@ -304,7 +304,7 @@ class Simulation:
         try:
             return simulate(watched, seed=self.seed, net=net, disk=disk, limit_s=self.limit_s)
         except trio.TooSlowError:  # the world's own limit: one from the test would come in a group
-            error = hangs.too_late(self.limit_s, places)
+            error = hangs.time_limit_error(self.limit_s, places)
         except BaseExceptionGroup as group:
             errors = leaves(group)
             error = errors[0] if len(errors) == 1 else group
@@ -317,7 +317,7 @@ class Simulation:
         trace, notes = self._world._trace, self._world._story
         left_out = [f"... {len(notes) - NOTES_SHOWN} lines before"] if len(notes) > NOTES_SHOWN else []
         return [
-            *self._world._down_lines(self.limit_s),
+            *self._world._format_down_peers(self.limit_s),
             *left_out,
             *(f"{at:9.3f} s  {text}" for at, text in notes[-NOTES_SHOWN:]),
             f"seed {self.seed}: at {self._ended_s:.3f} virtual s, {trace.count} events, trace {trace.hexdigest()}",

@@ -15,11 +15,11 @@ from typing import Literal
 from shardkv.places import split_name
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.common.cuts import between
-from shardkv.tools.testkit.audit.results import Results
+from shardkv.tools.testkit.audit.results import AuditResults
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE
-from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, Machine, TcpHost, TcpNetwork
+from shardkv.tools.testkit.sim_cluster.tcp import TOKENS, PeerMachine, TcpHost, TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world import Host, LinkConditions, World
 from shardkv.tools.testkit.world.base.current import host_or_none, this_host
@@ -28,7 +28,7 @@ LOSS = 0.1
 """The share of packets that the fault `loss` of a cluster loses, like that of a world."""
 
 
-class JoinedNetwork(TcpNetwork):
+class NetworkAdapter(TcpNetwork):
     """See `TcpNetwork`. Only peers have hosts of their own: a client is on the host that makes it. Cuts go through the
     world, which reports them and knows all hosts."""
 
@@ -36,12 +36,12 @@ class JoinedNetwork(TcpNetwork):
         super().__init__(wire, rng)
         self._token = TOKENS[Role.ADMIN].text
 
-    def _adjusted(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
+    def _conditions_for_link(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
         return usual if self.conditions is RELIABLE else replace(usual, loss=max(usual.loss, LOSS))
 
-    def _everybody(self) -> tuple[list[str], list[str]]:
+    def _host_and_client_names(self) -> tuple[list[str], list[str]]:
         hosts = self.wire.net.hosts
-        return sorted(hosts), sorted(name for name, host in hosts.items() if not isinstance(host, Machine))
+        return sorted(hosts), sorted(name for name, host in hosts.items() if not isinstance(host, PeerMachine))
 
     def host(self, name: str) -> TcpHost:
         """See `SimNetwork.host`."""
@@ -75,16 +75,16 @@ class JoinedNetwork(TcpNetwork):
         self.wire.net.heal()
 
 
-class JoinedWorld(SimWorld):
+class WorldAdapter(SimWorld):
     """What the groups of a cluster see of a `World`."""
 
     def __init__(self, wire: World) -> None:
         assert wire._simulation.nursery is not None
         super().__init__(
-            wire.seed, wire._simulation.nursery, JoinedNetwork(wire, wire.rng("cluster")), DiskConditions()
+            wire.seed, wire._simulation.nursery, NetworkAdapter(wire, wire.rng("cluster")), DiskConditions()
         )
         self._wire = wire
-        self._watch, self._audit = Watch(), Results()
+        self._watch, self._audit = InvariantMonitor(), AuditResults()
         self.now = wire.now
 
     def note(self, text: str) -> None:
@@ -122,6 +122,6 @@ def sim_world_of(world: SimWorld | World) -> SimWorld:
             "or in the function that `world.run` gets. For real and simulated peers in one test, use shardkv_both"
         )
     if world._guest is None:
-        world._guest = JoinedWorld(world)
-    assert isinstance(world._guest, JoinedWorld)
+        world._guest = WorldAdapter(world)
+    assert isinstance(world._guest, WorldAdapter)
     return world._guest

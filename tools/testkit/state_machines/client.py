@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import after_a_lost_reply
+from shardkv.client.group_caller import error_after_lost_reply
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, Operation, OperationOutcome, Unknown, plain
 from shardkv.raftlog.net.base import CallFailed, RpcClient, TooLong, TurnedAway, Untrusted
@@ -69,10 +69,10 @@ class CommandClient:
             self._number += 1
             operation = Operation(self._id, self._number, self._number, 0, command)
             self._refusing, uncertain = set(), False
-            while not isinstance(outcome := await self._outcome(operation), Applied):
+            while not isinstance(outcome := await self._try_one_peer(operation), Applied):
                 uncertain = uncertain or isinstance(outcome, Unknown)
                 if isinstance(outcome, NotTaken) and len(self._refusing) == len(self._addresses):
-                    raise after_a_lost_reply(Refused(outcome.why)) if uncertain else Refused(outcome.why)
+                    raise error_after_lost_reply(Refused(outcome.why)) if uncertain else Refused(outcome.why)
                 self.retries += 1
                 self._on_retry()
                 await trio.sleep(self._rng.uniform(*PAUSE_S))
@@ -85,7 +85,7 @@ class CommandClient:
         lead. Raises `shardkv.Maybe` if the outcome is unknown.
         """
         asked = self._addresses[self._next_peer % len(self._addresses)]
-        match await self._outcome(plain(command)):
+        match await self._try_one_peer(plain(command)):
             case Applied(reply):
                 return reply
             case NotLeader():
@@ -95,7 +95,7 @@ class CommandClient:
             case Unknown(why):
                 raise Maybe(why)
 
-    async def _outcome(self, operation: Operation) -> OperationOutcome:
+    async def _try_one_peer(self, operation: Operation) -> OperationOutcome:
         """Ask one peer, and choose the one to ask next."""
         peer = self._next_peer % len(self._addresses)
         self._next_peer = peer + 1  # unless this one answers
@@ -108,14 +108,14 @@ class CommandClient:
             if isinstance(error, TurnedAway | TooLong) and not isinstance(error, Untrusted):  # that may be replaced
                 self._refusing.add(peer)
             return (Unknown if error.sent else NotTaken)(str(error))
-        outcome = self._decoded(reply)
+        outcome = self._decode_reply(reply)
         if isinstance(outcome, NotLeader):
             self._next_peer = peer + 1 if outcome.leader is None or outcome.leader == peer else outcome.leader
         elif not isinstance(outcome, Unknown):
             self._next_peer = peer
         return outcome
 
-    def _decoded(self, reply: Any) -> OperationOutcome:
+    def _decode_reply(self, reply: Any) -> OperationOutcome:
         match reply:
             case bytes():
                 return Applied(reply, ZERO)  # a reply does not say where the command is in the log

@@ -43,15 +43,19 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
     """
     __tracebackhide__ = True
     found = list(commands)
-    once = outcomes(machine, found)
-    restarted = outcomes(machine, found, restart=True)
-    _compare(found, once, restarted, "after a restart", "it must remember everything in its tables, not in attributes")
-    elsewhere = _in_another_process(machine, found)
+    once = execute_commands(machine, found)
+    restarted = execute_commands(machine, found, restart=True)
+    _check_same_outcomes(
+        found, once, restarted, "after a restart", "it must remember everything in its tables, not in attributes"
+    )
+    elsewhere = _execute_in_subprocess(machine, found)
     why = "it must not depend on the order of a set, on the clock, on random numbers or on the process"
-    _compare(found, once, elsewhere, "in another process", why)
+    _check_same_outcomes(found, once, elsewhere, "in another process", why)
 
 
-def outcomes(machine: Callable[[], StateMachine], commands: Sequence[bytes], *, restart: bool = False) -> list[Outcome]:
+def execute_commands(
+    machine: Callable[[], StateMachine], commands: Sequence[bytes], *, restart: bool = False
+) -> list[Outcome]:
     """Execute the commands. With `restart`, each by a new object. Raises `AssertionError` if one raises an exception."""
     __tracebackhide__ = True
     one = machine()
@@ -63,7 +67,9 @@ def outcomes(machine: Callable[[], StateMachine], commands: Sequence[bytes], *, 
             try:
                 reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index), 0, LEVEL))
             except Exception as error:  # tidy: whatever it is, it would end the peer
-                raise AssertionError(f"{_named(commands, index)} raised {type(error).__name__}: {error}") from error
+                raise AssertionError(
+                    f"{_describe_command(commands, index)} raised {type(error).__name__}: {error}"
+                ) from error
             rows = blake2b(digest_size=16)
             for table in one.tables:
                 rows.update(repr([table, *txn.scan(table)]).encode())
@@ -71,7 +77,9 @@ def outcomes(machine: Callable[[], StateMachine], commands: Sequence[bytes], *, 
     return found
 
 
-def _compare(commands: Sequence[bytes], once: list[Outcome], again: list[Outcome], when: str, rule: str) -> None:
+def _check_same_outcomes(
+    commands: Sequence[bytes], once: list[Outcome], again: list[Outcome], when: str, rule: str
+) -> None:
     __tracebackhide__ = True
     for index, (one, other) in enumerate(zip(once, again, strict=True), 1):
         if one[0] != other[0]:
@@ -80,14 +88,14 @@ def _compare(commands: Sequence[bytes], once: list[Outcome], again: list[Outcome
             what = "another state"
         else:
             continue
-        raise AssertionError(f"{when}, {_named(commands, index)} has {what}: {rule}")
+        raise AssertionError(f"{when}, {_describe_command(commands, index)} has {what}: {rule}")
 
 
-def _named(commands: Sequence[bytes], index: int) -> str:
+def _describe_command(commands: Sequence[bytes], index: int) -> str:
     return f"command {index} of {len(commands)}, {commands[index - 1]!r:.{SHOWN}},"
 
 
-def _in_another_process(machine: Callable[[], StateMachine], commands: Sequence[bytes]) -> list[Outcome]:
+def _execute_in_subprocess(machine: Callable[[], StateMachine], commands: Sequence[bytes]) -> list[Outcome]:
     module, name = machine.__module__, machine.__qualname__
     if module == "__main__" or not name.isidentifier():
         raise TypeError(f"{module}.{name} must be a class or function at the top of a module that can be imported")
@@ -118,7 +126,7 @@ def main() -> None:
     time.time_ns = lambda: now_ns() + DAY_S * 10**9
     module, _, name = sys.argv[1].partition(":")
     machine = getattr(import_module(module), name)
-    print(json.dumps(outcomes(machine, [bytes.fromhex(command) for command in json.load(sys.stdin)])))
+    print(json.dumps(execute_commands(machine, [bytes.fromhex(command) for command in json.load(sys.stdin)])))
 
 
 if __name__ == "__main__":

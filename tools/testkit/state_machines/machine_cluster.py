@@ -26,7 +26,7 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.legacy.names import legacy_options
-from shardkv.tools.testkit.harness.awaits import needs_trio
+from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.state_machines.client import CommandClient
 from shardkv.tools.testkit.state_machines.machine_peer import create_machine_peer
@@ -37,7 +37,7 @@ EQUAL_S = 30.0
 """How long it may take until all peers have applied the same commands."""
 
 
-class RunsMachine(LocalCluster):
+class LocalMachineCluster(LocalCluster):
     """A cluster of one group, whose peers run `machine`."""
 
     machine: type[StateMachine]
@@ -65,14 +65,14 @@ class RunsMachine(LocalCluster):
             if not (settings.directory / "log").exists():
                 create_machine_peer(settings, self.machine)
 
-    async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
+    async def _publish_first_config(self, rpc: RpcClient, manifest: Manifest) -> None:
         """There is no configuration."""
 
     async def _wait_for_tokens(self, rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
         """Do nothing: without controllers, there is no list of tokens."""
 
 
-async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
+async def compare_state_hashes(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
     """Wait until all peers have applied the same commands, and compare their state hashes. Returns what is wrong, or ""."""
     statuses: dict[str, PeerStatus] = {}
     with trio.move_on_after(limit_s):
@@ -87,7 +87,7 @@ async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: fl
     return f"{limit_s:.0f} s after the last command, not all peers have applied it: {applied}"
 
 
-@needs_trio
+@explain_wrong_loop
 class ProcessGroup(ProcessCluster):
     """A group of real processes that run your own state machine. It runs inside a `with` or `async with` block like a
     `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on."""
@@ -95,7 +95,7 @@ class ProcessGroup(ProcessCluster):
     def __init__(self, folder: Path, machine: type[StateMachine], replicas: int = 3, *, cuts: bool = False) -> None:
         super().__init__(folder, ctrl_peers=replicas, cuts=cuts)
         self._service = False
-        self._local = RunsMachine(folder)
+        self._local = LocalMachineCluster(folder)
         self._local.machine, self._local.failpoints = machine, self._failpoints
         self._local._port_locks = self._port_locks
 
@@ -107,7 +107,7 @@ class ProcessGroup(ProcessCluster):
         was lost before.
         """
         async with TcpRpcClient(token=find_token()) as rpc:
-            client = CommandClient(rpc, self.controllers, SystemRandom(), self._need_no_deaths, gid=GID)
+            client = CommandClient(rpc, self.controllers, SystemRandom(), self._check_no_peer_died, gid=GID)
             with trio.move_on_after(deadline_s):
                 return await client.call(command)
         raise ClusterError(f"no reply to {command!r:.80} after {deadline_s:.0f} s")
@@ -116,7 +116,7 @@ class ProcessGroup(ProcessCluster):
         """Wait until all peers have applied the same commands, and check that their states are equal. All peers must be up.
         Raises `AssertionError`."""
         async with TcpRpcClient(token=find_token()) as rpc:
-            wrong = await equal_states(rpc, self.addresses())
+            wrong = await compare_state_hashes(rpc, self.addresses())
         assert not wrong, wrong
 
     async def _replace(self, name: str, limit_s: float) -> None:
@@ -128,6 +128,6 @@ class ProcessGroup(ProcessCluster):
     async def _remove_peer(self, name: str) -> None:
         raise ClusterError(f"{name} runs your own state machine, so it cannot be removed")
 
-    def _need_no_deaths(self) -> None:
+    def _check_no_peer_died(self) -> None:
         if deaths := self._local.deaths():
             raise ClusterError("; ".join(deaths))

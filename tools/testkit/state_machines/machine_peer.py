@@ -108,7 +108,7 @@ class HostedMachine(VersionedMachine):
         return []
 
 
-def machine_of(name: str) -> Machine:
+def load_machine_class(name: str) -> Machine:
     """The class that "module:Class" names. Raises `ImportError` or `AttributeError`."""
     module, _, attribute = name.partition(":")
     found: Machine = getattr(import_module(module), attribute)
@@ -123,7 +123,7 @@ def create_machine_peer(spec: PeerSettings, machine: Machine, *, forming: bool =
 def main(arguments: list[str]) -> int:
     """Run the program, and return its exit code."""
     name, *words = arguments
-    machine = machine_of(name)
+    machine = load_machine_class(name)
 
     async def run(spec: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
         await run_replicas(

@@ -15,7 +15,7 @@ import trio
 from shardkv.tools.common.cuts import CLIENTS, CUTS, Cut, Hosts
 from shardkv.tools.testkit.world.files.crash_points import AFTER_A_SEND
 from shardkv.tools.testkit.world.net.connection_faults import can_break_at_a_packet
-from shardkv.tools.testkit.world.net.tcp import End
+from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.host import Host
@@ -48,7 +48,7 @@ AT_A_PACKET = 0.3
 
 Aim = Callable[[str, float], float]
 """How likely a strike is at a moment, given its name and weight."""
-Happens = Callable[["World", str, Random], Callable[[], None]]
+FaultStarter = Callable[["World", str, Random], Callable[[], None]]
 """Makes the fault happen to the host, or to all; returns what ends it."""
 
 
@@ -79,7 +79,7 @@ def _pause(world: World, name: str, rng: Random) -> Callable[[], None]:
     return host.resume
 
 
-def _clock(world: World, name: str, rng: Random) -> Callable[[], None]:
+def _skew_clock(world: World, name: str, rng: Random) -> Callable[[], None]:
     host = world.net.hosts[name]
     host.set_clock(
         ahead_s=round(rng.choice((-1, 1)) * 10 ** rng.uniform(-1, 5), 3), speed=round(rng.uniform(0.9, 1.1), 3)
@@ -87,7 +87,7 @@ def _clock(world: World, name: str, rng: Random) -> Callable[[], None]:
     return host.set_clock
 
 
-def _change(world: World, what: str, **conditions: Any) -> Callable[[], None]:
+def _degrade_network(world: World, what: str, **conditions: Any) -> Callable[[], None]:
     net = world.net
     before, net.conditions = net.conditions, replace(net.conditions, **conditions)
     world.note(f"the network {what}")
@@ -99,13 +99,13 @@ def _change(world: World, what: str, **conditions: Any) -> Callable[[], None]:
     return end
 
 
-def _loss(world: World, name: str, rng: Random) -> Callable[[], None]:
-    return _change(world, "loses a tenth of all packets", loss=0.1)
+def _lose_packets(world: World, name: str, rng: Random) -> Callable[[], None]:
+    return _degrade_network(world, "loses a tenth of all packets", loss=0.1)
 
 
-def _slow(world: World, name: str, rng: Random) -> Callable[[], None]:
+def _slow_network(world: World, name: str, rng: Random) -> Callable[[], None]:
     longest_s = rng.uniform(0.05, 1.0)
-    return _change(world, f"takes up to {longest_s:.2f} s", latency_s=(0.0, longest_s))
+    return _degrade_network(world, f"takes up to {longest_s:.2f} s", latency_s=(0.0, longest_s))
 
 
 def _disk_fault(world: World, name: str, what: str, owner: object, **state: Any) -> Callable[[], None]:
@@ -134,7 +134,7 @@ def _disk_error(world: World, name: str, rng: Random) -> Callable[[], None]:
     return _disk_fault(world, name, f"fails half of all {what}", world.net.hosts[name]._files.disk, errors=(what, rng))
 
 
-def _cut(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
+def _partition(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
     everybody = list(world.net.hosts)
     group = everybody[1:] if len(everybody) > 3 else everybody  # the test's own host is the first
     clients = [world.here.name]
@@ -147,7 +147,7 @@ def _cut(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
     return partial(world.net.mend, world.net.cut(links))
 
 
-def _break(kind: str, world: World, name: str, rng: Random) -> Callable[[], None]:
+def _break_connections(kind: str, world: World, name: str, rng: Random) -> Callable[[], None]:
     """Inject a random fault of this `kind` into the connections of the host `name`, and return the function that ends it.
 
     The fault either breaks all of the host's connections now, or waits for a packet and breaks only its connection. Short
@@ -155,8 +155,8 @@ def _break(kind: str, world: World, name: str, rng: Random) -> Callable[[], None
     """
     net = world.net
 
-    def at_a_packet(end: End, when: str, is_arriving: bool) -> None:
-        is_chosen = name in (end.host.name, end.far_host.name) and can_break_at_a_packet(end, kind)
+    def at_a_packet(end: TcpEndpoint, when: str, is_arriving: bool) -> None:
+        is_chosen = name in (end.host.name, end.remote_host.name) and can_break_at_a_packet(end, kind)
         if is_chosen and rng.random() < AT_A_PACKET:
             stop_waiting()
             net._break(end, kind)
@@ -180,25 +180,25 @@ def _dns_error(world: World, name: str, rng: Random) -> Callable[[], None]:
     return partial(world.net._end_failing_lookups, name)
 
 
-FAULTS: dict[str, Happens] = {
+FAULTS: dict[str, FaultStarter] = {
     "crash": _crash,
     "kill": _kill,
     "pause": _pause,
-    "clock": _clock,
-    "loss": _loss,
-    "slow": _slow,
-    **{name: partial(_cut, cut) for name, cut in CUTS.items()},
+    "clock": _skew_clock,
+    "loss": _lose_packets,
+    "slow": _slow_network,
+    **{name: partial(_partition, cut) for name, cut in CUTS.items()},
 }
 """All kinds, by name. `docs/reference/faults.md` says what each of them does."""
 USUAL = tuple(FAULTS)
 """Those that happen unless the test names others. New kinds never join them, or old tests would change."""
-OF_DISKS: dict[str, Happens] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
+OF_DISKS: dict[str, FaultStarter] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
 FAULTS |= OF_DISKS
-FAULTS |= {kind: partial(_break, kind) for kind in ("reset", "silent-links", "clogged-links")}
+FAULTS |= {kind: partial(_break_connections, kind) for kind in ("reset", "silent-links", "clogged-links")}
 FAULTS |= {"unreachable": _unreachable, "dns-error": _dns_error}
 
 
-def draw(
+def draw_faults(
     rng: Random,
     hosts: Sequence[str],
     begin_s: float,
@@ -245,10 +245,10 @@ def draw_overlapping(
             add(rng.choice(downs), [rng.choice(hosts)], during_s, length_s)
         if other not in DOWN:
             add(other, [rng.choice(hosts)], during_s, length_s)
-    return _one_at_a_time(fault for fault in faults if fault.begin_s < until_s)
+    return _separate_conflicts(fault for fault in faults if fault.begin_s < until_s)
 
 
-def _one_at_a_time(faults: Iterable[Fault]) -> Iterator[Fault]:
+def _separate_conflicts(faults: Iterable[Fault]) -> Iterator[Fault]:
     """Of two faults that change the same thing, the first ends before the second begins."""
     kept: list[Fault] = []
     next_s: dict[tuple[str, str], float] = {}
@@ -274,16 +274,16 @@ async def inject(world: World, faults: Iterable[Fault], *, overlapping: Sequence
             if overlapping and fault.kind in DOWN:
                 group = together.setdefault((fault.kind, fault.begin_s), [])
                 group.append(world.net.hosts[fault.host])
-                nursery.start_soon(_go_down_often, world, fault, group, overlapping)
+                nursery.start_soon(_crash_or_kill_repeatedly, world, fault, group, overlapping)
             else:
-                nursery.start_soon(_happen, world, fault)
+                nursery.start_soon(_run_fault, world, fault)
 
 
-async def _happen(world: World, fault: Fault) -> None:
+async def _run_fault(world: World, fault: Fault) -> None:
     await trio.sleep_until(fault.begin_s)
     rng = world.rng("fault", fault.kind, fault.begin_s)
     if FAULTS[fault.kind] in (_crash, _kill):
-        await _go_down(world, fault, rng)
+        await _crash_or_kill(world, fault, rng)
         return
     end = FAULTS[fault.kind](world, fault.host, rng)
     try:
@@ -292,24 +292,24 @@ async def _happen(world: World, fault: Fault) -> None:
         end()
 
 
-async def _go_down(world: World, fault: Fault, rng: Random) -> None:
+async def _crash_or_kill(world: World, fault: Fault, rng: Random) -> None:
     """A crash or a kill. Mostly it waits for a moment at which it does harm, in the first half of its time. Now and then a
     host with files starts early and goes down again, for what a program does at its start must be safe, too."""
     host, length_s = world.net.hosts[fault.host], fault.end_s - fault.begin_s
     moments, strike = host._moments, partial(FAULTS[fault.kind], world, fault.host, rng)
     patience_s = length_s / 2 if moments.uses_files else min(length_s / 2, SEND_PATIENCE_S) * moments.has_sent
     try:
-        await _soon(host, strike, rng, patience_s if rng.random() < AT_A_MOMENT else 0.0)
+        await _inject_at_next_point(host, strike, rng, patience_s if rng.random() < AT_A_MOMENT else 0.0)
         if moments.uses_files and rng.random() < TWICE:
             await trio.sleep_until(fault.end_s - length_s / 4)
             host.start()
-            await _soon(host, strike, rng, min(length_s / 8, SEND_PATIENCE_S))
+            await _inject_at_next_point(host, strike, rng, min(length_s / 8, SEND_PATIENCE_S))
         await trio.sleep_until(fault.end_s)
     finally:
         host.start()
 
 
-async def _go_down_often(world: World, fault: Fault, group: list[Host], kinds: Sequence[str]) -> None:
+async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host], kinds: Sequence[str]) -> None:
     """A crash or a kill among faults that overlap. The host is back before the others have missed it, and goes down again:
     so what it has forgotten still matters. A kill leaves data that is not synced, and a power cut follows to take it."""
     await trio.sleep_until(fault.begin_s)
@@ -325,7 +325,9 @@ async def _go_down_often(world: World, fault: Fault, group: list[Host], kinds: S
         for kind in islice(turns, MOST_STRIKES):
             act = partial(strike, kind, group if not before or rng.random() < ALL_AGAIN else [host])
             patience_s = rng.uniform(*PATIENCE_S) if before or len(group) == 1 else rng.random() * SEND_PATIENCE_S
-            await _soon(host, act, rng, min(patience_s, fault.end_s - world.now()), _aim(kind, before, rng))
+            await _inject_at_next_point(
+                host, act, rng, min(patience_s, fault.end_s - world.now()), _choose_crash_target(kind, before, rng)
+            )
             back_s = fault.end_s if rng.random() < STAYS_DOWN else world.now() + rng.uniform(*RESTART_S)
             await trio.sleep_until(min(back_s, fault.end_s))
             if back_s >= fault.end_s:
@@ -337,7 +339,7 @@ async def _go_down_often(world: World, fault: Fault, group: list[Host], kinds: S
         host.start()
 
 
-def _aim(kind: str, before: str, rng: Random) -> Aim | None:
+def _choose_crash_target(kind: str, before: str, rng: Random) -> Aim | None:
     """Where a strike does the most harm, if the last one was of the kind `before`. None: at any moment."""
     if rng.random() >= AT_A_MOMENT:
         return None
@@ -357,13 +359,13 @@ def _aim(kind: str, before: str, rng: Random) -> Aim | None:
     return at_a_promise
 
 
-async def _soon(
+async def _inject_at_next_point(
     host: Host, strike: Callable[[], object], rng: Random, patience_s: float, aim: Aim | None = None
 ) -> None:
     """Strike at one of the host's next moments, or when the patience is over."""
     if host._running and patience_s > 0:
         with trio.move_on_after(patience_s):
-            await host._moments.strike_at_one(strike, rng, aim)
+            await host._moments.inject_at_next_point(strike, rng, aim)
             return
     strike()
 
@@ -378,7 +380,7 @@ class Plan(NamedTuple):
     off: tuple[str, ...] = ()
 
 
-def _simpler(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
+def _simpler_plans(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
     """Plans that are a little simpler, the greatest steps first."""
     faults, off = plan
     yield Plan((), off)
@@ -397,14 +399,14 @@ def _simpler(plan: Plan, hosts: Sequence[str]) -> Iterator[Plan]:
             yield Plan(tuple(shorter if other is fault else other for other in faults), off)
 
 
-def smallest(plan: Plan, hosts: Sequence[str], fails: Callable[[Plan], bool]) -> Plan:
+def shrink_plan(plan: Plan, hosts: Sequence[str], fails: Callable[[Plan], bool]) -> Plan:
     """Leave out kinds of faults, hosts and single faults, and make faults shorter, as long as `fails` says that it still
     fails. `plan` does. No single step makes the result any smaller.
 
     A host stays on if the test fails without it even when there is no fault: that would be another failure."""
     known = {plan}
     while True:
-        for simpler in _simpler(plan, hosts):
+        for simpler in _simpler_plans(plan, hosts):
             if simpler not in known:
                 known.add(simpler)
                 is_needed = plan.faults and simpler.off != plan.off and fails(Plan((), simpler.off))

@@ -13,23 +13,23 @@ from outcome import Outcome, acapture
 
 from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.current import HOST, HostCrashed, refuse
-from shardkv.tools.testkit.world.base.fidelity_warnings import Doubts
+from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarnings
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.disk.model import SWEPT_VERSIONS, VERSIONS
-from shardkv.tools.testkit.world.files.folder import Folder
+from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles
-from shardkv.tools.testkit.world.net.ports import Claim, Ports
+from shardkv.tools.testkit.world.net.ports import PortBinding, Ports
 from shardkv.tools.testkit.world.sweeps.late_errors import run_excusing_late_errors
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.asyncio.process import Process
+    from shardkv.tools.testkit.world.asyncio.process import LoopProcess
     from shardkv.tools.testkit.world.world import World
 
 T = TypeVar("T")
 AsyncFn = Callable[..., Awaitable[Any]]
 
 
-async def _called(program: Callable[..., Any], *args: Any) -> Any:
+async def _call_and_await(program: Callable[..., Any], *args: Any) -> Any:
     __tracebackhide__ = True
     result = program(*args)
     if inspect.isawaitable(result):
@@ -65,8 +65,8 @@ class Host:
         self._states: list[tuple[float, str]] = []
         """What it became when, for people: "up", "killed", "off" or "paused"."""
         self._programs: list[partial[Awaitable[Any]]] = []
-        self._new_process: type[Process] | None = None
-        self._process: Process | None = None
+        self._new_process: type[LoopProcess] | None = None
+        self._process: LoopProcess | None = None
         """On an asyncio host that runs: what runs its programs."""
         self._has_run = False
         self._recovers = False
@@ -93,7 +93,7 @@ class Host:
 
     def _add_disk(self, path: Path) -> None:
         """Keep its files there."""
-        self._files.disk = Folder(path, VERSIONS if self._world._sweep is None else SWEPT_VERSIONS)
+        self._files.disk = HostFolder(path, VERSIONS if self._world._sweep is None else SWEPT_VERSIONS)
         self._system.current_folder = str(path)
 
     # --- programs ----------------------------------------------------------------------------------------------------
@@ -104,13 +104,13 @@ class Host:
         if not self._running:
             self.up = self._running = True
             if self._files.disk is not None:
-                self._files.disk.be_there()
+                self._files.disk.ensure_exists()
             self._ready = trio.Event()
-            self._becomes("up", "starts")
+            self._record_state("up", "starts")
             self._life += 1
-            self._system.in_context(self._world._spawn, self._live, self._life, self._ready)
+            self._system.in_context(self._world._spawn, self._run_root_task, self._life, self._ready)
 
-    def _adopt(self, nursery: trio.Nursery) -> None:
+    def _become_test_host(self, nursery: trio.Nursery) -> None:
         """Become the host of the test itself, whose tasks Trio keeps without our help. It cannot go down."""
         self.up = self._running = True
         self._nursery = nursery
@@ -121,7 +121,7 @@ class Host:
         self._programs.append(partial(program, *args))
         self._system.has_programs = True
         if self._nursery is not None:
-            self._watch(self._programs[-1])
+            self._watch_module_state(self._programs[-1])
             self._system.in_context(self._start_program, self._nursery, self._programs[-1])
 
     def _start_program(self, nursery: trio.Nursery, program: AsyncFn) -> None:
@@ -133,7 +133,7 @@ class Host:
         else:
             nursery.start_soon(self._process.run_or_fail, run)
 
-    def _watch(self, program: partial[Any]) -> None:
+    def _watch_module_state(self, program: partial[Any]) -> None:
         self._has_run = True
         if self._files.disk is not None:
             self._system.doubts.modules.watch(program)
@@ -163,7 +163,7 @@ class Host:
             nonlocal result
             try:
                 with scope:
-                    call = _called if self._process is None else partial(self._process.run, _called)
+                    call = _call_and_await if self._process is None else partial(self._process.run, _call_and_await)
                     result = await acapture(call, program, *args)
                 if self._system.pace.busy_until_s > self._world.now():  # its last sync takes time, too
                     await trio.lowlevel.cancel_shielded_checkpoint()
@@ -174,7 +174,7 @@ class Host:
         life = self._nursery
         if life is None:
             raise HostCrashed(f"{self.name} is down")
-        self._watch(partial(program, *args))
+        self._watch_module_state(partial(program, *args))
         changes, syncs = self._moments.changes, self._system.pace.syncs
         self._system.in_context(life.start_soon, to_its_end)
         self._runs[over] = None
@@ -191,44 +191,44 @@ class Host:
         value = result.unwrap()
         is_unsynced = self._moments.changes > changes and self._system.pace.syncs == syncs
         if is_unsynced and not self._recovers and HOST.get(None) is not self._system:
-            self._moments.returns_without_a_sync()
+            self._moments.on_unsynced_return()
         return value
 
     def unhandled_errors(self) -> list[str]:
         """Return a line for each class and place of the exceptions that were raised so far in asyncio callbacks, and in
         tasks that nobody has awaited. asyncio only logs them, so they fail no test by themselves. A Trio host has none,
         because there they end the world."""
-        errors, loop = Doubts(unhandled=dict(self._system.doubts.unhandled)), self._system.loop
-        for error, at_s in loop.unseen_errors() if loop is not None else ():
+        errors, loop = FidelityWarnings(unhandled=dict(self._system.doubts.unhandled)), self._system.loop
+        for error, at_s in loop.unretrieved_errors() if loop is not None else ():
             errors.note_error(error, at_s)
         return list(errors.report(self.name))
 
-    async def _live(self, life: int, ready: trio.Event) -> None:
+    async def _run_root_task(self, life: int, ready: trio.Event) -> None:
         """The root of all tasks of the host, from a start to the next crash."""
         if life != self._life or not self._running:
             ready.set()  # it was down again before this task had its first turn
             return
         self._system.root = trio.lowlevel.current_task()
         if self.paused:
-            tasks.hold(self._system.root)
+            tasks.pause_tree(self._system.root)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             if self._new_process is not None:
-                self._process = self._new_process(self._system, life, self._moments.ends_turn)
+                self._process = self._new_process(self._system, life, self._moments.must_yield)
             self._system.doubts.modules.restart()
             for program in self._programs:
-                self._watch(program)
+                self._watch_module_state(program)
                 self._start_program(nursery, program)
             ready.set()
             try:
-                await (trio.sleep_forever() if self._process is None else self._process.live(nursery))
+                await (trio.sleep_forever() if self._process is None else self._process.run_loop(nursery))
             finally:
                 if self._nursery is nursery:
                     self._process = None
 
     # --- what can happen to it ---------------------------------------------------------------------------------------
 
-    def _becomes(self, state: str, text: str) -> None:
+    def _record_state(self, state: str, text: str) -> None:
         self._states.append((self._world.now(), state))
         self._world.note(f"{self.name} {text}")
 
@@ -238,7 +238,7 @@ class Host:
         __tracebackhide__ = True
         if self._running:
             self._check_it_can_end()
-            self._becomes("killed", f"is killed{self._moments.where}")
+            self._record_state("killed", f"is killed{self._moments.where}")
             claims = self._end()
             self._ports.close(claims)
             self._files.warn(self._system.doubts.at_kill(self.name))
@@ -250,10 +250,10 @@ class Host:
         if self.up:
             self._check_it_can_end()
             self._recovers |= self._has_run and not self._moments.where
-            self._moments.before_a_crash()
-            self._becomes("off", f"crashes{self._moments.where}")
+            self._moments.before_explicit_crash()
+            self._record_state("off", f"crashes{self._moments.where}")
             claims = self._end()
-            self._ports.vanish(claims, sent_arrives=bool(self._moments.where))
+            self._ports.on_power_loss(claims, sent_arrives=bool(self._moments.where))
             self.up = False
             self._lose_files()
             self._files.warn(self._system.doubts.at_crash(self.name))
@@ -270,7 +270,7 @@ class Host:
         assert self._files.disk is not None
         play = self._world._sweep
         self._files.handles.remove_scratch()
-        self._files.disk.before_a_crash(self.name, swept=play is not None)
+        self._files.disk.check_matches_model(self.name, swept=play is not None)
         if play is not None and play.decides_loss(self._files):
             lost = play.lose_files(self._files, self._files.disk, self._life)
         else:
@@ -281,7 +281,7 @@ class Host:
                 self._world.note(f"the last file call of {self.name} was {call}, at {line}")
             self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
 
-    def _end(self) -> list[Claim]:
+    def _end(self) -> list[PortBinding]:
         """End its programs. Returns the ports that they had."""
         assert self is not self._world.here, "the host of the test itself cannot go down"
         self._running = self.paused = False
@@ -289,7 +289,7 @@ class Host:
         self._end_tasks(self._world._spawn)
         self._moments.end()
         self._system.pace.end()
-        self._files.handles.drop(self.folder, with_leftovers=self._has_foreign_code)
+        self._files.handles.close_after_kill(self.folder, with_leftovers=self._has_foreign_code)
         self._system.current_folder = str(self.folder)
         self._world._clock.at_host = None
         return claims
@@ -301,11 +301,13 @@ class Host:
         if root is not None:
             remains = list(self._system.generators)
             self._system.generators.clear()
-            tasks.seize(root, remains)
-            self._system.in_context(start, self._bury, root, remains, list(self._runs))
+            tasks.mark_tree_dead(root, remains)
+            self._system.in_context(start, self._unwind_dead_tasks, root, remains, list(self._runs))
 
-    async def _bury(self, root: trio.lowlevel.Task, remains: list[object], runs: list[trio.Event]) -> None:
-        await tasks.end(root, remains, self._system.on_asyncio or (self._has_foreign_code and self._moments.uses_files))
+    async def _unwind_dead_tasks(self, root: trio.lowlevel.Task, remains: list[object], runs: list[trio.Event]) -> None:
+        await tasks.unwind_tree(
+            root, remains, self._system.on_asyncio or (self._has_foreign_code and self._moments.uses_files)
+        )
         for over in runs:  # a program that never had a turn has not said it
             over.set()
 
@@ -318,18 +320,18 @@ class Host:
         """Stop its processes, as SIGSTOP does. The system still accepts connections and data for them."""
         assert self is not self._world.here, "the host of the test itself cannot be paused"
         if self._running and not self.paused:
-            self._becomes("paused", "is paused")
+            self._record_state("paused", "is paused")
             self.paused = True
             if self._system.root is not None:
-                tasks.hold(self._system.root)
+                tasks.pause_tree(self._system.root)
 
     def resume(self) -> None:
         """Let its processes continue."""
         if self.paused:
-            self._becomes("up", "continues")
+            self._record_state("up", "continues")
             self.paused = False
             if self._system.root is not None:
-                tasks.release(self._system.root)
+                tasks.resume_tree(self._system.root)
 
     # --- clocks --------------------------------------------------------------------------------------------------------
 

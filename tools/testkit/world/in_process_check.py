@@ -19,14 +19,14 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO
-from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, for_real, playing
+from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, active, unpatched
 from shardkv.tools.testkit.world.base.module_state import ModuleState
-from shardkv.tools.testkit.world.base.user_code import is_tool, own_line
-from shardkv.tools.testkit.world.files.cache_detection import Looks, Snapshot
-from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for
+from shardkv.tools.testkit.world.base.user_code import first_user_line, is_stdlib_or_tool
+from shardkv.tools.testkit.world.files.cache_detection import MemorySnapshot, ReadLog
+from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
 from shardkv.tools.testkit.world.host import Host
-from shardkv.tools.testkit.world.sweeps.sweep import Ending, Sweep, is_timeout
-from shardkv.tools.testkit.world.sweeps.sweep_run import Play
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_timeout
+from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 from shardkv.tools.testkit.world.world import World
 
 SHOWN = 3
@@ -62,16 +62,16 @@ def check_in_process(
 ) -> str:
     """See `check_crashes`."""
     __tracebackhide__ = True
-    test, sweep = _Test(action, check, setup, strict), Sweep(most=None, runs=runs)
+    test, sweep = _CrashTest(action, check, setup, strict), Sweep(most=None, runs=runs)
     functions = ModuleState()
     functions.watch(partial(_call, action, check, setup))
     test.caches = functions.caches
-    sweep = test.swept(sweep)
-    if test.doubt and not sweep.failures and not sweep.problem:
+    sweep = test.run_sweep(sweep)
+    if test.vacuous_check_reason and not sweep.failures and not sweep.problem:
         if strict:
-            raise NotSimulated(f"check_crashes: {test.doubt}. {FROM_MEMORY} {NOT_STRICT} {USE_FOLDER}")
-        warnings.warn(f"check_crashes: {test.doubt}", stacklevel=3)
-    playing.summaries.append((sweep.summary(), sweep.is_whole and not sweep.failures))
+            raise NotSimulated(f"check_crashes: {test.vacuous_check_reason}. {FROM_MEMORY} {NOT_STRICT} {USE_FOLDER}")
+        warnings.warn(f"check_crashes: {test.vacuous_check_reason}", stacklevel=3)
+    active.summaries.append((sweep.summary(), sweep.is_exhaustive and not sweep.failures))
     if sweep.problem:
         raise AssertionError(sweep.problem)
     if not sweep.failures:
@@ -94,7 +94,7 @@ def check_in_process(
 
 
 @dataclass
-class _Test:
+class _CrashTest:
     action: Callable[[], object]
     check: Callable[..., object]
     setup: Callable[[], object] | None
@@ -103,13 +103,13 @@ class _Test:
     error: BaseException | None = None
     """What the check of the latest run has raised."""
     caches: list[Any] = field(default_factory=list)
-    first_looks: Looks = field(default_factory=Looks)
+    first_looks: ReadLog = field(default_factory=ReadLog)
     """What the check has looked at in the run without a cut."""
     has_looked: bool = False
     has_opened: bool = False
     cached: str = ""
     cache: str = ""
-    """See `Looks.cache`."""
+    """See `ReadLog.find_cache`."""
     touches: bool = False
     """Before the check, all files get a later time. Then a cache that compares times reads them again."""
     began_empty: bool = False
@@ -118,7 +118,7 @@ class _Test:
     """The summary's remarks about checks that have ended with `sys.exit(0)`."""
 
     @property
-    def doubt(self) -> str:
+    def vacuous_check_reason(self) -> str:
         """Why the check may pass whatever is on the disk."""
         if not self.has_looked:
             return "the check never looked at a file in its current folder"
@@ -131,28 +131,28 @@ class _Test:
         for function in self.caches:
             function.cache_clear()
 
-    def swept(self, sweep: Sweep) -> Sweep:
+    def run_sweep(self, sweep: Sweep) -> Sweep:
         """Run the sweep. If it has passed because of the files' times, another one replaces it."""
         __tracebackhide__ = True
         sweep.run(self.run)
-        if not sweep.failures and not sweep.problem and self.first_looks.unread() and self._reads_newer_files():
+        if not sweep.failures and not sweep.problem and self.first_looks.unread_files() and self._has_mtime_cache():
             self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
             sweep.run(self.run)
         sweep.remarks += (["the folder began empty"] if self.began_empty else []) + sorted(self.exits)
-        if self.first_looks.unread() and not self.has_opened:
+        if self.first_looks.unread_files() and not self.has_opened:
             sweep.remarks.append("the check opened no file")
             for line in list(self.first_looks.loaders)[:1]:
                 sweep.gaps.add(f"the files' contents, for which {line} may have a cache (use `folder=`)")
         return sweep
 
-    def _reads_newer_files(self) -> bool:
+    def _has_mtime_cache(self) -> bool:
         """Return whether the user's check seems to have a cache that reads a file again only if its modification time has
         changed."""
         if self.first_looks.loaders and not self.first_looks.suspects:
             return False
         probe = replace(self, touches=True)
         try:
-            probe.run(Play(()))
+            probe.run(SweepRun(()))
         except BaseException as error:  # tidy: a check of the times themselves fails here
             if not is_failure(error):
                 raise
@@ -160,7 +160,7 @@ class _Test:
                 return False
         return len(probe.first_looks.opened) > len(self.first_looks.opened)
 
-    def run(self, play: Play) -> Ending:
+    def run(self, play: SweepRun) -> RunOutcome:
         __tracebackhide__ = True
         world = World()
         world._attach(play)
@@ -168,9 +168,9 @@ class _Test:
         self._clear_caches()
         try:
             world.run(self._main, world.host("program"), play)
-            ending = Ending() if self.error is None else Ending.of(self.error)
+            ending = RunOutcome() if self.error is None else RunOutcome.of(self.error)
             if play.copies:
-                keep_only(world._keep_folder(), ending.cause)
+                replace_kept_folder(world._keep_folder(), ending.cause)
         except NotSimulated as error:
             if error._is_doubt:
                 if error._is_about_memory:
@@ -188,21 +188,21 @@ class _Test:
             world.close()
         return ending
 
-    async def _main(self, host: Host, play: Play) -> None:
+    async def _main(self, host: Host, play: SweepRun) -> None:
         __tracebackhide__ = True
 
         async def act(action: Callable[[], object]) -> None:
             __tracebackhide__ = True
             await _call(action)
-            if not playing.dying:  # it may have caught what ends it
+            if not active.dying:  # it may have caught what ends it
                 self.returned = True
-                host._moments.point("after it has returned")
+                host._moments.sweep_point("after it has returned")
 
         assert host._files.disk is not None
         play.paused = play.owns_last_cut = True
         modules = host._system.doubts.modules
         modules.is_on = not self.is_large
-        before = None if play.cuts else Snapshot(self.check)
+        before = None if play.cuts else MemorySnapshot(self.check)
         if self.setup is not None:
             await host.run(_call, self.setup)
             host._files.disk.sync_all()
@@ -213,27 +213,27 @@ class _Test:
         play.paused = True
         if not play.struck:
             if not play.cuts and host._files.disk.log is None:
-                host._files.disk.before_a_crash(host.name, swept=True)  # C code may have written
+                host._files.disk.check_matches_model(host.name, swept=True)  # C code may have written
                 raise AssertionError(NO_CHANGE)
             host.crash()
             host.start()
-            await host._world._clock.rest()
+            await host._world._clock.wait_until_idle()
         self.is_large |= modules.work > MOST_WORK
         modules.is_on = False  # no crash follows the check
         if self.touches:
-            _touch(host.folder)
+            _advance_mtimes(host.folder)
         await self._check(host, play, before)
 
-    async def _check(self, host: Host, play: Play, before: Snapshot | None) -> None:
+    async def _check(self, host: Host, play: SweepRun, before: MemorySnapshot | None) -> None:
         __tracebackhide__ = True
-        arguments = [self.returned] if takes_returned(self.check) else []
-        result, looks = None, Looks()
+        arguments = [self.returned] if takes_returned_flag(self.check) else []
+        result, looks = None, ReadLog()
         play.relative_paths.looks = looks
         if not play.cuts:
             self.first_looks = looks
         self._clear_caches()
         try:
-            noting = nullcontext() if before is None else looks.noting_loaders(before, Snapshot(self.check))
+            noting = nullcontext() if before is None else looks.trace_loaders(before, MemorySnapshot(self.check))
             with raising_subtests(failed_subtests := list[BaseException]()), noting:
                 result = await host.run(_call, self.check, *arguments)
             if failed_subtests:  # the check has caught what a real subtest would never have raised
@@ -251,12 +251,12 @@ class _Test:
             self.error = error
         finally:
             host._files.handles.close_databases()
-        if isinstance(result, Exited):
+        if isinstance(result, CleanExit):
             self.exits.add(result.remark)
         elif not isinstance(result, bool | None):
             raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
         self.has_looked |= bool(looks.counts)
-        self.cache = self.cache or looks.cache(host.folder)
+        self.cache = self.cache or looks.find_cache(host.folder)
         self.has_opened |= bool(looks.opened)
         del looks.counts[""]  # an import may look at the folder itself
         first_counts, has_lost = self.first_looks.counts, any(crash.result for crash in play.crashes)
@@ -268,22 +268,22 @@ def _getpid(host: HostFiles, real: Callable[[], int]) -> int:
     """A check may compare it with a pid file."""
     if (play := host.disks.sweep) is not None and play.relative_paths.looks is not None:
         caller = sys._getframe(2)
-        if not is_tool(caller.f_globals.get("__name__") or "", caller.f_code.co_filename):
+        if not is_stdlib_or_tool(caller.f_globals.get("__name__") or "", caller.f_code.co_filename):
             play.gaps.add("a new process id after the crash (use `folder=`)")
     return real()
 
 
-answers_for(os.getpid, _getpid)
+intercept(os.getpid, _getpid)
 
 
-def _touch(folder: Path) -> None:
-    with for_real():
+def _advance_mtimes(folder: Path) -> None:
+    with unpatched():
         for path in folder.rglob("*"):
             found = path.lstat()
             os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns + 10**9), follow_symlinks=False)
 
 
-class Exited(NamedTuple):
+class CleanExit(NamedTuple):
     """A stand-in for the result of a function that has ended with `sys.exit(0)` at the source `line`."""
 
     line: str
@@ -294,12 +294,12 @@ class Exited(NamedTuple):
         return f"the check ended with sys.exit(0) at {self.line}"
 
 
-def exited(error: SystemExit) -> Exited:
-    """Turn a `SystemExit` that means success into an `Exited` result. Any other `SystemExit` is raised again."""
+def as_clean_exit(error: SystemExit) -> CleanExit:
+    """Turn a `SystemExit` that means success into an `CleanExit` result. Any other `SystemExit` is raised again."""
     __tracebackhide__ = True
     if not isinstance(error.code, int | None) or error.code:
         raise error
-    return Exited(str(own_line(reversed(list(traceback.walk_tb(error.__traceback__)))) or "an unknown line"))
+    return CleanExit(str(first_user_line(reversed(list(traceback.walk_tb(error.__traceback__)))) or "an unknown line"))
 
 
 async def _call(function: Callable[..., Any], *args: Any) -> Any:
@@ -311,10 +311,10 @@ async def _call(function: Callable[..., Any], *args: Any) -> Any:
             raise TypeError(f"check_crashes: {function!r} returns a generator, whose code would never run")
         return await result if inspect.isawaitable(result) else result
     except SystemExit as error:
-        return exited(error)
+        return as_clean_exit(error)
 
 
-def takes_returned(check: Callable[..., object]) -> bool:
+def takes_returned_flag(check: Callable[..., object]) -> bool:
     """Whether its first argument is for that, and does not only hold a default."""
     first = list(inspect.signature(check).parameters.values())[:1]
     return any(one.default is one.empty or isinstance(one.default, bool | None) for one in first)
@@ -353,7 +353,7 @@ def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
         yield
 
 
-def keep_only(folder: str, cause: str) -> None:
+def replace_kept_folder(folder: str, cause: str) -> None:
     """Remove the folder that this test has kept earlier for the same cause."""
     if test := os.environ.get("PYTEST_CURRENT_TEST"):
         if earlier := _kept.get((test, cause)):

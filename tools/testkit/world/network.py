@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Literal
 
-from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partitioned
+from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partition_links
 from shardkv.tools.testkit.world.base.seeds import Trace
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 from shardkv.tools.testkit.world.host import Host
 from shardkv.tools.testkit.world.net import connection_faults
 from shardkv.tools.testkit.world.net.links import LinkConditions, Links
 from shardkv.tools.testkit.world.net.ports import Ports
-from shardkv.tools.testkit.world.net.tcp import End
+from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
 
 class Network(Links):
@@ -39,14 +39,18 @@ class Network(Links):
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
         """Let nothing pass on these links, each from one host to another. Returns those that were open, for `mend`."""
-        new = self._blocked.cut((self._known(source), self._known(target)) for source, target in links)
+        new = self._blocked.cut(
+            (self._check_host_name(source), self._check_host_name(target)) for source, target in links
+        )
         if new:
             self._note(f"cut: {describe(new)}")
         return new
 
     def mend(self, links: Iterable[Link]) -> None:
         """Open these links again."""
-        if closed := self._blocked.mend((self._known(source), self._known(target)) for source, target in links):
+        if closed := self._blocked.mend(
+            (self._check_host_name(source), self._check_host_name(target)) for source, target in links
+        ):
             self._note(f"open again: {describe(closed)}")
 
     def block(self, source: str, target: str) -> None:
@@ -59,12 +63,12 @@ class Network(Links):
 
     def isolate(self, name: str) -> None:
         """Cut a host off from all hosts that exist now, in both directions."""
-        self.cut(between([self._known(name)], self.hosts))
+        self.cut(between([self._check_host_name(name)], self.hosts))
         self._blocked.isolated[name] = frozenset(self.hosts)
 
     def rejoin(self, name: str) -> None:
         """Remove all cuts between a host and others, and end its `make_unreachable` and `fail_lookups`."""
-        self.mend(self._blocked.of_host(self._known(name)))
+        self.mend(self._blocked.of_host(self._check_host_name(name)))
         self._end_unreachable(name)
         self._end_failing_lookups(name)
 
@@ -73,7 +77,7 @@ class Network(Links):
 
         A host that is on no side, such as the test's own, still reaches all. With `others="cut"` it reaches nobody.
         """
-        links = partitioned(map(self._all_known, sides), self.hosts, others)
+        links = partition_links(map(self._check_host_names, sides), self.hosts, others)
         self._blocked.clear()
         self.cut(links)
 
@@ -100,13 +104,13 @@ class Network(Links):
     def make_unreachable(self, name: str) -> None:
         """Fail the open and new TCP connections to and from a host with `EHOSTUNREACH`, and drop its datagrams, until
         `rejoin` or `heal`."""
-        self._unreachable.add(self._known(name))
+        self._unreachable.add(self._check_host_name(name))
         self._note(f"{name} is unreachable")
         self._break_all("unreachable", name)
 
     def fail_lookups(self, name: str) -> None:
         """Raise `socket.gaierror` in other hosts that look up this host's name, until `rejoin` or `heal`."""
-        self._unresolvable.add(self._known(name))
+        self._unresolvable.add(self._check_host_name(name))
         self._note(f"lookups of {name} fail")
 
     def _end_unreachable(self, name: str) -> None:
@@ -121,9 +125,9 @@ class Network(Links):
 
     def _break_all(self, kind: str, name: str, other: str | None = None) -> int:
         """Break each open connection of this host, also if only one side still knows it. Returns how many there were."""
-        names, found = set(self._all_known([name, other or name])), dict[End, None]()
+        names, found = set(self._check_host_names([name, other or name])), dict[TcpEndpoint, None]()
         for end in (end for host in self._ports.values() for end in host.ends):
-            pair = {end.host.name, end.far_host.name}
+            pair = {end.host.name, end.remote_host.name}
             is_chosen = name in pair if other is None else names == pair
             if is_chosen and connection_faults.can_break(end, kind) and end.peer not in found:
                 found[end] = None
@@ -131,9 +135,9 @@ class Network(Links):
             self._break(end, kind)
         return len(found)
 
-    def _break(self, end: End, kind: str) -> None:
+    def _break(self, end: TcpEndpoint, kind: str) -> None:
         self._has_broken = True
-        self._note(connection_faults.describe(end, kind))
+        self._note(connection_faults.describe_break(end, kind))
         connection_faults.break_connection(end, kind)
 
     def reaches(self, source: Host, target: Host) -> bool:
@@ -145,24 +149,24 @@ class Network(Links):
             return False
         return self.reaches(self.hosts[source.name], self.hosts[target.name])  # a test may have replaced that method
 
-    def _swallow(self, source: str, target: str) -> None:
+    def _blackhole(self, source: str, target: str) -> None:
         """The open connections pass nothing more from one host to another, and neither kernel notices: as behind a proxy
         that has lost its far side. New connections work."""
         self._note(f"the connections from {source} to {target} swallow their bytes")
-        for end in self.hosts[self._known(source)]._ports.ends:
-            if end.peer is not None and end.peer.host.name == self._known(target):
+        for end in self.hosts[self._check_host_name(source)]._ports.ends:
+            if end.peer is not None and end.peer.host.name == self._check_host_name(target):
                 end.swallowed = True
 
-    def _known(self, name: str) -> str:
+    def _check_host_name(self, name: str) -> str:
         if name not in self.hosts:
             hint = "" if isinstance(name, str) else ". Give a host's name, not the host"
             raise ValueError(f"no host is called {name!r}; there are {', '.join(self.hosts)}{hint}")
         return name
 
-    def _all_known(self, names: Iterable[str]) -> list[str]:
-        return [self._known(name) for name in ([names] if isinstance(names, str) else names)]
+    def _check_host_names(self, names: Iterable[str]) -> list[str]:
+        return [self._check_host_name(name) for name in ([names] if isinstance(names, str) else names)]
 
     def _check_links(self) -> None:
         """`links` may be set before their hosts are made. When the world ends, a name that is still no host is wrong."""
         for link in self.links:
-            self._all_known(link)
+            self._check_host_names(link)

@@ -27,7 +27,7 @@ class Packet(NamedTuple):
         return self.source.rpartition(":")[0], self.target.rpartition(":")[0]
 
 
-def picture(packets: Iterable[Packet], hosts: Iterable[str]) -> Iterator[str]:
+def format_sequence_diagram(packets: Iterable[Packet], hosts: Iterable[str]) -> Iterator[str]:
     """A column per host and an arrow per packet, the latest at the bottom. `hosts` gives the order of the columns."""
     packets = list(packets)
     names = [name for name in hosts if any(name in packet.hosts for packet in packets)]

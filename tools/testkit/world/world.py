@@ -20,34 +20,43 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
-from shardkv.tools.common.exception_groups import alone
-from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
+from shardkv.tools.common.exception_groups import unwrap_single
+from shardkv.tools.common.fault_names import OF_CONNECTIONS, resolve_fault_kinds
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.testkit.world import tool_conflicts
 from shardkv.tools.testkit.world.asyncio import patches as asyncio_standins
 from shardkv.tools.testkit.world.base import hangs, import_hooks, patches, tasks
-from shardkv.tools.testkit.world.base.current import HOST, playing
+from shardkv.tools.testkit.world.base.current import HOST, active
 from shardkv.tools.testkit.world.base.seeds import Trace, sub_rng
 from shardkv.tools.testkit.world.base.system import Simulation, System
-from shardkv.tools.testkit.world.base.time_calls import dates_in_place
+from shardkv.tools.testkit.world.base.time_calls import patch_datetime
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
-from shardkv.tools.testkit.world.faults import FAULTS, OF_DISKS, USUAL, Fault, Plan, draw, draw_overlapping, inject
+from shardkv.tools.testkit.world.faults import (
+    FAULTS,
+    OF_DISKS,
+    USUAL,
+    Fault,
+    Plan,
+    draw_faults,
+    draw_overlapping,
+    inject,
+)
 from shardkv.tools.testkit.world.files import database_points, databases
 from shardkv.tools.testkit.world.files import directory_calls as directory_calls
 from shardkv.tools.testkit.world.files import log_handlers as log_handlers
-from shardkv.tools.testkit.world.files.file_calls import enter
-from shardkv.tools.testkit.world.files.host_files import Disks
+from shardkv.tools.testkit.world.files.file_calls import enter_host_cwd
+from shardkv.tools.testkit.world.files.host_files import WorldDisks
 from shardkv.tools.testkit.world.host import Host
 from shardkv.tools.testkit.world.net import polling as polling
-from shardkv.tools.testkit.world.net.dns import Names
+from shardkv.tools.testkit.world.net.dns import SimResolver
 from shardkv.tools.testkit.world.net.links import LinkConditions
 from shardkv.tools.testkit.world.net.socket_calls import SocketFactory
 from shardkv.tools.testkit.world.network import Network
-from shardkv.tools.testkit.world.report import PACKETS, Packet, picture
+from shardkv.tools.testkit.world.report import PACKETS, Packet, format_sequence_diagram
 from shardkv.tools.testkit.world.sweeps.cancellable import Cancellable, MarkedCalls
-from shardkv.tools.testkit.world.sweeps.file_points import FilePoints
+from shardkv.tools.testkit.world.sweeps.file_points import FileKillPoints
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
-from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, SweepRun
 from shardkv.tools.testkit.world.sweeps.thread_points import ThreadPoints
 
 T = TypeVar("T")
@@ -102,16 +111,16 @@ class _Clock(VirtualClock):
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
         host = task.context.get(HOST)
-        playing.dying = False
+        active.dying = False
         if host is not None:
             if host is not self.at_host and host.has_current_folder:
                 self.at_host = host
-                enter(host)
+                enter_host_cwd(host)
             if host.pace.busy_until_s > self.now:
-                host.pace.put_off(task)
+                host.pace.defer_task(task)
 
 
-class _Events(Trace):
+class _EventTrace(Trace):
     """The trace of a world. Garbage is collected at fixed places in it: when objects die is then a matter of the seed."""
 
     def __init__(self) -> None:
@@ -152,18 +161,18 @@ class World:
         self.limit_s = limit_s
         self.faults: list[Fault] = []
         """The random faults so far, and those to come that `inject_faults` has drawn."""
-        self._disks = Disks(lambda: self.strict)
+        self._disks = WorldDisks(lambda: self.strict)
         self._remove_folder: weakref.finalize[..., World] | None = None
         self._plan = plan
-        self._sweep: Play | None = None
+        self._sweep: SweepRun | None = None
         """What counts the crash points, and crashes at one, while the test runs."""
         self._marked: MarkedCalls | None = None
         self._has_reacted = False
-        self._trace = _Events()
+        self._trace = _EventTrace()
         self._story: list[tuple[float, str]] = []
         """What happened to hosts and links, for people: (time, text)."""
         self._clock = _Clock()
-        self._clock.on_standstill = self._stands_still
+        self._clock.on_standstill = self._fail_on_livelock
         self.net = Network(self.rng("net"), self._clock, self._trace, conditions or LinkConditions(), self.note)
         self._simulation = Simulation(self._clock, self._trace, self.rng, self.note)
         self._ended_s: float | None = None
@@ -213,9 +222,9 @@ class World:
             raise ValueError(f'backend must be "trio" or "asyncio", not {backend!r}')
         host = self._new_host(name, addresses, Host)
         if backend == "asyncio":
-            from shardkv.tools.testkit.world.asyncio.process import Process  # it checks private names of asyncio
+            from shardkv.tools.testkit.world.asyncio.process import LoopProcess  # it checks private names of asyncio
 
-            host._new_process, host._system.on_asyncio = Process, True
+            host._new_process, host._system.on_asyncio = LoopProcess, True
         self._made.append(name)
         self._has_asyncio_host |= backend == "asyncio"
         if program is not None:
@@ -278,7 +287,7 @@ class World:
         Hosts go down again and again and are back within milliseconds, a kill is followed by a power cut, and all `hosts`
         lose their power at once, as far as `kinds` has "kill" and "crash".
         """
-        if not (kinds := kinds_in(kinds, FAULTS)):
+        if not (kinds := resolve_fault_kinds(kinds, FAULTS)):
             raise ValueError("`kinds` is empty: name at least one fault")
         names = self._fault_targets(hosts, kinds)
         # All hosts that `host` has not made are peers of a cluster, which keep nothing in their hosts' folders.
@@ -287,16 +296,16 @@ class World:
             raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
         begin_s = self.now()
         if self._plan is None:
-            drawn = draw_overlapping if overlap else draw
+            drawn = draw_overlapping if overlap else draw_faults
             faults = list(drawn(self.rng("faults", begin_s), names, begin_s, seconds, kinds, every_s, lasts_s))
-            faults = [self._on_a_real_folder(fault, own) for fault in faults]
+            faults = [self._retarget_disk_fault(fault, own) for fault in faults]
         else:
             # A plan replaces the seed's faults when a failure is shrunk. It covers the whole run, so take those of this
             # period that no concurrent call has taken.
             due = [fault for fault in self._plan.faults if begin_s <= fault.begin_s < begin_s + seconds]
             faults = [fault for fault in due if fault not in self.faults]
         # Raises `ValueError` if a plan names a host that this run does not have.
-        self.net._all_known(fault.host for fault in faults)
+        self.net._check_host_names(fault.host for fault in faults)
         self.faults += faults
         await inject(self, faults, overlapping=kinds if overlap else ())
         await trio.sleep_until(begin_s + seconds)
@@ -304,7 +313,7 @@ class World:
     def _fault_targets(self, hosts: Iterable[Host | str], kinds: Sequence[str]) -> list[str]:
         """Return the names from which each fault draws its host, repeated to weight them. Raise `ValueError` if none."""
         # A single name must not be split into its letters.
-        chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
+        chosen = self.net._check_host_names(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
         # The test's own host cannot go down, but its connections can break. That needs its name in `hosts`.
         may_hit_test = bool(chosen) and set(kinds) <= set(OF_CONNECTIONS)
         names = [name for name in chosen or self.net.hosts if name != self.here.name or may_hit_test]
@@ -314,7 +323,7 @@ class World:
             names = self._made * len(peers) + peers * len(self._made)  # a cluster has many hosts: it gets half
         return names
 
-    def _on_a_real_folder(self, fault: Fault, own: list[str]) -> Fault:
+    def _retarget_disk_fault(self, fault: Fault, own: list[str]) -> Fault:
         """A peer keeps nothing in the folder of its host. So a fault of that disk goes to one of the test's `own` hosts."""
         if fault.kind not in OF_DISKS or fault.host in own:
             return fault
@@ -349,34 +358,34 @@ class World:
             if host._files.disk is not None:
                 host._files.disk.load()  # what the test has put there
         with (
-            tool_conflicts.kept_out(),
-            dates_in_place(),
-            self._everything_seeded(),
-            patches.in_place(),
-            import_hooks.in_place(asyncio_standins.LIBRARIES),
-            databases.in_place(),
-            database_points.in_place(),
-            tasks.dead_are_quiet(),
+            tool_conflicts.block_conflicting_tools(),
+            patch_datetime(),
+            self._deterministic_runtime(),
+            patches.apply_patches(),
+            import_hooks.patch_on_import(asyncio_standins.LIBRARIES),
+            databases.patch_lmdb(),
+            database_points.patch_database_methods(),
+            tasks.silence_dead_finalizers(),
         ):
             try:
-                run_virtual(partial(self._play, partial(main, *args, **kwargs), found), self._clock)
+                run_virtual(partial(self._run_main, partial(main, *args, **kwargs), found), self._clock)
             except BaseExceptionGroup as group:
-                error = alone(group)
+                error = unwrap_single(group)
             finally:
-                playing.world = None
+                active.world = None
                 self._ended_s = self._clock.now
-                enter(self.here._system)
+                enter_host_cwd(self.here._system)
                 for host in self.net.hosts.values():
                     host._files.handles.close()
         if (error := self._simulation.errors[0] if self._simulation.errors else error) is not None:
-            asyncio_standins.add_hint(error)
+            asyncio_standins.add_backend_hint(error)
             raise error
         self.net._check_links()
         for host in self.net.hosts.values():
             host._files.warn(host._system.doubts.at_end(host.name))
         return found[0]
 
-    def _attach(self, play: Play) -> None:
+    def _attach(self, play: SweepRun) -> None:
         """Be one run of a sweep. With crashes, it is strict: a crash that loses less than a real one would count as tried."""
         play.begin(self.seed, self._made)
         self._sweep = play
@@ -384,7 +393,7 @@ class World:
         marked = MarkedCalls(play)
         packets = PacketPoints(play, self.net, self.net.hosts, marked)
         packets.watch()
-        self._disks.stopper = FilePoints(play, self.net.hosts)
+        self._disks.stopper = FileKillPoints(play, self.net.hosts)
         if "pause" in play.kinds:
             self._simulation.threads = ThreadPoints(play, packets)
         if "cancel" in play.kinds:
@@ -410,20 +419,20 @@ class World:
         else:
             self._simulation.nursery.start_soon(act, *args)
 
-    async def _play(self, main: Callable[[], Awaitable[T]], found: list[T]) -> None:
-        playing.world, playing.thread = self._simulation, threading.get_ident()
-        tasks.watch()
+    async def _run_main(self, main: Callable[[], Awaitable[T]], found: list[T]) -> None:
+        active.world, active.thread = self._simulation, threading.get_ident()
+        tasks.watch_spawns()
         if self._sweep is not None:
             trio.lowlevel.add_instrument(self._sweep)
-        if self._marked is not None and self._marked.play.counts(series=FINE):
+        if self._marked is not None and self._marked.play.is_counting_points(series=FINE):
             trio.lowlevel.add_instrument(self._marked)
         trio.socket.set_custom_socket_factory(SocketFactory())
-        trio.socket.set_custom_hostname_resolver(Names(self.net))
+        trio.socket.set_custom_hostname_resolver(SimResolver(self.net))
         async with trio.open_nursery() as clockwork:
             clockwork.start_soon(self._clock.pump)
-            self._clock.later(self.limit_s, partial(self._too_late, trio.lowlevel.current_task()))
+            self._clock.later(self.limit_s, partial(self._fail_on_time_limit, trio.lowlevel.current_task()))
             async with trio.open_nursery() as self._simulation.nursery:
-                self.here._adopt(self._simulation.nursery)
+                self.here._become_test_host(self._simulation.nursery)
                 for act in self._early:
                     act()
                 HOST.set(self.here._system)
@@ -434,7 +443,7 @@ class World:
                     if self._sweep is not None:
                         self._sweep.end(self._disks)
                     elif self._made:
-                        playing.unswept += 1
+                        active.unswept += 1
                     # Nobody would check what a later crash does.
                     self._sweep = self._disks.sweep = self._disks.stopper = None
                     for host in self.net.hosts.values():
@@ -442,20 +451,20 @@ class World:
                     self._clock.later(GRACE_S, partial(self._end_hosts, clockwork))
                     self._simulation.nursery.cancel_scope.cancel()
             clockwork.cancel_scope.cancel()
-        playing.world = None  # the rest of the run is Trio's own business
+        active.world = None  # the rest of the run is Trio's own business
 
-    def _stands_still(self, task: trio.lowlevel.Task) -> None:
-        where = hangs.place(task)
+    def _fail_on_livelock(self, task: trio.lowlevel.Task) -> None:
+        where = hangs.format_task_location(task)
         self._simulation.fail(
             AssertionError(f"virtual time stands still: this task never waits for it, as with `trio.sleep`: {where}")
         )
 
-    def _too_late(self, root: trio.lowlevel.Task) -> None:
-        self._simulation.fail(hangs.too_late(self.limit_s, hangs.waiting(root)))
+    def _fail_on_time_limit(self, root: trio.lowlevel.Task) -> None:
+        self._simulation.fail(hangs.time_limit_error(self.limit_s, hangs.format_waiting_tasks(root)))
         self._clock.later(2 * GRACE_S, partial(self._interrupt, root))
 
     def _interrupt(self, root: trio.lowlevel.Task) -> None:
-        hangs.interrupt(root, self._simulation.errors[0])
+        hangs.interrupt_shielded(root, self._simulation.errors[0])
         self._clock.later(GRACE_S, partial(self._interrupt, root))
 
     def _end_hosts(self, clockwork: trio.Nursery) -> None:
@@ -472,11 +481,11 @@ class World:
         lines += [line for host in self.net.hosts.values() for line in host._system.doubts.report(host.name)]
         if self._trace.latest:
             packets = [Packet(*fields[:4], fields[4].decode()) for fields in self._trace.latest]
-            lines += ["the last packets:", *picture(packets, self.net.hosts)]
+            lines += ["the last packets:", *format_sequence_diagram(packets, self.net.hosts)]
         return lines
 
     @contextmanager
-    def _everything_seeded(self) -> Iterator[None]:
+    def _deterministic_runtime(self) -> Iterator[None]:
         """Chance comes from the seed, and garbage is collected at fixed moments. Both are as before when the block ends."""
         state = random.getstate()
         random.seed(self.rng("random").getrandbits(64))

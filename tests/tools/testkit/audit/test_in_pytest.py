@@ -5,10 +5,10 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from shardkv.tools.testkit.harness.crash_points import points
+from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from tests.mutants.recovery import EXAMPLES, check_fits, failure_with
 from tests.mutants.recovery_bugs import LIFE_BUGS, RESTART_BUGS
-from tests.support.inner_pytest import suite
+from tests.support.inner_pytest import run_test_file
 
 pytestmark = pytest.mark.slow
 
@@ -31,17 +31,17 @@ async def test_it(shardkv_both):
 NAME_POINTS = """
 from shardkv.tools.testkit.sim_cluster import point_sweep
 
-def sample(crashes, most, seed, choose=point_sweep._sample):
+def sample(crashes, most, seed, choose=point_sweep._sample_crashes):
     print("reached:", *{crash.point for crash in crashes})
     return choose(crashes, 3, seed)
 
-point_sweep._sample = sample
+point_sweep._sample_crashes = sample
 """
 
 
 @pytest.mark.parametrize("half", HALVES)
 def test_the_summary_counts_what_was_audited_and_what_was_not(tmp_path, half):
-    said = suite(tmp_path, RESTARTS, "-k", f"[{half}", others=True)
+    said = run_test_file(tmp_path, RESTARTS, "-k", f"[{half}", others=True)
     summary = (
         "shardkv: 1 of 3 restarts fully audited\n"
         "  1 partly audited: log/ was damaged\n"
@@ -79,7 +79,7 @@ def test_the_bugs_for_the_life_still_fit_the_source():
 
 @pytest.mark.process
 def test_the_examples_pass_on_real_peers(tmp_path):
-    said = suite(
+    said = run_test_file(
         tmp_path, "".join(file.read_text() for file in sorted(EXAMPLES.glob("*.py"))), "-k", "[real", others=True
     )
     assert "2 passed" in said, said
@@ -87,9 +87,11 @@ def test_the_examples_pass_on_real_peers(tmp_path):
 
 def test_a_sample_of_the_life_passes_and_it_names_the_points_that_it_misses(tmp_path):
     life = (EXAMPLES / "test_life.py").read_text()
-    said = suite(tmp_path, life + NAME_POINTS, "-s", "-k", "[sim", others=True)
+    said = run_test_file(tmp_path, life + NAME_POINTS, "-s", "-k", "[sim", others=True)
     assert "1 passed" in said and re.search(r": 3 of \d+ crashes", said), said
     assert int(re.search(r"(\d+) of \d+ restarts fully", said)[1]) > 20, "the restarts of all runs count"
     reached = set(re.search("reached: (.*)", said)[1].split())
     named = re.findall(r"[a-z.*]+", life.split('"""')[1].partition("these points:")[2])
-    assert points().keys() - reached == {point for point in points() if any(fnmatchcase(point, one) for one in named)}
+    assert crash_point_descriptions().keys() - reached == {
+        point for point in crash_point_descriptions() if any(fnmatchcase(point, one) for one in named)
+    }

@@ -10,7 +10,7 @@ from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.types import ZERO
 from shardkv.testing import Simulation, start_cluster
 from shardkv.tools.testkit.audit import running
-from shardkv.tools.testkit.audit.results import UNCHECKED, Check, Result, Results
+from shardkv.tools.testkit.audit.results import UNCHECKED, AuditResults, LiveCheck, RestartResult
 from shardkv.tools.testkit.sim_cluster.hardware import SimHardware
 
 pytestmark = pytest.mark.medium
@@ -68,7 +68,7 @@ def other_rows(txn, table, rows, put=storage.SlotWriteTxn._put_rows, **more):
         ((rsm, "write_compaction", compaction_without_members), r"compact.done, its members at entry \d+ would be"),
         ((rsm, "write_compaction", compaction_without_base), "compact.done, its start would .*repair the disk"),
         (
-            (snapshot, "write_flip", lambda *args: storage.write_flip(*args[:-1])),
+            (snapshot, "write_slot_switch", lambda *args: storage.write_slot_switch(*args[:-1])),
             "snapshot.flip.done, its state's time",
         ),
     ],
@@ -134,8 +134,8 @@ def test_what_cannot_be_checked_is_counted_as_skipped(reason):
 
 
 def test_a_restart_is_fully_audited_only_after_a_checked_run():
-    results = Results()
-    for checks in [], [Check("a", "logs", "why"), Check("a", "logs")], [], [Check("a", "logs")]:
-        for result in *checks, Result("a", "not", is_update=False), Result("a", "fully"):
+    results = AuditResults()
+    for checks in [], [LiveCheck("a", "logs", "why"), LiveCheck("a", "logs")], [], [LiveCheck("a", "logs")]:
+        for result in *checks, RestartResult("a", "not", is_update=False), RestartResult("a", "fully"):
             results.add(result)
     assert [one.gap for one in results.restarts] == [UNCHECKED, "why", "why", ""]

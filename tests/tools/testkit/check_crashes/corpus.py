@@ -49,7 +49,7 @@ def put(path, text):
     sync(Path(path).parent)
 
 
-def usual(save, load=lambda: Path("f").read_text(), durable=True):
+def save_and_load_case(save, load=lambda: Path("f").read_text(), durable=True):
     def check(returned):
         got = load()
         assert got in ([NEW] if returned and durable else [OLD, NEW]), f"read {got!r:.20}, returned={returned}"
@@ -71,7 +71,7 @@ def dbm_dumb(v):
         with dbm.dumb.open("d") as d:
             return d["k"].decode()
 
-    return usual(save, load)
+    return save_and_load_case(save, load)
 
 
 @case(
@@ -108,7 +108,9 @@ def sqlite(v):
                 db.commit()
             db.execute("insert into t values(?)", [t])
 
-    return usual(save, lambda: sqlite3.connect("a.db").execute("select v from t").fetchone()[0], "atomic" not in v)
+    return save_and_load_case(
+        save, lambda: sqlite3.connect("a.db").execute("select v from t").fetchone()[0], "atomic" not in v
+    )
 
 
 @case(plain=BUG, synced=SAFE)
@@ -175,7 +177,7 @@ def zip_file(v):
         with zipfile.ZipFile("z") as z:
             return z.read(z.namelist()[-1]).decode()
 
-    return usual(save, load)
+    return save_and_load_case(save, load)
 
 
 @case(copy=BUG, move_from_tmp=BUG, move_beside=SAFE, copytree=BUG)
@@ -194,7 +196,7 @@ def shutil_(v):
         (shutil.copy2 if v == "copy" else shutil.move)(f.name, "f")
         sync("f", ".")
 
-    return usual(save)
+    return save_and_load_case(save)
 
 
 @case(right=SAFE, no_flush=BUG, right_1mb=SAFE)
@@ -209,7 +211,7 @@ def temp_replace(v):
         os.replace(name, "f")
         sync(".")
 
-    return usual(save, lambda: Path("f").read_text().strip())
+    return save_and_load_case(save, lambda: Path("f").read_text().strip())
 
 
 @case(in_place=REFUSED, new_file=REFUSED)
@@ -226,7 +228,7 @@ def mmap_(v):
         os.replace(name, "f")
         sync(".")
 
-    return usual(save, lambda: Path("f").read_text().strip())
+    return save_and_load_case(save, lambda: Path("f").read_text().strip())
 
 
 @case(right=SAFE, plain=BUG)
@@ -235,13 +237,13 @@ def thread(v):
         with ThreadPoolExecutor() as pool:
             pool.submit(put if v == "right" else Path.write_text, Path("f"), t).result()
 
-    return usual(save)
+    return save_and_load_case(save)
 
 
 @case(right=SAFE, plain=BUG)
 def child(v):
     line = "cat > g && sync g && mv g f && sync ." if v == "right" else "cat > g && mv g f"
-    return usual(lambda t: subprocess.run(line, shell=True, input=t, text=True, check=True))
+    return save_and_load_case(lambda t: subprocess.run(line, shell=True, input=t, text=True, check=True))
 
 
 @case(right=SAFE)
@@ -252,7 +254,7 @@ def symlink_swap(v):
         os.replace("l", "f")
         sync(".")
 
-    return usual(save)
+    return save_and_load_case(save)
 
 
 @case(default=SAFE, no_sync=BUG, no_sync_then_sync=BUG)
@@ -268,7 +270,7 @@ def lmdb_(v):
         with lmdb.open("e") as e, e.begin() as x:
             return x.get(b"k").decode()
 
-    return usual(save, load)
+    return save_and_load_case(save, load)
 
 
 @case(embedded=SAFE)
@@ -281,7 +283,7 @@ def shardkv_(v):
         with shardkv.open_sync("kv") as kv:
             return kv.get("k").value.decode()
 
-    return usual(save, load)
+    return save_and_load_case(save, load)
 
 
 @case(wrong=BUG, right=SAFE)
@@ -300,7 +302,7 @@ def gzip_trailer(v):
         os.replace("g", "f")
         sync(".")
 
-    return usual(save, lambda: gzip.decompress(Path("f").read_bytes()).decode())
+    return save_and_load_case(save, lambda: gzip.decompress(Path("f").read_bytes()).decode())
 
 
 @case(wrong=BUG, right=SAFE)
@@ -319,7 +321,7 @@ def stale_folder_fd(v):
         os.fsync(fd) if v == "wrong" else sync("cur")
 
     load = lambda: Path("cur/f" if os.path.exists("cur/f") else "prev/f").read_text()
-    return lambda: (os.mkdir("cur"), put("cur/f", OLD)), action, usual(None, load)[2]
+    return lambda: (os.mkdir("cur"), put("cur/f", OLD)), action, save_and_load_case(None, load)[2]
 
 
 @case(wrong=BUG, right=SAFE)
@@ -341,7 +343,7 @@ def zero_crc(v):
             last, data = data[8 : 8 + size].decode(), data[8 + size :]
         return last
 
-    return usual(save, load)
+    return save_and_load_case(save, load)
 
 
 @case(wrong=BUG, right=SAFE)
@@ -364,7 +366,7 @@ def stale_wal_removed(v):
         if t == OLD:
             db.close()
 
-    return usual(save, lambda: start().execute("select v from t").fetchall()[-1][0])
+    return save_and_load_case(save, lambda: start().execute("select v from t").fetchall()[-1][0])
 
 
 @case(wrong=BUG, right=SAFE)
@@ -434,7 +436,7 @@ def fast_bulk_load(v):
         db.execute("pragma synchronous=extra")
         db.close()
 
-    return usual(save, lambda: sqlite3.connect("a.db").execute("select v from t").fetchall()[-1][0])
+    return save_and_load_case(save, lambda: sqlite3.connect("a.db").execute("select v from t").fetchall()[-1][0])
 
 
 @case(wrong=BUG, right=SAFE)
@@ -452,7 +454,7 @@ def pid_file(v):
         put("f", t)
         os.remove("pid")
 
-    return usual(save, lambda: lock() or Path("f").read_text())
+    return save_and_load_case(save, lambda: lock() or Path("f").read_text())
 
 
 @case(wrong=BUG, right=SAFE)
@@ -463,7 +465,7 @@ def skip_if_there(v):
         if not os.path.exists("f"):
             put("f", NEW) if v == "right" else (Path("f").write_text(NEW), sync("f", "."))
 
-    return lambda: None, job, usual(None, lambda: job() or Path("f").read_text())[2]
+    return lambda: None, job, save_and_load_case(None, lambda: job() or Path("f").read_text())[2]
 
 
 @case(plain=BUG)
@@ -478,4 +480,4 @@ def shelf(v):
         with dbm.dumb.open("s") as s:
             return s["k"].decode()
 
-    return usual(save, load)
+    return save_and_load_case(save, load)

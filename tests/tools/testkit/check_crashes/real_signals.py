@@ -32,7 +32,7 @@ def send_later(number, delay_s):
     assert timers.timer_settime(timer, 0, struct.pack("4l", 0, 0, *divmod(int(delay_s * 1e9) + 1, 10**9)), None) == 0
 
 
-def is_hit(saver, number, delay_s):
+def run_and_signal(saver, number, delay_s):
     """Run the program in a fork. Return whether the signal came before its end."""
     if pid := os.fork():
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -63,7 +63,7 @@ def main(name, kind):
     for _ in range(10 * HITS):
         for path in Path(folder).iterdir():
             path.unlink()
-        if is_hit(SAVERS[name], SIGNALS[kind], random.uniform(0, window_s)):
+        if run_and_signal(SAVERS[name], SIGNALS[kind], random.uniform(0, window_s)):
             outcomes.append(is_broken(SAVERS[name]))
             window_s *= 1.02
         else:

@@ -70,7 +70,7 @@ def from_database():
         return [word for (word,) in db.execute("SELECT * FROM words")]
 
 
-def unless_locked():
+def load_unless_locked():
     assert not Path("lock").exists()
     return from_json()
 
@@ -169,7 +169,7 @@ def write_records(words):
             file.write(f"{word}\n")
 
 
-@saver(unless_locked, "kill")
+@saver(load_unless_locked, "kill")
 def unlock_at_exit(words):
     atexit.register(Path("lock").unlink, missing_ok=True)
     Path("lock").touch()

@@ -23,7 +23,7 @@ from hypothesis.errors import UnsatisfiedAssumption
 
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes import folder as folders
-from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, sync, usual
+from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, save_and_load_case, sync
 
 pytestmark = pytest.mark.system
 good, bad, read = functools.partial(put, "f"), Path("f").write_text, Path("f").read_text
@@ -145,7 +145,7 @@ def test_without_strict_a_doubt_is_a_warning(sweep):
 def test_a_check_that_collects_its_problems_gets_a_warning(sweep):
     problems = []
     with pytest.warns(UserWarning, match="the check changes `problems`"):
-        sweep(*usual(bad)[:2], lambda: read() == NEW or problems.append(1))
+        sweep(*save_and_load_case(bad)[:2], lambda: read() == NEW or problems.append(1))
 
 
 def through_a_cache():
@@ -156,16 +156,16 @@ def test_caches_hide_no_loss(sweep, folder):
     put(folder / "f", OLD)
     (load := functools.cache((folder / "f").read_text))()
     with found():
-        sweep(*usual(bad, load, durable=False))
+        sweep(*save_and_load_case(bad, load, durable=False))
     with found():
         sweep(lambda: bad(OLD), lambda: (bad(NEW), through_a_cache()), lambda: through_a_cache() in (OLD, NEW))
 
 
 def test_a_check_must_look_at_the_folder_but_need_not_read(sweep):
     with refused("never looked"):
-        sweep(*usual(good)[:2], lambda: True, runs=2)
+        sweep(*save_and_load_case(good)[:2], lambda: True, runs=2)
     for check in (lambda: not Path("g").exists(), lambda: "f" in os.listdir(), lambda done: done or Path("f").exists()):
-        assert "opened no file that the action wrote" in sweep(*usual(good)[:2], check, runs=2)
+        assert "opened no file that the action wrote" in sweep(*save_and_load_case(good)[:2], check, runs=2)
 
 
 def test_changes_outside_of_the_folder_are_refused(sweep, tmp_path):
@@ -181,7 +181,7 @@ def test_changes_outside_of_the_folder_are_refused(sweep, tmp_path):
             with refused(words):
                 sweep(None, lambda escape=escape: (good(NEW), escape()), lambda: bool(read()))
     with refused("check wrote"):
-        sweep(*usual(good, lambda: put(other, "") or read()))
+        sweep(*save_and_load_case(good, lambda: put(other, "") or read()))
 
 
 def test_a_write_that_the_recording_lacks_is_refused(sweep):
@@ -200,18 +200,18 @@ def test_a_write_that_the_recording_lacks_is_refused(sweep):
 def test_a_folder_that_cannot_be_borrowed_is_refused(sweep, folder, monkeypatch):
     with (folder / "f").open("w") as file, refused("is open in the test"):
         file.truncate(17 << 20)
-        sweep(*usual(good))
+        sweep(*save_and_load_case(good))
     with refused("over 16 MiB"):
-        sweep(*usual(good))
+        sweep(*save_and_load_case(good))
     os.mkfifo(folder / "a")
     with refused("not a file"):
-        sweep(*usual(good))
+        sweep(*save_and_load_case(good))
     monkeypatch.setitem(sys.modules, "my_app", module := ModuleType("my_app"))
     module.__file__ = str(folder / "my_app.py")
     with refused("my_app"):
-        sweep(*usual(good))
+        sweep(*save_and_load_case(good))
     with pytest.raises(ValueError, match="a directory that exists"):
-        sweep(*usual(good), folder=folder / "missing")
+        sweep(*save_and_load_case(good), folder=folder / "missing")
 
 
 def test_states_have_the_links_modes_and_times_of_a_fixture(sweep, folder, tmp_path):
@@ -258,7 +258,7 @@ def test_after_a_kill_the_next_call_says_where_the_files_are(sweep, folder, tmp_
     env = {**os.environ, "TMPDIR": str(tmp_path / "temporary")}
     assert subprocess.run([sys.executable, "-c", code, folder], capture_output=True, env=env).returncode == -9
     with refused("was killed") as raised:
-        sweep(*usual(good))
+        sweep(*save_and_load_case(good))
     assert Path(re.search("Your files are in (.*?):", str(raised.value))[1], "f").read_text() == OLD
 
 
@@ -288,7 +288,7 @@ async def on_asyncio(text):
 def test_async_tests_can_check_async_functions(sweep, save):
     async def main(to_thread):
         await to_thread(int)
-        summary = sweep(*usual(save), runs=2)
+        summary = sweep(*save_and_load_case(save), runs=2)
         return await to_thread(str, summary)
 
     assert trio.run(main, trio.to_thread.run_sync) == asyncio.run(main(asyncio.to_thread)) != ""
@@ -300,20 +300,20 @@ def test_an_exception_keeps_its_class(sweep, kind):
         raise kind("why")
 
     with pytest.raises(kind):
-        sweep(*(usual(fail) if kind is FileExistsError else usual(good, fail)))
+        sweep(*(save_and_load_case(fail) if kind is FileExistsError else save_and_load_case(good, fail)))
 
 
 @pytest.mark.parametrize("end", [lambda: os._exit(0), lambda: ctypes.string_at(0)])
 def test_a_check_that_dies_has_failed(sweep, end):
     with found("exited or was killed"):
-        sweep(*usual(bad)[:2], lambda: read() == NEW or end(), runs=3)
+        sweep(*save_and_load_case(bad)[:2], lambda: read() == NEW or end(), runs=3)
 
 
 def test_a_hang_names_the_threads_that_a_fork_lacks(sweep):
     with ThreadPoolExecutor(1, "of_the_test") as pool:
         pool.submit(int).result()
         with pytest.raises(RuntimeError, match=r"timeout_s=0\.3.*of_the_test"):
-            sweep(*usual(lambda text: pool.submit(good, text).result()), timeout_s=0.3)
+            sweep(*save_and_load_case(lambda text: pool.submit(good, text).result()), timeout_s=0.3)
 
 
 class Cached:
@@ -341,7 +341,7 @@ def test_an_exception_in_a_thread_is_a_failure(sweep):
         (thread := threading.Thread(target=function, args=args)).start()
         thread.join()
 
-    setup, action, check = usual(bad)
+    setup, action, check = save_and_load_case(bad)
     with found():
         sweep(setup, action, lambda returned: in_thread(check, returned), runs=3)
     with pytest.raises(FileNotFoundError):
@@ -352,7 +352,7 @@ def test_a_thread_that_has_work_left_is_not_tried(sweep):
     summary = sweep(None, lambda: (Path("f").touch(), threading.Timer(300, bad, [NEW]).start()), Path("f").touch)
     assert summary.startswith("4 disk states; not tried: what threads do after")
     for save in (on_trio, on_asyncio):  # their workers are idle
-        assert "not tried" not in sweep(*usual(save), runs=1)
+        assert "not tried" not in sweep(*save_and_load_case(save), runs=1)
 
 
 @pytest.mark.parametrize("runs_on", [False, True])

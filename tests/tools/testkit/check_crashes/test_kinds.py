@@ -20,7 +20,7 @@ import trio
 
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes import injector, seccomp
-from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, sync, usual
+from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, save_and_load_case, sync
 
 pytestmark = pytest.mark.system
 ALL = ("crash", "kill", "interrupt", "disk-full")
@@ -54,7 +54,7 @@ def rename_in_finally(text):
 
 
 def test_a_correct_save_survives_all_kinds_and_each_has_its_line_in_the_summary(sweep):
-    assert sweep(*usual(partial(put, "f")), kinds=ALL).splitlines() == [
+    assert sweep(*save_and_load_case(partial(put, "f")), kinds=ALL).splitlines() == [
         "crash: all 10 disk states; left out: a kill and a restart, and then a power cut",
         "kill: all 5 disk states",
         "interrupt: all 12 runs",
@@ -72,21 +72,21 @@ def test_a_correct_save_survives_all_kinds_and_each_has_its_line_in_the_summary(
 )
 def test_an_overwrite_fails_with_its_call_and_line_and_a_rename_passes(sweep, kind, words):
     with found(words.format(overwrite.__code__.co_firstlineno + 1)):
-        sweep(*usual(overwrite), kinds=kind)
-    assert sweep(*usual(rename), kinds=kind).startswith(f"{kind}: all ")
+        sweep(*save_and_load_case(overwrite), kinds=kind)
+    assert sweep(*save_and_load_case(rename), kinds=kind).startswith(f"{kind}: all ")
 
 
 @pytest.mark.parametrize("kind", ["interrupt", "disk-full"])
 def test_the_handlers_of_the_program_run(sweep, kind):
     with found(rf".*-- {kind}: .*rename f.new -> f +test_kinds.py:{rename_in_finally.__code__.co_firstlineno + 4}"):
-        sweep(*usual(rename_in_finally), kinds=["kill", kind])
+        sweep(*save_and_load_case(rename_in_finally), kinds=["kill", kind])
 
 
 def test_a_failed_power_cut_says_whether_the_program_survives_a_kill(sweep):
     with found(r'a power cut.*survives a kill \(all 5 disk states\).*kinds="kill"'):
-        sweep(*usual(rename))
+        sweep(*save_and_load_case(rename))
     with found("a power cut.*does not survive a kill"):
-        sweep(*usual(overwrite))
+        sweep(*save_and_load_case(overwrite))
 
 
 def test_a_kill_cuts_a_write_at_the_page_boundaries_of_the_file(sweep):
@@ -132,7 +132,7 @@ async def in_a_thread_of_trio(text):
 
 @pytest.mark.parametrize("save", [deferring, blocking, in_a_thread, on_asyncio, in_a_thread_of_trio])
 def test_a_program_that_puts_ctrl_c_off_may_write_in_place(sweep, save):
-    assert re.match("interrupt: (all )?5 runs", sweep(*usual(save), kinds="interrupt"))
+    assert re.match("interrupt: (all )?5 runs", sweep(*save_and_load_case(save), kinds="interrupt"))
 
 
 def test_ctrl_c_arrives_although_the_test_ignores_it_and_may_end_the_process(sweep):
@@ -143,11 +143,11 @@ def test_ctrl_c_arrives_although_the_test_ignores_it_and_may_end_the_process(swe
     old = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with found("an interrupt.*raise KeyboardInterrupt"):
-            sweep(*usual(overwrite), kinds="interrupt")
+            sweep(*save_and_load_case(overwrite), kinds="interrupt")
     finally:
         signal.signal(signal.SIGINT, old)
     with found("an interrupt.*the process ends"):
-        sweep(*usual(dying), kinds="interrupt")
+        sweep(*save_and_load_case(dying), kinds="interrupt")
 
 
 def by_a_child(text):
@@ -167,7 +167,7 @@ def by_a_pool(text):
 @pytest.mark.parametrize("save", [by_a_child, by_c_code, by_a_pool])
 def test_the_disk_is_also_full_for_children_c_code_and_threads(sweep, save):
     with found("a full disk.*write f.new .* at test_kinds.py"):
-        sweep(*usual(save), kinds="disk-full")
+        sweep(*save_and_load_case(save), kinds="disk-full")
 
 
 @pytest.mark.parametrize("write", [os.write, lambda fd, data: os.pwritev(fd, [data[:9], data[9:]], 0)])
@@ -178,7 +178,7 @@ def test_an_ignored_short_write_is_found(sweep, write):
         os.replace("f.new", "f")
 
     with found("a full disk.*stores only 450") as raised:
-        sweep(*usual(save), kinds="disk-full")
+        sweep(*save_and_load_case(save), kinds="disk-full")
     assert Path(re.search("that folder: (.*)", str(raised.value))[1], "f").read_text() == NEW[:450]
 
 
@@ -186,8 +186,11 @@ def test_short_writes_that_cannot_be_made_are_not_called_all(sweep, monkeypatch)
     def forbidden(_):
         raise PermissionError(errno.EPERM, "no")
 
-    monkeypatch.setattr(seccomp.Request, "duplicate", forbidden)
-    assert sweep(*usual(rename), kinds="disk-full") == f"disk-full: 4 runs; not tried: {injector.NO_SHORT_WRITES}"
+    monkeypatch.setattr(seccomp.InterceptedCall, "duplicate_fd", forbidden)
+    assert (
+        sweep(*save_and_load_case(rename), kinds="disk-full")
+        == f"disk-full: 4 runs; not tried: {injector.NO_SHORT_WRITES}"
+    )
 
 
 @pytest.mark.parametrize("step", ["mkdir", "create", "write", "fsync"])
@@ -218,7 +221,7 @@ def test_a_disk_that_stays_full_also_fails_the_handler(sweep):
             raise
 
     with found("a full disk.*all later calls"):
-        sweep(*usual(save), kinds="disk-full")
+        sweep(*save_and_load_case(save), kinds="disk-full")
 
 
 def test_a_program_that_goes_on_behind_half_a_record_is_found(sweep):
@@ -277,7 +280,7 @@ def test_only_runs_whose_fault_struck_count(sweep):
 
 
 def test_runs_bounds_each_kind(sweep):
-    lines = sweep(*usual(partial(put, "f")), kinds=ALL, runs=2).splitlines()
+    lines = sweep(*save_and_load_case(partial(put, "f")), kinds=ALL, runs=2).splitlines()
     assert [line.partition(" of 2 ")[0] for line in lines] == [f"{kind}: a sample" for kind in ALL]
 
 
@@ -293,7 +296,7 @@ def test_the_first_change_outside_of_the_folder_stops_the_runs(sweep, tmp_path, 
             raise
 
     with pytest.raises(NotSimulated, match=f"wrote .*errors after a fault .{kind}: "):
-        sweep(*usual(save), kinds=kind)
+        sweep(*save_and_load_case(save), kinds=kind)
     assert (tmp_path / "errors").read_text() == "!" and not list((tmp_path / "temporary").iterdir())
 
 
@@ -312,4 +315,4 @@ def test_a_program_that_never_ends_after_a_fault_fails(sweep, monkeypatch):
 
     monkeypatch.setattr(injector.Injector, "open", impatient)
     with found("a full disk: the action hangs.*create f.new fails"):
-        sweep(*usual(save), kinds="disk-full")
+        sweep(*save_and_load_case(save), kinds="disk-full")

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import NotSimulated, check_crashes
-from shardkv.tools.testkit.check_crashes.strace_parser import Watcher
-from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, usual
+from shardkv.tools.testkit.check_crashes.strace_parser import TraceParser
+from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, save_and_load_case
 
 pytestmark = pytest.mark.system
 overwrite, read = Path("f").write_text, Path("f").read_text
@@ -28,7 +28,7 @@ def test_a_failed_subtest_fails_the_check_and_a_skipped_one_does_not(sweep, subt
     class Case(unittest.TestCase):
         def runTest(self):
             with pytest.raises(AssertionError, match="after a power cut"):
-                sweep(*usual(overwrite)[:2], lambda: check(self.subTest))
+                sweep(*save_and_load_case(overwrite)[:2], lambda: check(self.subTest))
 
     def check(subtest):
         with subtest("skipped"):
@@ -42,7 +42,7 @@ def test_a_failed_subtest_fails_the_check_and_a_skipped_one_does_not(sweep, subt
     result = Case().run(unittest.TestResult())
     assert (result.failures, result.errors) == ([], [])
     with pytest.raises(AssertionError, match="after a power cut"):
-        sweep(*usual(overwrite)[:2], lambda: check(subtests.test))
+        sweep(*save_and_load_case(overwrite)[:2], lambda: check(subtests.test))
 
 
 @pytest.mark.parametrize("has_folder", [True, False])
@@ -56,7 +56,7 @@ def test_exit_code_zero_ends_only_its_function(sweep, folder, has_folder):
         sys.exit()
 
     options = {"folder": folder if has_folder else None, "runs": 100}
-    summary = sweep(*usual(save)[:2], check, **options)
+    summary = sweep(*save_and_load_case(save)[:2], check, **options)
     assert f"the check ended with sys.exit(0) at test_real_programs.py:{check.__code__.co_firstlineno + 2}" in summary
     with pytest.raises(AssertionError, match="after a power cut"):
         sweep(lambda: save(OLD), lambda: (overwrite(NEW), sys.exit(0)), check, **options)
@@ -70,15 +70,15 @@ def test_other_exit_codes_fail_and_a_fork_of_the_program_really_exits(sweep):
         put("f", text)
 
     with pytest.raises(RuntimeError, match="SystemExit: 3"):
-        sweep(*usual(lambda _: sys.exit(3)))
-    assert "interrupt: all" in sweep(*usual(save), kinds="interrupt", runs=20)
+        sweep(*save_and_load_case(lambda _: sys.exit(3)))
+    assert "interrupt: all" in sweep(*save_and_load_case(save), kinds="interrupt", runs=20)
     with pytest.raises(AssertionError, match="after a power cut: SystemExit: 1"):
-        sweep(*usual(overwrite)[:2], lambda: sys.exit(read() not in (OLD, NEW) and 1))
+        sweep(*save_and_load_case(overwrite)[:2], lambda: sys.exit(read() not in (OLD, NEW) and 1))
 
 
 def test_a_recovery_that_exits_is_followed_by_the_check(sweep):
     with pytest.raises(AssertionError, match="after a power cut"):
-        sweep(*usual(overwrite), recover=sys.exit)
+        sweep(*save_and_load_case(overwrite), recover=sys.exit)
 
 
 @pytest.mark.parametrize("victim", ["", "/folder/d"])
@@ -120,9 +120,11 @@ def test_only_lines_with_file_calls_are_marked_also_in_installed_packages(sweep,
     text = "def save():\n    for n in range(600):\n" + "        abs(n)\n" * 20 + "    open('f', 'w').close()\n"
     (home / "keeper.py").write_text(text)
     monkeypatch.syspath_prepend(home)
-    keeper, lengths, real = importlib.import_module("keeper"), [], Watcher.read
+    keeper, lengths, real = importlib.import_module("keeper"), [], TraceParser.read
     del sys.modules["keeper"]
-    monkeypatch.setattr(Watcher, "read", lambda self, trace: (real(self, trace), lengths.append(len(self.positions))))
+    monkeypatch.setattr(
+        TraceParser, "read", lambda self, trace: (real(self, trace), lengths.append(len(self.positions)))
+    )
     with pytest.raises(AssertionError, match=r"truncate f .* keeper.py:23 \(save\)") as raised:
         sweep(lambda: overwrite(OLD), lambda: keeper.save(), lambda returned: returned or read() == OLD)
     assert ("(save), from test_real_programs.py" in str(raised.value)) == (place == "site-packages")
@@ -135,7 +137,7 @@ def test_without_a_folder_a_failure_says_how_to_try_a_kill(folder, renames, word
         Path("new").write_text(text)
         os.replace("new", "f")
 
-    setup, action, check = usual(rename if renames else overwrite)
+    setup, action, check = save_and_load_case(rename if renames else overwrite)
     with pytest.raises(AssertionError, match=rf'{words}.*kinds="kill"'):
         check_crashes(action, setup=setup, check=check)
 
@@ -164,7 +166,7 @@ def test_each_state_has_the_modes_of_its_moment(sweep, kind):
 
 
 def test_a_mode_that_the_recording_lacks_comes_from_the_real_file(sweep, monkeypatch):
-    monkeypatch.setattr(Watcher, "_on_fchmod", lambda *_: None)
+    monkeypatch.setattr(TraceParser, "_on_fchmod", lambda *_: None)
 
     def action():
         os.fchmod(os.open("f", os.O_WRONLY | os.O_CREAT, 0o400), 0o600)
@@ -196,7 +198,9 @@ def test_a_file_keeps_the_time_that_setup_gave_it(sweep):
         os.utime("new", (len(text), len(text)))
         os.replace("new", "f")
 
-    assert "all " in sweep(*usual(save)[:2], lambda: Path("f").stat().st_mtime == len(read()), kinds="kill")
+    assert "all " in sweep(
+        *save_and_load_case(save)[:2], lambda: Path("f").stat().st_mtime == len(read()), kinds="kill"
+    )
 
 
 def test_an_action_that_ends_its_process_gets_advice(sweep):
@@ -213,6 +217,6 @@ def test_lines_are_named_while_a_debugger_or_coverage_traces(sweep):
     sys.settrace(old or (lambda *_: None))
     try:
         with pytest.raises(AssertionError, match=rf"truncate f .*:{save.__code__.co_firstlineno + 2} \(save\)"):
-            sweep(*usual(save), kinds="kill")
+            sweep(*save_and_load_case(save), kinds="kill")
     finally:
         sys.settrace(old)

@@ -14,7 +14,7 @@ import pytest
 
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes import forks, seccomp
-from tests.tools.testkit.check_crashes.corpus import OLD, put, usual
+from tests.tools.testkit.check_crashes.corpus import OLD, put, save_and_load_case
 
 pytestmark = pytest.mark.system
 
@@ -38,7 +38,7 @@ def test_an_action_that_dies_of_the_false_exdev_is_refused_with_advice(sweep, mo
         os.environ["TMPDIR"] = tempfile.tempdir = str(Path.cwd())
         put("f", OLD)
 
-    _, action, check = usual(partial(from_the_temporary_directory, move))
+    _, action, check = save_and_load_case(partial(from_the_temporary_directory, move))
     with pytest.raises(NotSimulated, match="TMPDIR"):
         sweep(None, action, check, kinds="kill")
     assert sweep(as_advised, action, check, kinds=["kill", "interrupt"], runs=20).count(": all ") == 2
@@ -47,7 +47,7 @@ def test_an_action_that_dies_of_the_false_exdev_is_refused_with_advice(sweep, mo
 @pytest.mark.parametrize("kind", ["kill", "interrupt"])
 def test_a_move_that_became_a_copy_is_explained(sweep, kind):
     with pytest.raises(AssertionError, match="only between two file systems"):
-        sweep(*usual(partial(from_the_temporary_directory, shutil.move)), kinds=kind)
+        sweep(*save_and_load_case(partial(from_the_temporary_directory, shutil.move)), kinds=kind)
 
 
 def test_a_move_of_a_missing_file_keeps_its_own_error(sweep, tmp_path):
@@ -73,8 +73,8 @@ def test_a_command_that_the_action_kills_after_ctrl_c_is_explained(sweep):
         save(text)
 
     with pytest.raises(AssertionError, match="killed a process with SIGKILL"):
-        sweep(*usual(save), kinds="interrupt", runs=1)
-    assert sweep(*usual(as_advised), kinds="interrupt", runs=20).startswith("interrupt: all")
+        sweep(*save_and_load_case(save), kinds="interrupt", runs=1)
+    assert sweep(*save_and_load_case(as_advised), kinds="interrupt", runs=20).startswith("interrupt: all")
 
 
 def test_eintr_is_explained_only_where_calls_are_intercepted(sweep):
@@ -100,4 +100,4 @@ def test_anonymous_memory_counts_for_no_limit(sweep, monkeypatch):
 
     monkeypatch.setattr(forks, "MOST_CALLS", 1000)
     monkeypatch.setattr(forks, "MOST_WRITTEN_BYTES", 80_000)
-    assert sweep(*usual(save), kinds="kill") == "kill: all 5 disk states"
+    assert sweep(*save_and_load_case(save), kinds="kill") == "kill: all 5 disk states"

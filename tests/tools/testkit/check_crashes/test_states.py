@@ -12,13 +12,13 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.testing import NotSimulated
-from shardkv.tools.testkit.check_crashes.forks import Forks
-from shardkv.tools.testkit.check_crashes.replay import Owed, Replay
-from shardkv.tools.testkit.check_crashes.strace_parser import READY, Watcher
-from shardkv.tools.testkit.powercut.disk import BEGIN, END, Mark, Names, New, Step, Sync, Write
+from shardkv.tools.testkit.check_crashes.forks import ForkRunner
+from shardkv.tools.testkit.check_crashes.replay import Acknowledged, Replay
+from shardkv.tools.testkit.check_crashes.strace_parser import READY, TraceParser
+from shardkv.tools.testkit.powercut.disk import BEGIN, END, Mark, NameChanges, NewNode, Step, Sync, Write
 from tests.support.pages import ROOT
 from tests.tools.testkit.check_crashes.corpus import CASES, sync
-from tests.tools.testkit.world.brute_force import do, drawn, files_in, prepare
+from tests.tools.testkit.world.brute_force import do, files_in, prepare, random_program
 
 
 @pytest.mark.system
@@ -38,9 +38,11 @@ def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatc
             do(*call)
             acknowledge(None)
 
-    calls, expected = drawn(seed)[:2]
+    calls, expected = random_program(seed)[:2]
     tried = [set() for _ in expected]
-    monkeypatch.setattr(Forks, "run", lambda _, check: tried[check.args[0].acknowledged].add(files_in(folder)) or [])
+    monkeypatch.setattr(
+        ForkRunner, "run", lambda _, check: tried[check.args[0].acknowledged].add(files_in(folder)) or []
+    )
     prepare(folder)
     summary = sweep(None, action, lambda returned, acknowledged: Path("d").exists(), runs=1000)
     assert ("only the source was synced" if seed == 14 else "all ") in summary
@@ -50,13 +52,21 @@ def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatc
 
 @pytest.mark.parametrize(
     ("node", "late", "left"),
-    [(1, Write(1, 0, b"b"), {b"a", b"b"}), (0, Names(0, (("f", None),)), {b"", b"\0", b"a", None})],
+    [(1, Write(1, 0, b"b"), {b"a", b"b"}), (0, NameChanges(0, (("f", None),)), {b"", b"\0", b"a", None})],
 )
 def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, left):
-    actions = [Mark(READY), New(1, False), Names(0, (("f", 1),)), Sync(0), Write(1, 0, b"a"), Sync(node), late]
+    actions = [
+        Mark(READY),
+        NewNode(1, False),
+        NameChanges(0, (("f", 1),)),
+        Sync(0),
+        Write(1, 0, b"a"),
+        Sync(node),
+        late,
+    ]
     steps = [Step(call, moment, action) for call, action in enumerate(actions) for moment in (BEGIN, END)]
     steps.append(steps.pop(-3))
-    replay = Replay(SimpleNamespace(steps=steps, lines={}, targets={}), Owed(), set()).to(len(steps))
+    replay = Replay(SimpleNamespace(steps=steps, lines={}, targets={}), Acknowledged(), set()).advance_to(len(steps))
     assert {replay.tree(state).get("f", [None])[0] for state in replay.states()} == left
 
 
@@ -70,8 +80,8 @@ def test_overlapping_appends_get_the_order_that_the_file_has(folder, tmp_path, r
         '2 write(9, "\\x62", 1) = 1\n'
         "1 <... write resumed>) = 1\n"
     )
-    (watcher := Watcher(folder, {}, -1)).read(trace)
-    assert Replay(watcher, Owed(), set()).to(len(watcher.steps)).tree()["f"].content == real
+    (watcher := TraceParser(folder, {}, -1)).read(trace)
+    assert Replay(watcher, Acknowledged(), set()).advance_to(len(watcher.steps)).tree()["f"].content == real
 
 
 @pytest.mark.system

@@ -225,7 +225,9 @@ async def test_a_call_that_can_have_no_effect_raises(shardkv_both):
         with pytest.raises(ClusterError, match="has not written"):
             await cluster.heal_disk(A, limit_s=0.1)
         await cluster.disk_error(A)
-        assert cluster._faults.at_end() == [f"disk_error() had no effect: {A} has not written to its disk since"]
+        assert cluster._faults.take_unreported_mistakes() == [
+            f"disk_error() had no effect: {A} has not written to its disk since"
+        ]
 
 
 @pytest.mark.medium

@@ -30,9 +30,9 @@ from shardkv.testing import (
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 from shardkv.tools.inspect.cluster.reader_client import log_lines
 from shardkv.tools.inspect.verdict.run_checks import findings
-from shardkv.tools.testkit.harness.crash_points import points
+from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
-from shardkv.tools.testkit.sim_cluster.crash_points import watching
+from shardkv.tools.testkit.sim_cluster.crash_points import watching_points
 from tests.reference import points_page
 
 LAYOUT: dict[str, Any] = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 4}
@@ -272,7 +272,7 @@ def test_snapshots_on_demand_lose_nothing_under_faults(shardkv_sim: Simulation) 
                     await cluster.snapshot(1, 0.3)
                 await trio.sleep(0.2)
 
-        with watching(cluster.group(1), lambda peer, point: compactions.append(point == "compact.done")):
+        with watching_points(cluster.group(1), lambda peer, point: compactions.append(point == "compact.done")):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(inject_faults, cluster.group(1), 5)
                 nursery.start_soon(keep_compacting)
@@ -320,7 +320,7 @@ def test_real_and_simulated_controllers_reach_the_same_points(tmp_path: Path, mo
         for key in KEYS:
             await kv.put(key, b"")
         await cluster.kill(ONLY)
-        with watching(cluster.group(0), lambda peer, point: simulated.add(point)):
+        with watching_points(cluster.group(0), lambda peer, point: simulated.add(point)):
             await cluster.start(ONLY)
             await a_life(cluster)
             await trio.sleep(5)
@@ -331,7 +331,9 @@ def test_real_and_simulated_controllers_reach_the_same_points(tmp_path: Path, mo
                 for key in KEYS:
                     await kv.put(key, b"")
             await cluster.kill(ONLY)
-            monkeypatch.setenv("SHARDKV_FAILPOINTS", ",".join(f"{point}=sleep:0" for point in points()))
+            monkeypatch.setenv(
+                "SHARDKV_FAILPOINTS", ",".join(f"{point}=sleep:0" for point in crash_point_descriptions())
+            )
             await cluster.start(ONLY)
             await a_life(cluster)
             manifest = cluster._local.manifest
@@ -355,4 +357,4 @@ def test_real_and_simulated_controllers_reach_the_same_points(tmp_path: Path, mo
 def test_the_page_lists_the_points_of_the_code() -> None:
     page = points_page.page()
     assert page == points_page.PAGE.read_text(encoding="utf-8"), "run `make format`"
-    assert len(re.findall(r"`[a-z.]+`", page.partition(points_page.HEAD)[2])) == len(points())
+    assert len(re.findall(r"`[a-z.]+`", page.partition(points_page.HEAD)[2])) == len(crash_point_descriptions())

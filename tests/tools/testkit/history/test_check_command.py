@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.history.history import FOREVER, OPS, BadHistory, Op, to_line
-from shardkv.tools.testkit.history.html_report import picture
+from shardkv.tools.testkit.history.html_report import render_history
 from shardkv.tools.testkit.history.linearizability import judge
 from tests.support.histories import read_history
 from tests.support.strategies import CHARACTERS
@@ -129,7 +129,7 @@ def test_a_picture_hides_nothing_of_what_a_client_said() -> None:
         Op("<b>", "put", b"k", b"<i>", None, 0.0, 1.0, "ok", 1),
         Op("<b>", "get", b"k", b"x&y", None, 2.0, 3.0, "ok", 1),
     ]
-    page = Seen(picture(ops, judge(ops), "<title>"))
+    page = Seen(render_history(ops, judge(ops), "<title>"))
     assert [span.text.split(" [")[0] for span in page.spans if span.lane == "<b>"] == [
         "put k=<i> -> ok, version 1",
         "get k -> x&y, version 1",

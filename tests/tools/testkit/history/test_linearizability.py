@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.tools.testkit.history.history import FOREVER, Op
-from shardkv.tools.testkit.history.linearizability import MISSING, State, effect, judge, step
+from shardkv.tools.testkit.history.linearizability import MISSING, State, apply_known_op, apply_write, judge
 from shardkv.tools.testkit.history.search import IMPOSSIBLE
 from tests.tools.testkit.history.call_budget import at_most_calls
 
@@ -122,7 +122,7 @@ def made(
         if unknown and rng.random() < 0.5:
             ops.append(replace(op, result="maybe"))
             continue
-        after = effect(state, op)
+        after = apply_write(state, op)
         if after is IMPOSSIBLE:
             missing = state.value is None and (kind == "delete" or version)
             ops.append(replace(op, result="maybe" if unknown else "no key" if missing else "mismatch"))
@@ -192,11 +192,11 @@ def explained_by_brute_force(ops: list[Op]) -> bool:
         left = [i for i in range(len(musts)) if i not in done]
         until = min(musts[i].end for i in left)
         for i in left:
-            after = step(state, musts[i]) if musts[i].start <= until else IMPOSSIBLE
+            after = apply_known_op(state, musts[i]) if musts[i].start <= until else IMPOSSIBLE
             if after is not IMPOSSIBLE and go(done | {i}, used, after):
                 return True
         for i, op in enumerate(maybes):
-            after = effect(state, op) if i not in used and op.start <= until else IMPOSSIBLE
+            after = apply_write(state, op) if i not in used and op.start <= until else IMPOSSIBLE
             if after is not IMPOSSIBLE and go(done, used | {i}, after):
                 return True
         return False

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op
-from shardkv.tools.testkit.history.html_report import picture
+from shardkv.tools.testkit.history.html_report import render_history
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.transactions import FORBIDDEN, AppendModel
 from tests.tools.testkit.history.call_budget import at_most_calls
@@ -67,7 +67,7 @@ def test_a_write_skew_is_told_in_words() -> None:
         "  2 read list y without what 1 appended",
     ]
     assert found.failed[0].conflict == tuple(ANOMALIES["G2"][:2])
-    assert "G2: 1 read list x" in picture(ANOMALIES["G2"], found)
+    assert "G2: 1 read list x" in render_history(ANOMALIES["G2"], found)
 
 
 LEGAL = {

@@ -9,20 +9,20 @@ from shardkv.tools.testkit.powercut.disk import (
     Action,
     Disk,
     Mark,
-    Names,
-    New,
+    NameChanges,
+    NewNode,
     Recording,
     Resize,
+    SocketData,
     Step,
     Sync,
-    Talk,
     Write,
 )
 
 SECTOR = 512
 
 
-class Tape:
+class ManualRecording:
     def __init__(self) -> None:
         self.steps: list[Step] = []
         self._nodes = ROOT
@@ -40,14 +40,14 @@ class Tape:
         self.end(self.begin(*actions))
 
     def file(self, name: str, directory: int = ROOT) -> int:
-        return self._made(name, directory, is_directory=False)
+        return self._create_node(name, directory, is_directory=False)
 
     def directory(self, name: str, directory: int = ROOT) -> int:
-        return self._made(name, directory, is_directory=True)
+        return self._create_node(name, directory, is_directory=True)
 
-    def _made(self, name: str, directory: int, *, is_directory: bool) -> int:
+    def _create_node(self, name: str, directory: int, *, is_directory: bool) -> int:
         self._nodes += 1
-        self.call(New(self._nodes, is_directory), Names(directory, ((name, self._nodes),)))
+        self.call(NewNode(self._nodes, is_directory), NameChanges(directory, ((name, self._nodes),)))
         return self._nodes
 
     def write(self, file: int, offset: int, data: bytes, *, synced: bool = False) -> None:
@@ -60,13 +60,13 @@ class Tape:
         self.call(Sync(node))
 
     def rename(self, old: str, new: str, node: int, directory: int = ROOT) -> None:
-        self.call(Names(directory, ((old, None), (new, node))))
+        self.call(NameChanges(directory, ((old, None), (new, node))))
 
     def mark(self, text: str) -> None:
         self.call(Mark(text))
 
-    def say(self, socket: int, data: bytes, *, out: bool = True) -> None:
-        self.call(Talk(socket, out, data))
+    def socket_data(self, socket: int, data: bytes, *, out: bool = True) -> None:
+        self.call(SocketData(socket, out, data))
 
     def recording(self) -> Recording:
         return Recording("disk", tuple(self.steps))
@@ -74,7 +74,7 @@ class Tape:
     def disk(self) -> Disk:
         disk = Disk()
         for step in self.steps:
-            disk.take(step)
+            disk.apply_step(step)
         return disk
 
 

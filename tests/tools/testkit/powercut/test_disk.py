@@ -9,15 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.tools.testkit.powercut.disk import ROOT, Atom, Contents, Disk, Names, Sync, Write
-from tests.tools.testkit.powercut.manual_recording import SECTOR, Tape, sector
+from shardkv.tools.testkit.powercut.disk import ROOT, Contents, Disk, LossUnit, NameChanges, Sync, Write
+from tests.tools.testkit.powercut.manual_recording import SECTOR, ManualRecording, sector
 
 
 def every_state(disk: Disk) -> set[tuple[tuple[str, Contents | None], ...]]:
     """All that a crash now may leave."""
-    atoms = disk.atoms()
+    atoms = disk.loss_units()
     choices = product(*(range(newest + 1) for newest in atoms.values()))
-    return {tuple(sorted(disk.left(dict(zip(atoms, choice, strict=True))).entries.items())) for choice in choices}
+    return {
+        tuple(sorted(disk.surviving_tree(dict(zip(atoms, choice, strict=True))).entries.items())) for choice in choices
+    }
 
 
 def files(disk: Disk, name: str = "a") -> set[bytes | None]:
@@ -30,13 +32,13 @@ def _whole(found: Contents | None) -> bytes | None:
 
 
 def test_nothing_is_durable_without_a_sync() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     tape.write(tape.file("a"), 0, b"x")
     assert files(tape.disk()) == {None, b"", b"\0", b"x"}
 
 
 def test_a_synced_file_without_a_synced_name_may_be_gone_but_never_half_there() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.write(file, 0, b"x")
     tape.sync(file)
@@ -46,7 +48,7 @@ def test_a_synced_file_without_a_synced_name_may_be_gone_but_never_half_there() 
 
 
 def test_a_large_write_tears_between_any_two_sectors() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 3)
     tape.sync(file)
@@ -56,7 +58,7 @@ def test_a_large_write_tears_between_any_two_sectors() -> None:
 
 
 def test_writes_of_one_sector_keep_their_order_and_those_of_two_do_not() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 2)
     tape.sync(file)
@@ -69,7 +71,7 @@ def test_writes_of_one_sector_keep_their_order_and_those_of_two_do_not() -> None
 
 
 def test_a_synced_descriptor_makes_its_own_bytes_durable_and_no_others() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 2)
     tape.sync(file)
@@ -80,7 +82,7 @@ def test_a_synced_descriptor_makes_its_own_bytes_durable_and_no_others() -> None
 
 
 def test_a_synced_write_may_be_lost_until_it_returns() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.sync(ROOT)
     call = tape.begin(Write(file, 0, b"x", synced=True))
@@ -90,7 +92,7 @@ def test_a_synced_write_may_be_lost_until_it_returns() -> None:
 
 
 def test_a_sync_does_not_cover_a_write_that_ran_beside_it() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.write(file, 0, sector("a") * 2)
     tape.sync(file)
@@ -104,7 +106,7 @@ def test_a_sync_does_not_cover_a_write_that_ran_beside_it() -> None:
 
 
 def test_a_rename_is_all_or_nothing() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("new")
     tape.sync(file)
     tape.sync(ROOT)
@@ -113,7 +115,7 @@ def test_a_rename_is_all_or_nothing() -> None:
 
 
 def test_names_in_a_directory_that_was_not_synced_may_be_gone_though_the_directory_is_there() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     folder = tape.directory("d")
     tape.file("f", folder)
     tape.sync(ROOT)
@@ -121,7 +123,7 @@ def test_names_in_a_directory_that_was_not_synced_may_be_gone_though_the_directo
 
 
 def test_a_file_that_was_cut_off_shows_zeros_when_it_grows_again() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.write(file, 0, b"abcdef")
     tape.resize(file, 2)
@@ -134,39 +136,39 @@ def test_a_file_that_was_cut_off_shows_zeros_when_it_grows_again() -> None:
 @pytest.mark.medium
 @given(st.lists(st.tuples(st.integers(0, 1500), st.binary(min_size=1, max_size=1200)), max_size=8))
 def test_the_newest_versions_together_are_what_a_reader_sees(writes: list[tuple[int, bytes]]) -> None:
-    tape, expected = Tape(), bytearray()
+    tape, expected = ManualRecording(), bytearray()
     file = tape.file("a")
     for at, data in writes:
         tape.write(file, at, data)
         expected.extend(bytes(max(0, at + len(data) - len(expected))))
         expected[at : at + len(data)] = data
     disk = tape.disk()
-    assert _whole(disk.left({}).entries["a"]) == bytes(expected)
+    assert _whole(disk.surviving_tree({}).entries["a"]) == bytes(expected)
     tape.sync(file)
     tape.sync(ROOT)
     assert files(tape.disk()) == {bytes(expected)}
 
 
 def test_states_with_equal_contents_have_one_digest_and_others_have_not(tmp_path: Path) -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("a")
     tape.write(file, 0, b"x")
     disk = tape.disk()
-    size, bytes_ = Atom(file, "size"), Atom(file, "sector", 0)
-    assert disk.left({size: 0}).digest == disk.left({size: 0, bytes_: 0}).digest
-    assert len({disk.left(choice).digest for choice in ({}, {size: 0}, {bytes_: 0})}) == 3
-    disk.left({bytes_: 0}).write(tmp_path / "s")
+    size, bytes_ = LossUnit(file, "size"), LossUnit(file, "sector", 0)
+    assert disk.surviving_tree({size: 0}).digest == disk.surviving_tree({size: 0, bytes_: 0}).digest
+    assert len({disk.surviving_tree(choice).digest for choice in ({}, {size: 0}, {bytes_: 0})}) == 3
+    disk.surviving_tree({bytes_: 0}).write(tmp_path / "s")
     assert (tmp_path / "s" / "a").read_bytes() == b"\0"
 
 
-def moved(tape: Tape, file: int, source: int, target: int) -> None:
+def moved(tape: ManualRecording, file: int, source: int, target: int) -> None:
     """`a` of one directory becomes `b` of another."""
-    tape.call(Names(target, (("b", file),), source), Names(source, (("a", None),), target))
+    tape.call(NameChanges(target, (("b", file),), source), NameChanges(source, (("a", None),), target))
 
 
 @pytest.mark.parametrize("synced", [None, 0, 1])
 def test_a_rename_into_another_directory_is_all_or_nothing_and_one_sync_is_enough(synced: int | None) -> None:
-    tape = Tape()
+    tape = ManualRecording()
     folders = tape.directory("d"), tape.directory("e")
     file = tape.file("a", folders[0])
     for node in (ROOT, *folders):
@@ -180,7 +182,7 @@ def test_a_rename_into_another_directory_is_all_or_nothing_and_one_sync_is_enoug
 
 
 def test_a_synced_rename_into_another_directory_leaves_no_older_name_behind() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     folders = tape.directory("d"), tape.directory("e")
     tape.sync(ROOT)
     moved(tape, tape.file("a", folders[0]), *folders)

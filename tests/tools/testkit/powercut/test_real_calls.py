@@ -56,13 +56,13 @@ def disk_after(root, program):
     before, disk, trace = Tree.read(root), Disk(), root.parent / "trace"
     record(trace, [sys.executable, "-IS", "-c", IMPORTS + program], cwd=root)
     for step in read_recording(trace, root, before=before).steps:
-        disk.take(step)
+        disk.apply_step(step)
     return disk
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_recorded_files_are_the_real_ones(root, name):
-    disk_after(root, PROGRAMS[name]).left({}).write(copy := root.parent / "copy")
+    disk_after(root, PROGRAMS[name]).surviving_tree({}).write(copy := root.parent / "copy")
     assert Tree.read(copy).entries == Tree.read(root).entries
 
 
@@ -95,7 +95,7 @@ def test_a_socket_that_a_kill_leaves_behind_is_in_the_state(root):
 )
 def test_only_what_the_kernel_syncs_is_durable(root, program, is_durable):
     start = "import ctypes; syncfs = ctypes.CDLL(None).syncfs; f = open('f', O_WRONLY)\n"
-    assert (not disk_after(root, start + program).atoms()) == is_durable
+    assert (not disk_after(root, start + program).loss_units()) == is_durable
 
 
 @pytest.mark.parametrize(

@@ -12,15 +12,15 @@ from shardkv.tools.testkit.powercut.disk import (
     Contents,
     Disk,
     Mark,
-    Names,
+    NameChanges,
     Resize,
+    SocketData,
     Step,
     Sync,
-    Talk,
     Tree,
     Write,
 )
-from shardkv.tools.testkit.powercut.recording import BadTrace, recorded
+from shardkv.tools.testkit.powercut.recording import BadTrace, parse_recording
 
 ROOT = Path("/r")
 
@@ -31,7 +31,7 @@ def hexed(text: str | bytes) -> str:
 
 
 def steps(*lines: str) -> list[Step]:
-    return list(recorded((f"{line}\n" for line in lines), ROOT, Path("/marks")).steps)
+    return list(parse_recording((f"{line}\n" for line in lines), ROOT, Path("/marks")).steps)
 
 
 def begun(*lines: str) -> list[object]:
@@ -114,11 +114,15 @@ def test_a_file_keeps_its_identity_when_its_directory_is_renamed() -> None:
         f"1 openat(AT_FDCWD, {hexed('/r/d')}, O_RDONLY|O_DIRECTORY) = 7",
         f"1 unlinkat(7, {hexed('f')}, 0) = 0",
     ]
-    assert begun(*trace)[4:] == [Names(0, (("d.new", None), ("d", 1))), Write(2, 0, b"b"), Names(1, (("f", None),))]
+    assert begun(*trace)[4:] == [
+        NameChanges(0, (("d.new", None), ("d", 1))),
+        Write(2, 0, b"b"),
+        NameChanges(1, (("f", None),)),
+    ]
     disk = Disk()
     for step in steps(*trace[:-1]):
-        disk.take(step)
-    assert set(disk.left({}).entries) == {"d", "d/f"}
+        disk.apply_step(step)
+    assert set(disk.surviving_tree({}).entries) == {"d", "d/f"}
 
 
 def test_a_rename_into_another_directory_changes_both() -> None:
@@ -129,7 +133,7 @@ def test_a_rename_into_another_directory_changes_both() -> None:
         f"1 openat(AT_FDCWD, {hexed('/r/d/b')}, O_RDWR) = 6",
         "1 fsync(6) = 0",
     )
-    assert found[4:] == [Names(2, (("b", 1),), 0), Names(0, (("a", None),), 2), Sync(1)]
+    assert found[4:] == [NameChanges(2, (("b", 1),), 0), NameChanges(0, (("a", None),), 2), Sync(1)]
 
 
 def test_creat_takes_a_relative_path() -> None:
@@ -152,8 +156,8 @@ def test_marks_and_sockets_are_told() -> None:
         f"1 read(9, {hexed('more')}, 65536) = 4",
     )
     told = [step.action for step in found if step.moment is BEGIN]
-    assert told[:4] == [Mark("one\n"), Mark("two\n"), Talk(1, True, b""), Talk(1, True, b"he")]
-    assert told[4:] == [Talk(1, False, b"back"), Talk(1, False, b"more")]
+    assert told[:4] == [Mark("one\n"), Mark("two\n"), SocketData(1, True, b""), SocketData(1, True, b"he")]
+    assert told[4:] == [SocketData(1, False, b"back"), SocketData(1, False, b"more")]
 
 
 def test_a_child_has_the_files_that_were_open_until_it_runs_another_program() -> None:
@@ -178,7 +182,7 @@ def test_what_a_program_prints_is_a_mark_unless_its_output_goes_elsewhere() -> N
         "2 dup2(4, 1) = 1",
         f"2 write(1, {hexed('to a pipe')}, 9) = 9",
     )
-    found = recorded(lines, ROOT).steps
+    found = parse_recording(lines, ROOT).steps
     assert [step.action for step in found if step.moment is BEGIN] == [Mark("saved\n")]
 
 
@@ -192,15 +196,15 @@ def test_reading_moves_the_place_of_the_next_write_and_a_relative_path_begins_in
         f"1 link({hexed('a')}, {hexed('b')}) = 0",
         "1 sync() = 0",
     )
-    found = recorded(lines, ROOT, None, before)
+    found = parse_recording(lines, ROOT, None, before)
     disk = Disk()
     for step in found.steps[: found.before]:
-        disk.take(step)
-    assert disk.left({}).entries == before.entries and not disk.atoms()
+        disk.apply_step(step)
+    assert disk.surviving_tree({}).entries == before.entries and not disk.loss_units()
     for step in found.steps[found.before :]:
-        disk.take(step)
+        disk.apply_step(step)
     after = Contents(b"12x45", 5)
-    assert disk.left({}).entries == {"d": None, "d/a": after, "d/b": after} and not disk.atoms()
+    assert disk.surviving_tree({}).entries == {"d": None, "d/a": after, "d/b": after} and not disk.loss_units()
 
 
 def test_what_is_not_modelled_is_refused() -> None:

@@ -6,24 +6,24 @@ import pytest
 
 from shardkv.tools.testkit.powercut.campaign import (
     PREFIXES_PER_TURN,
-    Recorded,
-    Survivors,
-    campaign,
-    candidates,
-    combinations,
-    gaps,
-    planned,
+    CrashState,
+    RecordedProgram,
+    candidate_states,
+    exhaustive_cuts,
+    model_gaps,
+    prioritize_states,
+    run_campaign,
 )
-from shardkv.tools.testkit.powercut.disk import BEGIN, ROOT, Disk, Mark, Names, Recording, Tree
-from shardkv.tools.testkit.powercut.program import PrintedSoFar
+from shardkv.tools.testkit.powercut.disk import BEGIN, ROOT, Disk, Mark, NameChanges, Recording, Tree
+from shardkv.tools.testkit.powercut.program import OutputTracker
 from shardkv.tools.testkit.powercut.rules import MOST_TEARS, TOO_MUCH
-from tests.tools.testkit.powercut.manual_recording import SECTOR, Tape, sector
+from tests.tools.testkit.powercut.manual_recording import SECTOR, ManualRecording, sector
 
 
 def saver(*, file_synced: bool = True, name_synced: bool = True, marked_last: bool = True) -> Recording:
     """A program that saves a document of three sectors as one should: write it aside, sync, rename, sync the directory; then
     it says so. Or with one step left out."""
-    tape = Tape()
+    tape = ManualRecording()
     for letter in "ab":
         file = tape.file("new")
         if not marked_last:
@@ -39,15 +39,15 @@ def saver(*, file_synced: bool = True, name_synced: bool = True, marked_last: bo
     return tape.recording()
 
 
-def broken(recording: Recording, seed: int = 1) -> list[Survivors]:
+def broken(recording: Recording, seed: int = 1) -> list[CrashState]:
     """The states in which the document is torn, or older than what was said to be saved."""
     disk, at, said, found = Disk(), 0, "", []
-    for state in sorted(planned(recording, seed)):
+    for state in sorted(prioritize_states(recording, seed)):
         for step in recording.steps[at : state.cut]:
-            disk.take(step)
+            disk.apply_step(step)
             said = getattr(step.action, "text", said)
         at = state.cut
-        if not _good(disk.left(state.choice(disk, recording, seed)), said):
+        if not _good(disk.surviving_tree(state.surviving_versions(disk, recording, seed)), said):
             found.append(state)
     return found
 
@@ -70,20 +70,20 @@ def test_each_step_that_is_left_out_is_found(left_out: str) -> None:
 
 
 def test_the_power_is_not_cut_between_the_two_names_of_a_rename() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     folder, file = tape.directory("d"), tape.file("a")
-    tape.call(Names(folder, (("b", file),), ROOT), Names(ROOT, (("a", None),), folder))
+    tape.call(NameChanges(folder, (("b", file),), ROOT), NameChanges(ROOT, (("a", None),), folder))
     recording, disk, at = tape.recording(), Disk(), 0
-    for state in sorted(candidates(recording)):
+    for state in sorted(candidate_states(recording)):
         for step in recording.steps[at : state.cut]:
-            disk.take(step)
+            disk.apply_step(step)
         at = state.cut
-        found = set(disk.left(state.choice(disk, recording, 1)).entries)
+        found = set(disk.surviving_tree(state.surviving_versions(disk, recording, 1)).entries)
         assert not {"a", "d/b"} <= found, state
 
 
 def test_a_write_over_the_document_in_place_is_found_torn() -> None:
-    tape = Tape()
+    tape = ManualRecording()
     file = tape.file("document")
     tape.write(file, 0, sector("a") * 3)
     tape.sync(file)
@@ -97,56 +97,60 @@ def test_a_write_over_the_document_in_place_is_found_torn() -> None:
 
 def test_every_prefix_and_every_single_loss_is_among_the_candidates() -> None:
     recording = saver()
-    found = set(candidates(recording))
+    found = set(candidate_states(recording))
     disk = Disk()
     for at, step in enumerate(recording.steps):
-        disk.take(step)
+        disk.apply_step(step)
         if step.action.__class__.__name__ == "Write" and step.moment.name == "BEGIN":
-            assert Survivors(at + 1, "all") in found
-            assert {Survivors(at + 1, "torn", 1), Survivors(at + 1, "torn", 2)} <= found
-        if step.action.__class__.__name__ == "Sync" and step.moment.name == "BEGIN" and len(disk.atoms()) > 1:
-            assert {Survivors(at + 1, kind, n) for n in range(len(disk.atoms())) for kind in ("lost", "only")} <= found
+            assert CrashState(at + 1, "all") in found
+            assert {CrashState(at + 1, "torn", 1), CrashState(at + 1, "torn", 2)} <= found
+        if step.action.__class__.__name__ == "Sync" and step.moment.name == "BEGIN" and len(disk.loss_units()) > 1:
+            assert {
+                CrashState(at + 1, kind, n) for n in range(len(disk.loss_units())) for kind in ("lost", "only")
+            } <= found
 
 
 def test_the_seed_decides_the_order_and_names_say_the_state() -> None:
     recording = saver()
-    assert planned(recording, 5) == planned(recording, 5) != planned(recording, 6)
-    assert sorted(planned(recording, 5)) == sorted(candidates(recording))
-    for state in candidates(recording):
-        assert Survivors.parse(str(state)) == state
+    assert prioritize_states(recording, 5) == prioritize_states(recording, 5) != prioritize_states(recording, 6)
+    assert sorted(prioritize_states(recording, 5)) == sorted(candidate_states(recording))
+    for state in candidate_states(recording):
+        assert CrashState.parse(str(state)) == state
     with pytest.raises(ValueError, match="names no state"):
-        Survivors.parse("12:gone:3")
+        CrashState.parse("12:gone:3")
 
 
 def test_the_moments_at_which_something_is_owed_come_in_the_first_turns() -> None:
     recording = saver()
     cuts = [at for at, step in enumerate(recording.steps, 1) if isinstance(step.action, Mark) and step.moment is BEGIN]
-    first = planned(recording, 1, {f"mark {cut}": [cut] for cut in cuts})
+    first = prioritize_states(recording, 1, {f"mark {cut}": [cut] for cut in cuts})
     assert {state.cut for state in first[: PREFIXES_PER_TURN + 6 + len(cuts)]} >= set(cuts)
-    assert sorted(first) == sorted(candidates(recording))
+    assert sorted(first) == sorted(candidate_states(recording))
 
 
 @pytest.mark.parametrize("states", [63, 64])
 def test_a_campaign_is_complete_only_with_every_combination_also_after_the_last_call(states: int) -> None:
-    tape, found = Tape(), set()
+    tape, found = ManualRecording(), set()
     for name in "abcdef":
         tape.file(name)
 
     class Check:
-        def wrong(self, root, owed):
+        def find_problems(self, root, owed):
             found.add("".join(sorted(path.name for path in root.iterdir())))
             return []
 
         def close(self):
             pass
 
-    report = campaign(Recorded("names", 1, tape.recording(), PrintedSoFar, Check), seed=1, states=states, jobs=1)
+    report = run_campaign(
+        RecordedProgram("names", 1, tape.recording(), OutputTracker, Check), seed=1, states=states, jobs=1
+    )
     assert report.complete == (len(found) == 64) == (states == 64)
     assert {"f", "bcdef"} <= found
 
 
-def appending(sectors: int) -> Tape:
-    tape = Tape()
+def appending(sectors: int) -> ManualRecording:
+    tape = ManualRecording()
     file = tape.file("log")
     tape.sync(ROOT)
     tape.write(file, 0, sector("a") * sectors)
@@ -156,12 +160,12 @@ def appending(sectors: int) -> Tape:
 def test_a_small_sample_cuts_a_large_append_short_and_the_lengths_are_bounded() -> None:
     tape = appending(4 * MOST_TEARS)
     recording, disk = tape.recording(), tape.disk()
-    state = next(state for state in planned(recording, 1)[:12] if state.kind == "short")
-    data, size_bytes = disk.left(state.choice(disk, recording, 1)).entries["log"]
+    state = next(state for state in prioritize_states(recording, 1)[:12] if state.kind == "short")
+    data, size_bytes = disk.surviving_tree(state.surviving_versions(disk, recording, 1)).entries["log"]
     assert data == b"a" * size_bytes and 0 < size_bytes < 4 * MOST_TEARS * SECTOR
-    assert max(disk.atoms().values()) < 2 * MOST_TEARS and gaps(recording) == [TOO_MUCH]
-    assert gaps(Recording("disk", recording.steps, before=len(recording.steps))) == []
+    assert max(disk.loss_units().values()) < 2 * MOST_TEARS and model_gaps(recording) == [TOO_MUCH]
+    assert model_gaps(Recording("disk", recording.steps, before=len(recording.steps))) == []
 
 
 def test_sectors_beyond_the_end_of_a_file_do_not_use_up_the_limit() -> None:
-    assert max(combinations(appending(8).recording(), 1000).values()) == 2**9 - 1
+    assert max(exhaustive_cuts(appending(8).recording(), 1000).values()) == 2**9 - 1

@@ -6,7 +6,7 @@ import trio
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.tools.testkit.sim_cluster.group import start_group
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
 pytestmark = pytest.mark.virtual
@@ -27,7 +27,7 @@ def count_the_leader_as_dead(state):
 @pytest.mark.parametrize("mistake", [forget_the_leader, name_another_leader, count_the_leader_as_dead])
 def test_a_false_cause_is_found(mistake):
     async def body(world):
-        world._watch = Watch()
+        world._watch = InvariantMonitor()
         group = start_group(world, KvMachine)
         leader = await group.wait_leader()
         await trio.sleep(0.3)

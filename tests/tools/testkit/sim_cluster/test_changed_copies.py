@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.testing import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from tests.support.inner_pytest import suite
+from tests.support.inner_pytest import run_test_file
 
 pytestmark = pytest.mark.virtual
 
@@ -59,6 +59,6 @@ async def test_for_both_clusters(shardkv_both):
 
 @pytest.mark.slow
 def test_a_restart_by_a_sweep_is_no_mistake_but_a_test_for_both_clusters_may_change_no_copy(tmp_path):
-    said = suite(tmp_path, SUITE, "-k", "not real", others=True)
+    said = run_test_file(tmp_path, SUITE, "-k", "not real", others=True)
     assert "1 passed, 1 deselected in" in said and "FAILED test_suite.py::test_for_both_clusters" in said, said
     assert "has changed a copy" in said

@@ -24,7 +24,7 @@ from shardkv.tools.cluster.remote.unfinished import Situation
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.tools.testkit.world import HostCrashed
@@ -38,7 +38,7 @@ Story = Callable[[SimCluster], Awaitable[None]]
 
 def play(story: Story, controllers: int = 1, replicas: int = 3, seed: int = 0) -> None:
     async def body(world: SimWorld) -> None:
-        world._watch = Watch()
+        world._watch = InvariantMonitor()
         cluster = await start_cluster(world, ctrl_peers=controllers, groups=1, replicas=replicas, shards=2)
         await cluster.client().put("k", b"kept")
         await story(cluster)
@@ -69,7 +69,7 @@ async def start_empty(group: SimGroup, peer: int, *, found: str = "", heal: bool
         group._start_new(peer)
     else:
         group._incarnations[peer] = made.incarnation
-        group._succeed(peer, at)
+        group._start_replacement(peer, at)
     if group._gid and found == "cluster":
         host = world.net.hosts[name]
         assert isinstance(host, TcpHost)
@@ -90,7 +90,7 @@ async def status(cluster: SimCluster, seeds: Iterable[str] = ()) -> Health:
     host = cluster._client_host()
     host.role = Role.ADMIN
     known = KnownPeers([*seeds] or cluster.controllers)
-    return await survey._settled(RunningCluster(cluster._world.net.rpc(host), known), Situation())
+    return await survey._poll_until_settled(RunningCluster(cluster._world.net.rpc(host), known), Situation())
 
 
 async def read(cluster: SimCluster) -> bytes | str:
@@ -174,7 +174,7 @@ def test_found_that_was_left_on_makes_no_disk(lost: str) -> None:
 )
 def test_a_first_start_in_any_order_makes_a_configuration_only_if_asked(seed: int, found: str) -> None:
     async def body(world: SimWorld) -> None:
-        world._watch, rng = Watch(), Random(seed)
+        world._watch, rng = InvariantMonitor(), Random(seed)
         cluster = SimCluster(world, controllers=3 if found == "cluster" else 1, shards=2, service=True)
         peers = [(group, peer) for group in (cluster.group(0), cluster.group(1)) for peer in group.names]
         async with trio.open_nursery() as nursery:
@@ -415,11 +415,11 @@ async def heals_without_its_group(rpc, settings, waiting):
 @pytest.mark.parametrize(
     ("name", "broken", "story"),
     [
-        ("_decide", founds_unasked, all_is_lost),
+        ("_decide_disk", founds_unasked, all_is_lost),
         ("_require_free_number", asks_nobody, STORIES["all"]),
-        ("_require_no_past", asks_nobody, the_controllers_are_lost),
+        ("_require_no_history", asks_nobody, the_controllers_are_lost),
         ("_require_own_address", asks_nobody, the_options_are_copied),
-        ("_heal", heals_without_its_group, only_one_has_the_write),
+        ("_replace_lost_disk", heals_without_its_group, only_one_has_the_write),
     ],
 )
 def test_a_broken_rule_is_found(monkeypatch: pytest.MonkeyPatch, name: str, broken: object, story: Story) -> None:

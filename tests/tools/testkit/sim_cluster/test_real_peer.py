@@ -12,9 +12,9 @@ from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.testing import SimpleMachine
 from shardkv.tools.legacy.sim import GroupClient as OldClient
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
-from shardkv.tools.testkit.sim_cluster.crash_points import SimTrap, watching
+from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, watching_points
 from shardkv.tools.testkit.sim_cluster.group import start_group
-from shardkv.tools.testkit.sim_cluster.invariants import Watch
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.protocol import Method
 
@@ -74,7 +74,7 @@ def test_the_warning_of_a_fork_outlives_a_power_cut_but_not_the_disk() -> None:
 
 def test_after_damage_the_process_goes_on_with_a_replica_that_is_watched_too() -> None:
     async def body(world: SimWorld) -> None:
-        watch = world._watch = Watch()
+        watch = world._watch = InvariantMonitor()
         group = start_group(world, KvMachine)
         await group.wait_leader()
         old = group.peers[0]
@@ -93,14 +93,14 @@ def test_a_crash_while_it_reopens_its_disk_ends_the_peer(point: str, starts_reco
     async def body(world: SimWorld) -> None:
         group = start_group(world, KvMachine)
         await group.wait_leader()
-        old, trap = group.peers[0], SimTrap(group, 0, point, 1)
+        old, trap = group.peers[0], SimCrashTrap(group, 0, point, 1)
 
         def seen(peer: int, reached: str) -> None:
             if reached == point and not trap.has_struck():
                 world._after_crash(down_s, group.start)  # as a sweep does
-            trap.seen(peer, reached)
+            trap.on_point_reached(peer, reached)
 
-        with watching(group, seen):
+        with watching_points(group, seen):
             old.node.fatal(CorruptRecord("meta", b"applied", "a bit has flipped"))
             await trio.sleep(3)
         new = group.peers[0]

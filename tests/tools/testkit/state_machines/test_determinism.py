@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.store.engine import WriteTxn
 from shardkv.testing import SimpleMachine, check_machine
-from shardkv.tools.testkit.state_machines.determinism import outcomes
+from shardkv.tools.testkit.state_machines.determinism import execute_commands
 
 COMMANDS = [b"add ann", b"add bob", b"add cyd", *(b"add %d" % number for number in range(17)), b"list"]
 
@@ -105,5 +105,5 @@ def test_a_machine_that_cannot_be_imported_is_refused() -> None:
 
 
 def test_outcomes_are_compared_row_by_row() -> None:
-    reply, state, rows = outcomes(Names, [*COMMANDS[:3], b"list"])[3]
+    reply, state, rows = execute_commands(Names, [*COMMANDS[:3], b"list"])[3]
     assert reply == "b'ann bob cyd'" and len(state) == len(rows) == 32

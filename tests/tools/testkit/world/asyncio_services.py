@@ -1,4 +1,5 @@
-"""Services on real asyncio libraries. Each stores numbers, and has a client that sends one. `play` runs one under faults.
+"""Services on real asyncio libraries. Each stores numbers, and has a client that sends one. `run_under_faults` runs one
+under faults.
 
 As a program, this prints the traces of the services that it is given.
 """
@@ -74,7 +75,7 @@ class Streams:
 
 
 @cache
-def contexts():
+def tls_contexts():
     ca, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ca.issue_cert("server").configure_cert(server)
     ca.configure_trust(client := ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
@@ -83,7 +84,7 @@ def contexts():
 
 class Tls(Streams):
     def __init__(self):
-        self.server_tls, self.client_tls = contexts()
+        self.server_tls, self.client_tls = tls_contexts()
 
 
 class Aiohttp:
@@ -135,7 +136,7 @@ class WebSockets:
 SERVICES = {service.__name__: service for service in (Streams, Tls, Aiohttp, FastApi, WebSockets)}
 
 
-def play(name, seed):
+def run_under_faults(name, seed):
     """Checks that no confirmed number is lost, and that the service recovers. Returns the first line of the report."""
 
     async def send():
@@ -169,4 +170,4 @@ def play(name, seed):
 
 
 if __name__ == "__main__":
-    sys.stdout.writelines(f"{play(name, 1)}\n" for name in sys.argv[1:])
+    sys.stdout.writelines(f"{run_under_faults(name, 1)}\n" for name in sys.argv[1:])

@@ -6,8 +6,8 @@ import os
 from itertools import combinations, pairwise, product
 from random import Random
 
-from shardkv.tools.testkit.powercut.disk import ROOT, Names
-from tests.tools.testkit.powercut.manual_recording import Tape
+from shardkv.tools.testkit.powercut.disk import ROOT, NameChanges
+from tests.tools.testkit.powercut.manual_recording import ManualRecording
 
 OLD = b"o" * 600
 PATHS = ("a", "b", "d/a")
@@ -17,7 +17,7 @@ class BruteForce:
     """The documented rules, without any code of the simulator. It also writes the calls on a tape for `powercut`."""
 
     def __init__(self):
-        self.tape = Tape()
+        self.tape = ManualRecording()
         self.folders = {"": ROOT, "d": self.tape.directory("d")}
         self.names, self.name_calls, self.durable, self.contents = {}, [], set(), {}
         for call in (("create", "a"), ("write", "a", 0, OLD), ("sync", "a"), ("sync", "")):
@@ -46,21 +46,21 @@ class BruteForce:
             calls = enumerate(self.name_calls)
             self.durable |= {at for at, call in calls if any(name.rpartition("/")[0] == path for name in call)}
             self.tape.sync(self.folders[path])
-        self.names = applied(self.name_calls)
+        self.names = apply_calls(self.name_calls)
 
     def record(self, call):
         parts = {}
         for path, file in call.items():
             folder, _, name = path.rpartition("/")
             parts.setdefault(self.folders[folder], []).append((name, file))
-        self.tape.call(*(Names(one, tuple(parts[one]), *(parts.keys() - {one})) for one in parts))
+        self.tape.call(*(NameChanges(one, tuple(parts[one]), *(parts.keys() - {one})) for one in parts))
 
     def states(self):
         found = set()
         for kept in product((False, True), repeat=len(self.name_calls)):
-            if all(kept[at] for at in self.durable) and in_order(self.name_calls, kept):
-                names = applied([call for call, is_kept in zip(self.name_calls, kept, strict=True) if is_kept])
-                for contents in product(*(leftovers(self.contents[file]) for file in names.values())):
+            if all(kept[at] for at in self.durable) and keeps_call_order(self.name_calls, kept):
+                names = apply_calls([call for call, is_kept in zip(self.name_calls, kept, strict=True) if is_kept])
+                for contents in product(*(possible_contents(self.contents[file]) for file in names.values())):
                     found.add(frozenset(zip(names, contents, strict=True)))
         return found
 
@@ -69,35 +69,35 @@ class BruteForce:
         disk, found = self.tape.disk(), set()
         for choice in map(disk.combination, range(disk.count(10**9))):
             if all(
-                in_order(
+                keeps_call_order(
                     [dict(call.names) for _, call in folder.pending],
-                    [choice[disk._names_atom(node, at)] for at in range(len(folder.pending))],
+                    [choice[disk._name_change_unit(node, at)] for at in range(len(folder.pending))],
                 )
                 for node, folder in disk.directories.items()
             ):
-                files = disk.left(choice).entries.items()
+                files = disk.surviving_tree(choice).entries.items()
                 found.add(frozenset((path, file.data.ljust(file.size_bytes, b"\0")) for path, file in files if file))
         return found
 
 
-def applied(calls):
+def apply_calls(calls):
     names = {path: file for call in calls for path, file in call.items()}
     return {path: file for path, file in names.items() if file}
 
 
-def in_order(calls, kept):
+def keeps_call_order(calls, kept):
     pairs = combinations(range(len(calls)), 2)
     return not any(kept[later] and not kept[first] and calls[first].keys() & calls[later] for first, later in pairs)
 
 
-def leftovers(versions):
+def possible_contents(versions):
     sizes = {len(version) for version in versions}
     sizes |= {size for one, two in pairwise(versions) for size in range(len(one), len(two)) if size % 512 == 0}
     sectors = [{version[at : at + 512].ljust(512, b"\0") for version in versions} for at in range(0, max(sizes), 512)]
     return {b"".join(mix)[:size] for mix in product(*sectors) for size in sizes}
 
 
-def drawn(seed):
+def random_program(seed):
     """A program, and the states of both models after each number of calls."""
     rng, model, calls = Random(seed), BruteForce(), []
     states = [(model.states(), model.states_of_powercut())]

@@ -15,7 +15,7 @@ from hypercorn.trio import serve
 from trio_websocket import ConnectionClosed, WebSocketRequest, open_websocket, serve_websocket
 
 from shardkv.tools.testkit.world import World
-from tests.support.hosts import answer
+from tests.support.hosts import serve_http
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
@@ -25,7 +25,7 @@ async def test_requests_after_cancelled_ones(world: World) -> None:
 
     async def patient(stream: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError):
-            await answer(stream)
+            await serve_http(stream)
 
     world.host("server", trio.serve_tcp, patient, 80)
     patience = world.rng("patience")
@@ -38,7 +38,7 @@ async def test_requests_after_cancelled_ones(world: World) -> None:
             await client.get("http://server/")
 
 
-async def news(scope: dict[str, Any], receive: Callable[[], Awaitable[dict[str, Any]]], send: Send) -> None:
+async def flooding_app(scope: dict[str, Any], receive: Callable[[], Awaitable[dict[str, Any]]], send: Send) -> None:
     """An application that sends more than its clients read."""
     if scope["type"] == "lifespan":
         while (kind := (await receive())["type"]) != "lifespan.shutdown":
@@ -52,16 +52,16 @@ async def news(scope: dict[str, Any], receive: Callable[[], Awaitable[dict[str, 
         await trio.sleep(0.001)
 
 
-async def web() -> None:
+async def serve_app() -> None:
     """The application on port 80."""
     config = Config()
     config.bind = ["0.0.0.0:80"]
-    await serve(news, config)  # type: ignore[arg-type]
+    await serve(flooding_app, config)  # type: ignore[arg-type]
 
 
 async def test_a_server_outlives_its_clients(world: World) -> None:
     """They come, read a little, and go."""
-    world.host("server", web)
+    world.host("server", serve_app)
     await trio.sleep(1)
     for _ in range(10):
         async with open_websocket("server", 80, "/", use_ssl=False) as connection:

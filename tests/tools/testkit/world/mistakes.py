@@ -1,7 +1,7 @@
 """Twelve small servers, each with a classic mistake. With `wrong=False` each is its own correct twin.
 
-All keep values under keys, and speak the same protocol (`serve`). `play` writes to one of them under random faults, and
-checks after each new connection that no acknowledged value is lost or damaged.
+All keep values under keys, and speak the same protocol (`serve`). `run_under_faults` writes to one of them under random
+faults, and checks after each new connection that no acknowledged value is lost or damaged.
 """
 
 from __future__ import annotations
@@ -398,7 +398,7 @@ async def write_twice(world, kind, wrong, backend="trio"):
     await until_done(client.check)
 
 
-def play(kind, wrong, seed, backend="trio"):
+def run_under_faults(kind, wrong, seed, backend="trio"):
     """Returns the number of acknowledged writes, and the report. Raises `AssertionError` if a value is lost, and
     `NotSimulated` if the server keeps values in its module."""
 

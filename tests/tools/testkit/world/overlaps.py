@@ -50,7 +50,7 @@ class Raft:
         self.wait()
         return [(peer, "append" if self.leads else "ask") for peer in self.others]
 
-    def hear(self, peer, kind, term, log):
+    def on_message(self, peer, kind, term, log):
         if term > self.term:
             self.term, self.vote, self.votes, led, self.leads = term, None, set(), self.leads, False
             if led:
@@ -84,7 +84,7 @@ async def raft_peer(name, leaders, wrong):
             data = None
             with trio.move_on_at(raft.due):
                 data = await sock.recv(65536)
-            messages = raft.time_out() if data is None else raft.hear(*json.loads(data))
+            messages = raft.time_out() if data is None else raft.on_message(*json.loads(data))
             raft.store()
             for peer, kind in messages:
                 await sock.sendto(json.dumps([name, kind, raft.term, raft.log]).encode(), addresses[peer])
@@ -161,7 +161,7 @@ async def unsynced_recovery(world, wrong, overlap):
     return len(acknowledged)
 
 
-def play(test, seed, *, wrong, overlap=True):
+def run_seed(test, seed, *, wrong, overlap=True):
     world = World(seed, strict=True)
     try:
         return world.run(test, world, wrong, overlap)
@@ -169,12 +169,12 @@ def play(test, seed, *, wrong, overlap=True):
         world.close()
 
 
-def catching(test, seeds, *, overlap=True):
+def catching_seeds(test, seeds, *, overlap=True):
     """The seeds that catch the mistake."""
     found = []
     for seed in seeds:
         try:
-            play(test, seed, wrong=True, overlap=overlap)
+            run_seed(test, seed, wrong=True, overlap=overlap)
         except AssertionError as error:
             if "two leaders" not in str(error) and "is lost" not in str(error):
                 raise

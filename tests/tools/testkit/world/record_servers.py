@@ -41,7 +41,7 @@ class Store:
                 await self.in_thread(sync, path, *self.directory)
 
 
-async def on_trio(layout, bug):
+async def serve_on_trio(layout, bug):
     async def answer(stream):
         with suppress(trio.BrokenResourceError):
             record = b""
@@ -54,7 +54,7 @@ async def on_trio(layout, bug):
     await trio.serve_tcp(answer, 7)
 
 
-async def on_asyncio(layout, bug):
+async def serve_on_asyncio(layout, bug):
     async def answer(reader, writer):
         with suppress(OSError, asyncio.IncompleteReadError):
             await store.put(await reader.readuntil())
@@ -76,7 +76,7 @@ async def send(record):
 
 
 async def keeps_records(world, bug="", backend="trio", layout="file", records=(b"r1\n",), crashes=True):
-    host = world.host("server", on_trio if backend == "trio" else on_asyncio, layout, bug, backend=backend)
+    host = world.host("server", serve_on_trio if backend == "trio" else serve_on_asyncio, layout, bug, backend=backend)
     for record in records:
         await send(record)
     await trio.sleep(0.1)  # so that only a long wait for a sync loses anything

@@ -60,7 +60,11 @@ def test_a_host_comes_back_from_everything(steps: list[str], seed: int) -> None:
             server.resume()
             server.start()
             nursery.start_soon(ask)
-        roots = [task for task in trio.lowlevel.current_task().child_nurseries[-1].child_tasks if "_live" in task.name]
+        roots = [
+            task
+            for task in trio.lowlevel.current_task().child_nurseries[-1].child_tasks
+            if "_run_root_task" in task.name
+        ]
         assert len(roots) == 1
 
     world = World(seed)

@@ -27,7 +27,7 @@ import trio
 from shardkv.testing import HostCrashed, NotSimulated, World
 from shardkv.tools.testkit.world.asyncio import internals as asyncio_internals
 from shardkv.tools.testkit.world.base.tasks import Unending
-from tests.support.inner_pytest import swept
+from tests.support.inner_pytest import run_sweep
 
 virtual_sleep = vars(time)["sleep"]  # only called in a world, where it takes no real time
 
@@ -262,7 +262,7 @@ def test_nothing_runs_after_the_write_at_which_a_sweep_crashes():
         await trio.sleep(1)
 
     alive = []
-    assert not swept(test).failures
+    assert not run_sweep(test).failures
     assert len(alive) > 1 and all(alive)
 
 
@@ -492,4 +492,4 @@ def test_asyncio_run_is_refused_on_a_trio_host_too_and_works_after_the_world():
 def test_an_unknown_asyncio_is_refused(monkeypatch):
     monkeypatch.delattr(asyncio.BaseEventLoop, "_run_once")
     with pytest.raises(NotSimulated, match=r"cannot simulate the asyncio of Python 3.*_run_once"):
-        asyncio_internals.check()
+        asyncio_internals.check_internals()

@@ -12,12 +12,12 @@ from contextlib import suppress
 import pytest
 import trio
 
-from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
-from shardkv.tools.pytest_plugin.options import crash_points
+from shardkv.tools.common.fault_names import OF_CONNECTIONS, resolve_fault_kinds
+from shardkv.tools.pytest_plugin.options import parse_crash_points
 from shardkv.tools.testkit.world import LinkConditions, World
-from shardkv.tools.testkit.world.faults import FAULTS, USUAL, Fault, Plan, smallest
-from shardkv.tools.testkit.world.sweeps.sweep_run import KINDS, Cut, Play
-from tests.support.inner_pytest import played, swept
+from shardkv.tools.testkit.world.faults import FAULTS, USUAL, Fault, Plan, shrink_plan
+from shardkv.tools.testkit.world.sweeps.sweep_run import KINDS, PlannedFault, SweepRun
+from tests.support.inner_pytest import run_one_play, run_sweep
 
 
 async def echo():
@@ -142,7 +142,13 @@ async def test_a_random_fault_reaches_short_connections_and_ends(world, kind, vi
 def test_the_default_kinds_are_those_of_earlier_releases() -> None:
     cuts = ("isolate", "minority", "ring", "one-way", "split", "clients")
     assert ("crash", "kill", "pause", "clock", "loss", "slow", *cuts) == USUAL
-    assert kinds_in("all", FAULTS) == (*USUAL, "slow-disk", "disk-full", "disk-error", *kinds_in("connections", FAULTS))
+    assert resolve_fault_kinds("all", FAULTS) == (
+        *USUAL,
+        "slow-disk",
+        "disk-full",
+        "disk-error",
+        *resolve_fault_kinds("connections", FAULTS),
+    )
 
 
 @pytest.mark.parametrize("test_connects", [False, True])
@@ -173,7 +179,7 @@ async def one_request(world, seen):
 
 @pytest.mark.parametrize("kind", OF_CONNECTIONS)
 def test_a_sweep_tries_a_kind_before_and_after_each_packet(kind) -> None:
-    sweep = swept(one_request, seen := [], hosts=["server"], kinds=[kind])
+    sweep = run_sweep(one_request, seen := [], hosts=["server"], kinds=[kind])
     points = {"reset": 7, "dns-error": 1, "silent-links": 5, "clogged-links": 4}.get(kind, 6)
     faults = f"{points} fault{'s' * (points > 1)} ({points} {kind})"
     assert sweep.summary() == f"{points} of {points} points of server, all {faults}"
@@ -182,9 +188,9 @@ def test_a_sweep_tries_a_kind_before_and_after_each_packet(kind) -> None:
 
 
 def test_a_sweep_mixes_crashes_with_other_kinds_within_its_limits() -> None:
-    whole = swept(one_request, [], hosts=["server"], kinds=["crash", "reset"]).summary()
+    whole = run_sweep(one_request, [], hosts=["server"], kinds=["crash", "reset"]).summary()
     assert whole == "8 of 8 points of server, all 1 disk state and 7 faults (7 reset)"
-    assert "a sample of 3 faults" in swept(one_request, [], kinds=["connections"], runs=3).summary()
+    assert "a sample of 3 faults" in run_sweep(one_request, [], kinds=["connections"], runs=3).summary()
 
 
 @pytest.mark.medium
@@ -193,21 +199,23 @@ def test_a_sweep_says_what_it_cannot_try() -> None:
         await ask(name=world.host("server", echo).addresses[0])
 
     assert (
-        swept(by_address, kinds=["connections"]).summary().endswith("dns-error (no host looked up the name of another)")
+        run_sweep(by_address, kinds=["connections"])
+        .summary()
+        .endswith("dns-error (no host looked up the name of another)")
     )
-    assert "no point for 'dns-error'" in swept(by_address, kinds=["reset", "dns-error"]).problem
-    assert "no call inside of `with world.cancellable():` ran" in swept(by_address, kinds=["cancel"]).problem
-    assert "'idle' has no point for reset" in swept(one_request, [], hosts=["idle"], kinds=["reset"]).problem
-    assert not swept(one_request, [], hosts=["test", "server"], kinds=["reset"]).problem
-    played(play := Play((), [Cut(1, "cancel")], kinds=["reset"]), one_request, [])
-    assert play.missed() == "Point 1 has no cancel: it is for reset."
+    assert "no point for 'dns-error'" in run_sweep(by_address, kinds=["reset", "dns-error"]).problem
+    assert "no call inside of `with world.cancellable():` ran" in run_sweep(by_address, kinds=["cancel"]).problem
+    assert "'idle' has no point for reset" in run_sweep(one_request, [], hosts=["idle"], kinds=["reset"]).problem
+    assert not run_sweep(one_request, [], hosts=["test", "server"], kinds=["reset"]).problem
+    run_one_play(play := SweepRun((), [PlannedFault(1, "cancel")], kinds=["reset"]), one_request, [])
+    assert play.miss_reason() == "Point 1 has no cancel: it is for reset."
 
 
 def test_a_sweep_of_connections_within_one_host_fails() -> None:
     async def test(world):
         await world.host("server", echo).run(ask)
 
-    assert "between two hosts" in swept(test, hosts=["server"], kinds=["connections"]).problem
+    assert "between two hosts" in run_sweep(test, hosts=["server"], kinds=["connections"]).problem
 
 
 @pytest.mark.parametrize("how", ["nursery", "gather", "wait_for"])
@@ -226,18 +234,18 @@ def test_the_line_of_a_cancelled_call_is_that_of_the_task_that_does_the_work(how
     async def test(world):
         await world.host("client", backend="trio" if how == "nursery" else "asyncio").run(program, world)
 
-    played(play := Play((), kinds=["cancel"]), test)
+    run_one_play(play := SweepRun((), kinds=["cancel"]), test)
     assert f" at test_connection_faults.py:{work.__code__.co_firstlineno + 1} (work)" in [at.where for at in play.found]
 
 
 def test_shrinking_keeps_a_host_without_which_the_test_fails_anyway() -> None:
     plan = Plan((Fault("reset", "server", 1, 1),))
-    smaller = smallest(plan, ["server", "idle"], lambda plan: bool(plan.faults) or "server" in plan.off)
+    smaller = shrink_plan(plan, ["server", "idle"], lambda plan: bool(plan.faults) or "server" in plan.off)
     assert smaller == plan._replace(off=("idle",))
 
 
 def test_the_option_for_one_point_knows_all_kinds() -> None:
-    assert all(crash_points(f"3:{kind}") for kind in KINDS if kind != "crash")
+    assert all(parse_crash_points(f"3:{kind}") for kind in KINDS if kind != "crash")
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -261,7 +269,7 @@ def test_a_marked_call_is_cancelled_at_each_step_and_its_task_goes_on(backend) -
         await world.host("client", backend=backend).run(program, world)
 
     seen = set()
-    (cause,) = swept(test, kinds=["cancel"]).causes()
+    (cause,) = run_sweep(test, kinds=["cancel"]).causes()
     assert seen == {(False, "first", "second"), (True,), (True, "first")}
     line = program.__code__.co_firstlineno + 5
     assert f"  a marked call on client is cancelled at test_connection_faults.py:{line} (program)" in cause.lines()
@@ -282,8 +290,8 @@ def test_a_marked_call_lets_the_cancellation_of_somebody_else_pass() -> None:
     async def test(world):
         await world.host("client", backend="asyncio").run(program, world)
 
-    sweep = swept(test, kinds=["cancel"])
-    assert sweep.is_whole
+    sweep = run_sweep(test, kinds=["cancel"])
+    assert sweep.is_exhaustive
     assert not sweep.failures
 
 
@@ -363,7 +371,7 @@ def test_a_cancelled_call_is_not_placed_in_a_task_that_runs_beside_it():
     async def test(world):
         await world.host("client").run(program, world)
 
-    (cause,) = swept(test, kinds=["cancel"]).causes()
+    (cause,) = run_sweep(test, kinds=["cancel"]).causes()
     assert "(program)" in (report := "".join(cause.lines())) and "heartbeat" not in report
 
 

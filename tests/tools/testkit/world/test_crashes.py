@@ -20,7 +20,14 @@ import trio
 
 from shardkv.testing import NotSimulated, World
 from shardkv.tools.testkit.world.faults import Fault, Plan
-from tests.support.hosts import after_crash, contents, everything, play, restarted, stories
+from tests.support.hosts import (
+    crash_outcomes,
+    fault_descriptions,
+    files_after_crash,
+    files_after_restart,
+    host_files,
+    run_world,
+)
 from tests.tools.testkit.world.mistakes import sync_folder, write_synced
 
 # --- moments ---------------------------------------------------------------------------------------------------------------
@@ -37,7 +44,10 @@ def test_a_random_fault_strikes_in_every_call_and_names_the_line(kind, verb) -> 
                 await sock.sendto(b"+", ("test", 9))
                 await trio.sleep(0.2)
 
-    found = [re.fullmatch(rf"a {verb} (.*), at (\w+.py):\d+ \((\w+)\)", text) for text in stories(program, kind, 20)]
+    found = [
+        re.fullmatch(rf"a {verb} (.*), at (\w+.py):\d+ \((\w+)\)", text)
+        for text in fault_descriptions(program, kind, 20)
+    ]
     in_helper = {(call, "mistakes.py", "write_synced") for call in ("in open", "in write", "in fsync", "after fsync")}
     in_program = {(call, "test_crashes.py", "program") for call in ("in replace", "after a send")}
     assert {match.groups() for match in found if match} == in_helper | in_program
@@ -48,7 +58,7 @@ def test_a_crash_strikes_while_a_program_starts() -> None:
     async def program():
         write_synced("only at the start", b"1")
 
-    assert any(re.match(r"a crashes in \w+, at mistakes.py:\d+ ", text) for text in stories(program))
+    assert any(re.match(r"a crashes in \w+, at mistakes.py:\d+ ", text) for text in fault_descriptions(program))
 
 
 @pytest.mark.medium
@@ -71,9 +81,9 @@ def test_a_crash_by_the_test_finds_an_answer_before_its_sync(early, in_thread) -
         await stream.send_all(b"?")
         await stream.receive_some()
         host.crash()
-        return contents(host) != {"file": b"1"}
+        return host_files(host) != {"file": b"1"}
 
-    assert any(play(main, seed) for seed in range(12)) == early
+    assert any(run_world(main, seed) for seed in range(12)) == early
 
 
 @pytest.mark.medium
@@ -101,7 +111,7 @@ def test_a_sync_takes_time_and_stops_only_its_thread(in_thread) -> None:
             assert await host.run(program) > 0.01
         return len(own) < len(others) - 1
 
-    assert play(main, plan=Plan((Fault("slow-disk", "a", 1, 3),))) != in_thread
+    assert run_world(main, plan=Plan((Fault("slow-disk", "a", 1, 3),))) != in_thread
 
 
 # --- what is lost ----------------------------------------------------------------------------------------------------------
@@ -113,7 +123,7 @@ def test_a_big_file_needs_a_sync_too() -> None:
         Path("big").write_bytes(b"x" * (17 << 20))
         sync_folder()
 
-    assert any(after_crash(program, seed)[0]["big"] != b"x" * (17 << 20) for seed in range(4))
+    assert any(files_after_crash(program, seed)[0]["big"] != b"x" * (17 << 20) for seed in range(4))
 
 
 def test_a_hole_takes_no_memory() -> None:
@@ -128,7 +138,7 @@ def test_a_hole_takes_no_memory() -> None:
         host.crash()
         return (host.folder / "sparse").stat().st_size
 
-    assert play(main) == (1 << 40) + 1
+    assert run_world(main) == (1 << 40) + 1
 
 
 @pytest.mark.medium
@@ -140,7 +150,7 @@ def test_a_link_needs_a_sync_of_its_folder(link) -> None:
         sync_folder()
         link("a", "b")
 
-    assert everything(program) == {(("a", b"1"),), (("a", b"1"), ("b", b"1"))}
+    assert crash_outcomes(program) == {(("a", b"1"),), (("a", b"1"), ("b", b"1"))}
 
 
 @pytest.mark.medium
@@ -159,7 +169,7 @@ def test_links_and_modes_outlive_a_crash() -> None:
         host.crash()
         return tuple((path.stat().st_nlink, path.stat().st_mode & 0o777) for path in host.folder.iterdir())
 
-    assert {play(main, seed) for seed in range(20)} == {(), ((1, 0o400),), ((2, 0o400), (2, 0o400))}
+    assert {run_world(main, seed) for seed in range(20)} == {(), ((1, 0o400),), ((2, 0o400), (2, 0o400))}
 
 
 @pytest.mark.slow
@@ -169,7 +179,7 @@ def test_a_synced_write_stores_its_own_bytes_only() -> None:
         sync_folder()
         os.pwrite(os.open("file", os.O_WRONLY | os.O_DSYNC), b"2", 5000)
 
-    assert {(state[0][1][:1], state[0][1][5000:]) for state in everything(program)} == {(b"1", b"2"), (b"\0", b"2")}
+    assert {(state[0][1][:1], state[0][1][5000:]) for state in crash_outcomes(program)} == {(b"1", b"2"), (b"\0", b"2")}
 
 
 def test_what_the_test_writes_does_not_save_the_names_beside_it() -> None:
@@ -177,9 +187,9 @@ def test_what_the_test_writes_does_not_save_the_names_beside_it() -> None:
         await (host := world.host("a")).run(trio.to_thread.run_sync, write_synced, "own", b"1")
         (host.folder / "given").write_text("2")
         host.crash()
-        return tuple(sorted(contents(host)))
+        return tuple(sorted(host_files(host)))
 
-    assert {play(main, seed) for seed in range(10)} == {("given",), ("given", "own")}
+    assert {run_world(main, seed) for seed in range(10)} == {("given",), ("given", "own")}
 
 
 def test_a_full_disk_takes_what_fits() -> None:
@@ -199,7 +209,7 @@ def test_a_full_disk_takes_what_fits() -> None:
         await world.inject_faults(5)
 
     for seed in range(4):
-        play(main, seed, plan=Plan((Fault("disk-full", "a", 0.5, 2),)))
+        run_world(main, seed, plan=Plan((Fault("disk-full", "a", 0.5, 2),)))
 
 
 @pytest.mark.medium
@@ -219,12 +229,12 @@ def test_no_later_sync_stores_what_a_failed_one_had() -> None:
     async def main(world):
         host = world.host("a", program, errors := [])
         await world.inject_faults(5)
-        assert contents(host) == {"file": b"1"}
+        assert host_files(host) == {"file": b"1"}
         host.crash()
-        return *errors, contents(host)["file"]
+        return *errors, host_files(host)["file"]
 
     plan = Plan((Fault("disk-error", "a", 0.5, 2),))
-    assert {play(main, seed, plan=plan) for seed in range(25)} == {(b"1",), (errno.EIO, b"1"), (errno.EIO, b"\0")}
+    assert {run_world(main, seed, plan=plan) for seed in range(25)} == {(b"1",), (errno.EIO, b"1"), (errno.EIO, b"\0")}
 
 
 # --- a restart is a new process ------------------------------------------------------------------------------------------
@@ -245,7 +255,7 @@ def test_descriptors_are_closed_and_locks_released(how) -> None:
             os.close(fd)
 
     before = sorted(Path("/dev/fd").iterdir())
-    restarted(program, fds := [], how=how)
+    files_after_restart(program, fds := [], how=how)
     assert len(fds) == 4 and sorted(Path("/dev/fd").iterdir()) == before
 
 
@@ -271,7 +281,7 @@ def test_a_dead_program_changes_nothing(tmp_path) -> None:
                 with suppress(BaseException):  # tidy: each act must get its turn
                     act()
 
-    files = restarted(program, how="kill")
+    files = files_after_restart(program, how="kill")
     assert files.pop("kept") == b"1" and [name[:3] for name in files] == ["tmp"] and not list(tmp_path.iterdir())
 
 
@@ -296,7 +306,7 @@ def test_sqlite_keeps_its_commits_and_loses_an_open_transaction(journal, how) ->
 
     for seed in range(4):
         kept = []
-        restarted(program, found := [], how=how, seed=seed, strict=True)
+        files_after_restart(program, found := [], how=how, seed=seed, strict=True)
         assert found == [0, 2]
 
 
@@ -317,7 +327,7 @@ def test_lmdb_keeps_its_commits_and_loses_an_open_transaction(subdir, how) -> No
                 txn.commit()
 
     for seed in range(4):
-        restarted(program, found := [], how=how, seed=seed, strict=True)
+        files_after_restart(program, found := [], how=how, seed=seed, strict=True)
         assert found == [{}, {b"committed": b"1"}]
     assert type(lmdb.Environment) is type
 
@@ -329,7 +339,10 @@ def test_a_crash_falls_between_two_transactions_of_lmdb() -> None:
                 put_in_lmdb(environment)
                 await trio.sleep(0.3)
 
-    assert any(text.startswith("a crashes in commit of LMDB, at test_crashes.py") for text in stories(program, seeds=2))
+    assert any(
+        text.startswith("a crashes in commit of LMDB, at test_crashes.py")
+        for text in fault_descriptions(program, seeds=2)
+    )
     assert sys.getprofile() is None
 
 
@@ -340,7 +353,7 @@ def test_a_copy_of_a_database_needs_a_sync() -> None:
             db.execute("CREATE TABLE notes (text)")
         Path("db").write_bytes(Path("db").read_bytes())
 
-    assert len(everything(program)) > 1
+    assert len(crash_outcomes(program)) > 1
 
 
 # --- warnings ------------------------------------------------------------------------------------------------------------
@@ -361,7 +374,7 @@ def sqlite_with(pragmas):
 )
 def test_a_database_that_does_not_sync_is_named(program) -> None:
     with pytest.warns(UserWarning, match="a has used the database db with.*: a real crash may lose commits"):
-        after_crash(program)
+        files_after_crash(program)
 
 
 @pytest.mark.parametrize(
@@ -376,7 +389,7 @@ def test_a_database_that_does_not_sync_is_named(program) -> None:
 def test_files_elsewhere_are_named(write, tmp_path) -> None:
     (tmp_path / "old").touch()
     with pytest.warns(UserWarning, match="a has written to .*/data.*, outside of its folder"):
-        after_crash(lambda: write(tmp_path / "data"))
+        files_after_crash(lambda: write(tmp_path / "data"))
 
 
 def test_a_file_that_two_hosts_share_is_named(tmp_path) -> None:
@@ -467,9 +480,9 @@ async def in_a_cache():
 )
 def test_state_in_a_module_is_named(program, name) -> None:
     with pytest.warns(UserWarning, match=f"a has gone down, but what its program keeps in [^,]*{name} is still there"):
-        restarted(program, how="kill")
+        files_after_restart(program, how="kill")
     with pytest.raises(NotSimulated, match=name):
-        restarted(program, strict=True)
+        files_after_restart(program, strict=True)
 
 
 @pytest.mark.parametrize(
@@ -486,7 +499,7 @@ def test_what_a_module_has_opened_before_the_world_is_named(opens, write, tmp_pa
 
     with closing(opens(tmp_path / "data")) as opened, pytest.raises(NotSimulated, match="OPENED"):
         monkeypatch.setattr(sys.modules[__name__], "OPENED", opened)
-        restarted(program, strict=True)
+        files_after_restart(program, strict=True)
 
 
 def test_constants_and_what_belongs_to_the_test_are_not_named(monkeypatch) -> None:
@@ -501,7 +514,7 @@ def test_constants_and_what_belongs_to_the_test_are_not_named(monkeypatch) -> No
         monkeypatch.setattr(sys.modules[__name__], "SETTING", 2)
         host.crash()
 
-    play(main, strict=True)
+    run_world(main, strict=True)
 
 
 async def test_a_commit_of_lmdb_in_a_thread_takes_time_and_a_read_takes_none(world) -> None:

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from shardkv.testing import HostCrashed
-from tests.support.hosts import play, restarted
+from tests.support.hosts import files_after_restart, run_world
 
 
 def at_each_turn(program, *, turns=12, paused=False):
@@ -32,7 +32,7 @@ def at_each_turn(program, *, turns=12, paused=False):
             await host.run(program)
 
     for seed in range(4):
-        play(main, seed)
+        run_world(main, seed)
 
 
 async def until_it_is_down(host, program):
@@ -119,7 +119,7 @@ def test_it_does_not_go_on_behind_a_wait_that_had_ended() -> None:
             host.restart()
 
     lives = []
-    play(main)
+    run_world(main)
     assert lives and all(own == now for own, now in lives)
 
 
@@ -153,7 +153,7 @@ def test_what_it_starts_or_leaves_in_a_generator_is_dead_too(seed, tmp_path) -> 
         host.kill()
         await trio.sleep(5)
 
-    play(main, seed)
+    run_world(main, seed)
     assert ended == [1] and not list(tmp_path.iterdir())
 
 
@@ -178,5 +178,5 @@ def test_it_locks_no_file_and_uses_no_socket_from_before() -> None:
                         done.append(act())
                 done.append("all were tried")
 
-    restarted(program, how="kill")
+    files_after_restart(program, how="kill")
     assert done == ["all were tried"]

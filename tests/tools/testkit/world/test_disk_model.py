@@ -4,30 +4,30 @@ from random import Random
 
 import pytest
 
-from shardkv.tools.testkit.world.disk.model import ALL, Change, File, Names
-from shardkv.tools.testkit.world.disk.states import DiskStates, Unsynced
+from shardkv.tools.testkit.world.disk.model import ALL, DirectoryTree, File, NameChange
+from shardkv.tools.testkit.world.disk.states import DiskStates, UnsyncedChanges
 
 
-def replaced(*, synced: bool) -> Names:
+def replaced(*, synced: bool) -> DirectoryTree:
     """A disk on which a new file was renamed over a durable one."""
-    names, old, new = Names(), File(), File()
-    names.change(Change(names.root, "data", old))
+    names, old, new = DirectoryTree(), File(), File()
+    names.change(NameChange(names.root, "data", old))
     old.write(0, b"old")
     old.sync()
     names.sync_all()
-    names.change(Change(names.root, "draft", new))
+    names.change(NameChange(names.root, "draft", new))
     new.write(0, b"new")
     if synced:
         new.sync()
-    names.change(Change(names.root, "draft", None), Change(names.root, "data", new))
+    names.change(NameChange(names.root, "draft", None), NameChange(names.root, "data", new))
     return names
 
 
 def after_each_power_cut(*, synced: bool) -> set[bytes]:
     found, rng = set(), Random(1)
-    for _, state in DiskStates(Unsynced(replaced(synced=synced)), rng):
+    for _, state in DiskStates(UnsyncedChanges(replaced(synced=synced)), rng):
         names = replaced(synced=synced)
-        left = Unsynced(names).left(state)
+        left = UnsyncedChanges(names).surviving_content(state)
         names.crash(rng, ALL, state.lost)
         file = names.root.names["data"]
         file.crash(rng, ALL, left.get(file))

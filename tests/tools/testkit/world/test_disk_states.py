@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import HostCrashed, check_crashes
-from shardkv.tools.testkit.powercut.campaign import gaps
+from shardkv.tools.testkit.powercut.campaign import model_gaps
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED
-from tests.support.inner_pytest import swept
-from tests.tools.testkit.world.brute_force import after, do, drawn, files_in, prepare
+from tests.support.inner_pytest import run_sweep
+from tests.tools.testkit.world.brute_force import after, do, files_in, prepare, random_program
 
 pytestmark = pytest.mark.virtual
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.virtual
 @pytest.mark.medium
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 25))])
 def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -> None:
-    (calls, expected), done = drawn(seed), []
+    (calls, expected), done = random_program(seed), []
     tried = [set() for _ in expected]
 
     def program():
@@ -31,7 +31,7 @@ def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -
         program, setup=lambda: prepare(Path()), check=lambda: tried[len(done)].add(files_in(Path()))
     )
     assert ("only the source was synced" if seed == 14 else ", all ") in summary  # that program has such a rename
-    assert summary.split("; not tried: ")[1:] == gaps(after(calls).tape.recording())
+    assert summary.split("; not tried: ")[1:] == model_gaps(after(calls).tape.recording())
     for count, (found, (of_the_model, of_powercut)) in enumerate(zip(tried, expected, strict=True)):
         assert found == of_the_model, calls[:count]
         assert found == of_powercut != set(), calls[:count]
@@ -55,7 +55,7 @@ def test_the_models_agree_on_growth_and_on_renames_between_folders(calls, has_ga
         check=lambda returned: tried[returned].add(files_in(Path())),
     )
     assert tried[True] == model.states() == model.states_of_powercut()
-    assert summary.split("; not tried: ")[1:] == gaps(model.tape.recording()) == [ONE_SIDED] * has_gap
+    assert summary.split("; not tried: ")[1:] == model_gaps(model.tape.recording()) == [ONE_SIDED] * has_gap
 
 
 @pytest.mark.medium
@@ -68,8 +68,8 @@ def test_the_states_depend_on_neither_the_seed_nor_the_name_of_the_host() -> Non
             await host.run(lambda: [do(*call) for call in calls])
         found.append(sorted(files_in(host.folder)))
 
-    swept(test, "db", one := [], seed=1)
-    swept(test, "laptop", two := [], seed=2)
+    run_sweep(test, "db", one := [], seed=1)
+    run_sweep(test, "laptop", two := [], seed=2)
     assert sorted(one) == sorted(two) and len(one) == 1 + 1 + 2 + 2 + 8 + 15 + 15
 
 

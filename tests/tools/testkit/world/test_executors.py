@@ -12,14 +12,14 @@ import pytest
 import trio
 
 from shardkv.testing import HostCrashed
-from tests.support.hosts import play
-from tests.support.inner_pytest import swept
+from tests.support.hosts import run_world
+from tests.support.inner_pytest import run_sweep
 
 virtual_sleep = vars(time)["sleep"]  # only called in a world, where it takes no real time
 
 
 def run(program):
-    return play(lambda world: world.host("app", backend="asyncio").run(program))
+    return run_world(lambda world: world.host("app", backend="asyncio").run(program))
 
 
 def submit(pool, function, items):
@@ -79,7 +79,7 @@ def test_a_crash_strikes_between_the_jobs_that_a_shutdown_waits_for():
         found.add("".join(done))
 
     found = set()
-    assert swept(test).is_whole and found == {"", "a", "ab!"}
+    assert run_sweep(test).is_exhaustive and found == {"", "a", "ab!"}
 
 
 @pytest.mark.parametrize("waits", [False, True])
@@ -95,7 +95,7 @@ def test_jobs_go_on_after_the_tests_own_shutdown_and_the_report_says_so(waits):
         assert done == ["a", "b", "c"]
         return world
 
-    assert ("did not wait for the jobs in an executor of a" in "\n".join(play(main).report())) != waits
+    assert ("did not wait for the jobs in an executor of a" in "\n".join(run_world(main).report())) != waits
 
 
 def test_the_loop_shuts_down_its_generators_and_its_executor():

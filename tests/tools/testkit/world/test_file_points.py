@@ -12,9 +12,9 @@ import trio
 
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
 from shardkv.tools.testkit.world.sweeps.file_points import IN_A_RUN, NO_KILLS
-from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, ONLY_OWN_CUTS, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, ONLY_OWN_CUTS, SweepRun
 from shardkv.tools.testkit.world.sweeps.thread_points import ABANDONED, IN_A_THREAD
-from tests.support.inner_pytest import played, run_pytest, suite, swept
+from tests.support.inner_pytest import run_one_play, run_pytest, run_sweep, run_test_file
 from tests.support.pages import ROOT
 from tests.tools.testkit.world import record_servers
 from tests.tools.testkit.world.record_servers import BUGS, EARLY_RETRY, TRUSTS_ITS_FILES, keeps_records, send, sync
@@ -33,26 +33,26 @@ def last_kinds_in(page):
 def test_the_marker_of_the_chapter_fails_exactly_the_wrong_servers(bug, backend, layout) -> None:
     kinds = last_kinds_in("testing/simulated-network.md")
     assert kinds == last_kinds_in("reference/world.md")
-    sweep = swept(keeps_records, bug, backend, layout, kinds=kinds, most_failures=1)
-    assert sweep.failures if bug else (sweep.is_whole and not sweep.failures), sweep.summary()
+    sweep = run_sweep(keeps_records, bug, backend, layout, kinds=kinds, most_failures=1)
+    assert sweep.failures if bug else (sweep.is_exhaustive and not sweep.failures), sweep.summary()
 
 
 @pytest.mark.parametrize("kind", ["crash", "reset"])
 def test_a_sweep_without_kills_names_the_gap(kind) -> None:
-    sweep = swept(keeps_records, TRUSTS_ITS_FILES, kinds=[kind])
+    sweep = run_sweep(keeps_records, TRUSTS_ITS_FILES, kinds=[kind])
     assert not sweep.failures and sweep.gaps == {NO_KILLS}
 
 
 def test_the_report_names_the_paused_thread() -> None:
-    (cause,) = swept(keeps_records, EARLY_RETRY, kinds=["pause"]).causes()
+    (cause,) = run_sweep(keeps_records, EARLY_RETRY, kinds=["pause"]).causes()
     assert "a thread of server is paused for up to 65 s before it calls sync, at record_servers.py" in cause.play.fault
 
 
 def test_only_a_sweep_of_recoveries_adds_a_power_cut_of_its_own_after_a_kill() -> None:
     test = partial(keeps_records, bug=TRUSTS_ITS_FILES, crashes=False)
-    sweep = swept(test, kinds=["crash", "kill"])
+    sweep = run_sweep(test, kinds=["crash", "kill"])
     assert not sweep.failures and ONLY_OWN_CUTS in sweep.gaps
-    ((play, _),) = swept(test, kinds=["crash", "kill"], recovery=True, most_failures=1).failures
+    ((play, _),) = run_sweep(test, kinds=["crash", "kill"], recovery=True, most_failures=1).failures
     assert re.fullmatch(r"k\d:kill,\d:lost", str(play))
 
 
@@ -71,18 +71,18 @@ async def note_what_is_left(world, left, size=1):
 
 @pytest.mark.parametrize("kinds", [["kill"], ["crash", "kill"]])
 def test_each_state_of_the_power_cut_after_a_kill_is_tried(kinds) -> None:
-    sweep = swept(note_what_is_left, left := {}, kinds=kinds)
-    assert sweep.is_whole and "3 of 3 power cuts after a kill" in sweep.summary()
+    sweep = run_sweep(note_what_is_left, left := {}, kinds=kinds)
+    assert sweep.is_exhaustive and "3 of 3 power cuts after a kill" in sweep.summary()
     states = [sorted(files for run, files in left.items() if run.startswith(f"k{at}:kill,")) for at in (1, 2, 3)]
     assert states == [[(), (b"",)], [(), (b"",), (b"\0",), (b"x",)], [(), (b"x",)]]
 
 
 def test_kills_at_file_calls_come_last_and_a_limit_only_leaves_them_out() -> None:
-    swept(note_what_is_left, older := {})
-    sweep = swept(note_what_is_left, limited := {}, kinds=["crash", "kill"], runs=len(older) - 1)
+    run_sweep(note_what_is_left, older := {})
+    sweep = run_sweep(note_what_is_left, limited := {}, kinds=["crash", "kill"], runs=len(older) - 1)
     assert list(limited.items()) == list(older.items())
-    assert not sweep.problem and not sweep.is_whole and "0 of 3 kills" in sweep.summary()
-    sweep = swept(note_what_is_left, {}, kinds=["crash", "kill"], most=2)
+    assert not sweep.problem and not sweep.is_exhaustive and "0 of 3 kills" in sweep.summary()
+    sweep = run_sweep(note_what_is_left, {}, kinds=["crash", "kill"], most=2)
     assert not sweep.problem and sweep.is_sample and "2 of 3 kills" in sweep.summary()
 
 
@@ -92,13 +92,13 @@ def test_a_test_that_is_not_deterministic_after_a_kill_only_has_a_gap() -> None:
         await trio.sleep(next(runs))
         host.crash()
 
-    sweep = swept(test, count(1), kinds=["kill"])
+    sweep = run_sweep(test, count(1), kinds=["kill"])
     assert not sweep.problem and sweep.gaps == {sweeps.DIFFERS} and "0 of 3 power cuts" in sweep.summary()
 
 
 def test_the_states_of_a_large_write_do_not_crowd_out_the_kills(monkeypatch) -> None:
     monkeypatch.setattr(sweeps, "RUNS", 20)
-    summary = swept(note_what_is_left, {}, 8000, kinds=["crash", "kill"]).summary()
+    summary = run_sweep(note_what_is_left, {}, 8000, kinds=["crash", "kill"]).summary()
     assert "3 of 3 power cuts after a kill or pause, a sample of" in summary
 
 
@@ -108,7 +108,7 @@ def test_no_kill_strikes_at_a_file_call_while_the_test_runs_something_there(back
     async def test(world):
         await world.host("server", save_once, backend=backend).run((trio if backend == "trio" else asyncio).sleep, 1)
 
-    played(play := Play((), kinds=["kill"]), test, seed=seed)
+    run_one_play(play := SweepRun((), kinds=["kill"]), test, seed=seed)
     assert not play.points(AT_FILES) and play.gaps == {IN_A_RUN}
 
 
@@ -136,8 +136,8 @@ def test_only_a_thread_that_syncs_for_a_request_is_paused() -> None:
         host.restart()
         await trio.sleep(0.1)
 
-    played(play := Play((), kinds=["pause"]), test)
-    (number,) = play.numbers(series=AT_FILES)
+    run_one_play(play := SweepRun((), kinds=["pause"]), test)
+    (number,) = play.points_to_try(series=AT_FILES)
     assert ".save, at" in play.points(AT_FILES)[number - 1].where and {IN_A_THREAD, ABANDONED} <= play.gaps
 
 
@@ -153,7 +153,7 @@ def test_a_sync_after_a_message_that_gets_no_reply_is_a_gap() -> None:
         with trio.move_on_after(1):
             await send(b"a")
 
-    assert "a message that is never answered" in swept(test, kinds=["pause"]).summary()
+    assert "a message that is never answered" in run_sweep(test, kinds=["pause"]).summary()
 
 
 def test_a_thread_in_the_background_goes_on_when_the_host_has_answered() -> None:
@@ -172,7 +172,7 @@ def test_a_thread_in_the_background_goes_on_when_the_host_has_answered() -> None
         await trio.sleep(1)
         assert synced
 
-    sweep = swept(test, kinds=["pause"])
+    sweep = run_sweep(test, kinds=["pause"])
     assert not sweep.failures and "1 of 1 kills or pauses" in sweep.summary()
 
 
@@ -182,7 +182,7 @@ def test_a_test_can_end_while_a_thread_is_paused(backend) -> None:
         with trio.move_on_after(1):
             await keeps_records(world, "", backend)
 
-    sweep = swept(test, kinds=["pause"])
+    sweep = run_sweep(test, kinds=["pause"])
     assert not sweep.failures and "1 of 1 kills or pauses" in sweep.summary()
 
 
@@ -197,7 +197,7 @@ async def test_it(world):
 
 @pytest.mark.slow
 def test_a_kill_and_its_power_cut_are_reported_and_can_be_repeated(tmp_path) -> None:
-    report = suite(tmp_path, Path(record_servers.__file__).read_text() + SWEPT)
+    report = run_test_file(tmp_path, Path(record_servers.__file__).read_text() + SWEPT)
     for points in (re.findall(r"--sim-points (k\S+)", report)[0], "k2:kill,1:lost"):
         again = run_pytest(tmp_path, "--sim-points", points).stdout
         assert "1 failed" in again and "server is killed and restarted in fsync, at test_suite.py" in again

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from shardkv.tools.testkit.world import NotSimulated, World
 from shardkv.tools.testkit.world.disk.model import File
-from tests.support.hosts import after_crash, contents, everything, sync_folder
+from tests.support.hosts import crash_outcomes, files_after_crash, host_files, sync_folder
 
 
 def write_at(path: str, data: bytes, at: int) -> None:
@@ -125,7 +125,7 @@ def test_all_usual_calls_work() -> None:
         Path("log").unlink()
         os.sync()
 
-    found, _ = after_crash(program)
+    found, _ = files_after_crash(program)
     assert found == {"three": b"12\n", "five": b"12", "x/four": b"temporary"}
 
 
@@ -145,13 +145,13 @@ def test_what_programs_do_is_known_at_the_next_crash(steps: list[tuple[str, str,
             with suppress(OSError):
                 ACTS[act](one, other, data, at)
         os.sync()
-        expected.update(contents(world.net.hosts["a"]))
+        expected.update(host_files(world.net.hosts["a"]))
 
     async def main() -> None:
         host = world.host("a")
         await host.run(trio.to_thread.run_sync, program)
         host.crash()
-        assert contents(host) == expected
+        assert host_files(host) == expected
 
     world = World()
     world.run(main)
@@ -165,7 +165,7 @@ def test_what_was_synced_is_left_and_the_rest_perhaps() -> None:
             file.write(b"2" * 600)
             file.write(b"3" * 600)
 
-    found = {dict(state)["file"] for state in everything(program)}
+    found = {dict(state)["file"] for state in crash_outcomes(program)}
     assert all(state.startswith(b"1" * 600) for state in found)
     assert {b"1" * 600, b"1" * 600 + b"2" * 600 + b"3" * 600} < found
     assert any(0 < state.count(b"2") + state.count(b"3") < 1200 for state in found)
@@ -198,7 +198,7 @@ def test_a_new_name_needs_a_sync_of_its_folder() -> None:
             os.fsync(file.fileno())
         Path("new").replace("old")
 
-    assert everything(program) == {
+    assert crash_outcomes(program) == {
         (("old", b"old"),),
         (("old", b"new"),),
         (("new", b"new"), ("old", b"old")),
@@ -225,7 +225,7 @@ def test_a_killed_program_loses_only_what_it_had_not_written() -> None:
         await trio.sleep(1)
         host.kill()
         await trio.sleep(1)
-        assert contents(host) == {"file": b"written", "other": b""}
+        assert host_files(host) == {"file": b"written", "other": b""}
 
     forgotten: list[io.TextIOWrapper] = []
     world = World()
@@ -238,8 +238,8 @@ def test_what_the_test_prepares_is_durable() -> None:
         for host in (early, late):
             host.crash()
             host.start()
-        assert contents(early) == {"before": b"0"}
-        assert contents(late) == {"inside": b"1"}
+        assert host_files(early) == {"before": b"0"}
+        assert host_files(late) == {"inside": b"1"}
 
     for seed in range(10):
         world = World(seed)
@@ -255,7 +255,7 @@ def test_a_crash_warns_of_files_elsewhere(tmp_path: Path) -> None:
             file.write(b"2")
 
     with pytest.warns(UserWarning, match="a has written to .*/data, outside of its folder: a crash loses nothing"):
-        after_crash(program)
+        files_after_crash(program)
     assert (tmp_path / "data").read_text() == "1"
 
 
@@ -270,7 +270,7 @@ def test_what_c_code_writes_is_reported_when_the_power_fails() -> None:
         await host.run(trio.to_thread.run_sync, database)
         host.kill()
         host.start()
-        assert list(contents(host)) == ["bank.db"]
+        assert list(host_files(host)) == ["bank.db"]
         host.crash()
         await trio.sleep(1)
 
@@ -284,7 +284,7 @@ def test_the_report_says_what_was_lost() -> None:
         synced("kept", b"1")
         Path("lost").write_bytes(b"2")
 
-    stories = {after_crash(program, seed)[1]._story[-2][1] for seed in range(10)}
+    stories = {files_after_crash(program, seed)[1]._story[-2][1] for seed in range(10)}
     assert stories >= {"a crashes", "a had not synced everything: lost is gone"}
 
 
@@ -323,4 +323,4 @@ def test_a_copy_by_the_system_is_a_write_like_any_other(how: str) -> None:
         COPIES[how]()
         assert Path("two").read_bytes() == b"0123456789"
 
-    assert {None, b"0123456789"} <= {after_crash(copy, seed)[0].get("two") for seed in range(12)}
+    assert {None, b"0123456789"} <= {files_after_crash(copy, seed)[0].get("two") for seed in range(12)}

@@ -10,8 +10,8 @@ import trio
 import trustme
 
 from shardkv.tools.testkit.world import LinkConditions
-from shardkv.tools.testkit.world.sweeps.sweep_run import PAUSE_S, Cut, Play
-from tests.support.inner_pytest import played, suite, swept
+from shardkv.tools.testkit.world.sweeps.sweep_run import PAUSE_S, PlannedFault, SweepRun
+from tests.support.inner_pytest import run_one_play, run_sweep, run_test_file
 from tests.tools.testkit.world.real_faults.programs import NETWORK, echo
 
 RARELY = 1e-9
@@ -40,34 +40,34 @@ async def ask(world, seen, split=RARELY, deadline_s=2 * PAUSE_S):
     ],
 )
 def test_each_kind_strikes_inside_a_message_unless_the_test_forbids_it(kind, in_parts) -> None:
-    assert swept(ask, divided := {}, kinds=[kind]).is_whole
-    assert swept(ask, whole := {}, 0, kinds=[kind]).is_whole
+    assert run_sweep(ask, divided := {}, kinds=[kind]).is_exhaustive
+    assert run_sweep(ask, whole := {}, 0, kinds=[kind]).is_exhaustive
     assert set(divided.values()) - set(whole.values()) == in_parts
 
 
 @pytest.mark.slow
 def test_fine_points_come_last_and_displace_no_other_point() -> None:
-    summary = swept(ask, runs := {}, kinds=["all"]).summary()
+    summary = run_sweep(ask, runs := {}, kinds=["all"]).summary()
     assert summary.endswith("cancel); left out unless `kinds` names them: kill, pause")
     ordinary = [run for run in runs if not run.startswith("f")]
     assert list(runs)[: len(ordinary)] == ordinary != list(runs)
-    for limit in ({"runs": len(ordinary) - 1}, {"most": len({Cut.parse(run).number for run in ordinary[1:]})}):
-        sweep = swept(ask, limited := {}, kinds=["all"], **limit)
+    for limit in ({"runs": len(ordinary) - 1}, {"most": len({PlannedFault.parse(run).number for run in ordinary[1:]})}):
+        sweep = run_sweep(ask, limited := {}, kinds=["all"], **limit)
         assert list(limited) == ordinary
-        assert not sweep.problem and not sweep.is_whole
+        assert not sweep.problem and not sweep.is_exhaustive
         assert "a sample of" in sweep.summary()
 
 
 @pytest.mark.medium
 def test_the_name_of_a_fine_point_repeats_its_run() -> None:
-    swept(ask, runs := {}, kinds=["reset"])
+    run_sweep(ask, runs := {}, kinds=["reset"])
     (name,) = [name for name, pieces in runs.items() if pieces == (b"abc",)]
-    played(play := Play((), [Cut.parse(name)], kinds=["reset"]), ask, again := {})
+    run_one_play(play := SweepRun((), [PlannedFault.parse(name)], kinds=["reset"]), ask, again := {})
     assert again == {name: (b"abc",)}
     fault, advice = play.explanation()
     assert "all but the last byte of data from server" in fault and "split=0" in advice
-    played(play := Play((), [Cut.parse("f9:reset")], kinds=["reset"]), ask, {})
-    assert play.missed() == "There is no point f9: this run has 5."
+    run_one_play(play := SweepRun((), [PlannedFault.parse("f9:reset")], kinds=["reset"]), ask, {})
+    assert play.miss_reason() == "There is no point f9: this run has 5."
 
 
 @pytest.mark.slow
@@ -89,13 +89,13 @@ def test_the_points_inside_encrypted_data_are_the_same_in_each_run() -> None:
             await stream.send_all(b"abcd")
             assert await stream.receive_some() == b"abcd"
 
-    sweep = swept(test, kinds=["reset", "kill", "pause"])
-    assert sweep.is_whole and not sweep.failures
+    sweep = run_sweep(test, kinds=["reset", "kill", "pause"])
+    assert sweep.is_exhaustive and not sweep.failures
 
 
 @pytest.mark.medium
 def test_a_test_that_ends_during_each_pause_is_told_so() -> None:
-    assert "not tried: late replies" in swept(ask, {}, 0, 1, kinds=["pause"]).summary()
+    assert "not tried: late replies" in run_sweep(ask, {}, 0, 1, kinds=["pause"]).summary()
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -109,7 +109,7 @@ def test_a_marked_block_that_awaits_nothing_is_named(backend) -> None:
     async def test(world):
         await world.host("client", backend=backend).run(program, world)
 
-    (gap,) = swept(test, kinds=["cancel"]).gaps
+    (gap,) = run_sweep(test, kinds=["cancel"]).gaps
     assert f"test_fine_points.py:{program.__code__.co_firstlineno + 1} (program)" in gap
 
 
@@ -142,7 +142,7 @@ def test_a_block_counts_as_cancelled_at_a_fine_point_only_if_an_await_has_raised
             seen.add((bool(raised), call.cancelled))
 
     seen = set()
-    assert not swept(test, kinds=["cancel"]).failures
+    assert not run_sweep(test, kinds=["cancel"]).failures
     assert seen <= {(False, False), (True, True)} and (awaits_again, awaits_again) in seen
 
 
@@ -158,7 +158,7 @@ def test_a_task_that_polls_does_not_keep_the_world_from_ending() -> None:
             await trio.lowlevel.checkpoint()
 
     times = set()
-    assert not swept(test, kinds=["cancel"]).failures
+    assert not run_sweep(test, kinds=["cancel"]).failures
     assert times == {0}
 
 
@@ -193,7 +193,7 @@ def test_without_async(world):
 
 @pytest.mark.slow
 def test_a_server_can_still_die_of_the_fault_that_ends_the_test(tmp_path) -> None:
-    report = suite(tmp_path, DIES_AT_THE_END, "--sim-points", "3:reset", "--tb=line")
+    report = run_test_file(tmp_path, DIES_AT_THE_END, "--sim-points", "3:reset", "--tb=line")
     assert "2 failed" in report and "BrokenResourceError" in report
 
 
@@ -224,11 +224,11 @@ def test_a_host_that_meets_what_the_test_has_closed_is_only_a_remark(error) -> N
         if waits:
             await trio.sleep(0.1)
 
-    sweep = swept(test, False, kinds=["reset"])
+    sweep = run_sweep(test, False, kinds=["reset"])
     assert not sweep.failures
     assert sweep.summary().count(f"server raised {error.__name__}") == 1
     with pytest.raises(error):
-        swept(test, True, kinds=["reset"])
+        run_sweep(test, True, kinds=["reset"])
 
 
 @pytest.mark.medium
@@ -253,9 +253,9 @@ def test_an_asyncio_host_fails_after_the_test_only_of_a_network_error() -> None:
         await ask_once()
         returned.set()
 
-    assert "server raised ValueError('late')" in swept(test, False, kinds=["reset"]).summary()
+    assert "server raised ValueError('late')" in run_sweep(test, False, kinds=["reset"]).summary()
     with pytest.raises(ValueError, match="late"):
-        swept(test, True, kinds=["reset"])
+        run_sweep(test, True, kinds=["reset"])
 
 
 def test_a_kill_that_drops_written_data_says_so() -> None:
@@ -270,5 +270,5 @@ def test_a_kill_that_drops_written_data_says_so() -> None:
             stream = await trio.open_tcp_stream("server", 7)
             assert b"".join([data async for data in stream]) == b"hello" or not sent.is_set()
 
-    failures = swept(test, kinds=["kill"]).failures
+    failures = run_sweep(test, kinds=["kill"]).failures
     assert failures and all("is not undone" in "\n".join(play.explanation()) for play, _ in failures)

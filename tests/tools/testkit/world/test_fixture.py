@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.inner_pytest import run_pytest, suite
+from tests.support.inner_pytest import run_pytest, run_test_file
 
 SUITE = """
 import pytest, trio
@@ -83,13 +83,13 @@ async def test_it_hangs(world):
     ids=["alone", "trio_mode and xdist", "anyio_mode", "marked trio", "marked anyio"],
 )
 def test_asynchronous_tests_run_in_their_world(tmp_path: Path, head: str, tail: str, options: tuple[str, ...]) -> None:
-    said = suite(tmp_path, head + SUITE + tail, *options, others=True)
+    said = run_test_file(tmp_path, head + SUITE + tail, *options, others=True)
     assert f" {5 if tail else 3} passed in" in said, said
 
 
 @pytest.mark.medium
 def test_a_failure_shows_its_seed_its_faults_and_the_command(tmp_path: Path) -> None:
-    said = suite(tmp_path, FAILING, "--sim-seeds", "2", "--sim-limit", "50")
+    said = run_test_file(tmp_path, FAILING, "--sim-seeds", "2", "--sim-limit", "50")
     assert "2 failed, 2 passed" in said, said
     assert "seed 2: ended after 1.0" in said
     assert re.search(r" 1\.0\d+ s  server crashes\n", said)
@@ -117,7 +117,7 @@ async def test_the_order_of_a_dictionary(world):
 
 @pytest.mark.slow
 def test_what_no_seed_controls_is_named(tmp_path: Path) -> None:
-    said = suite(tmp_path, NOT_DETERMINISTIC, "--sim-twice")
+    said = run_test_file(tmp_path, NOT_DETERMINISTIC, "--sim-twice")
     assert "1 failed, 1 passed" in said, said
     assert re.search(
         r"event that differs is number [1-4]:\n  here:   0\.0+ s  (\w+) starts\n  there:  0\.0+ s  (?!\1)", said
@@ -141,7 +141,7 @@ async def test_nobody_is_killed(world, servers, least):
 
 @pytest.mark.slow
 def test_the_smallest_world_that_fails_is_written_as_a_test(tmp_path: Path) -> None:
-    said = suite(tmp_path, SHRINKABLE, "--sim-seed", "2", "--shrink", "--sim-events", "run.html")
+    said = run_test_file(tmp_path, SHRINKABLE, "--sim-seed", "2", "--shrink", "--sim-events", "run.html")
     assert re.search(r"the smallest world that fails has 1 of \d\d random faults, without the hosts a, c", said), said
     assert "the same as a test: pytest test_nobody_is_killed_seed_2.py" in said
     written = (tmp_path / "test_nobody_is_killed_seed_2.py").read_text()
@@ -154,7 +154,7 @@ def test_the_smallest_world_that_fails_is_written_as_a_test(tmp_path: Path) -> N
 
 @pytest.mark.slow
 def test_an_async_test_with_the_wrong_fixture_is_told_so(tmp_path: Path) -> None:
-    said = suite(tmp_path, "async def test_x(shardkv_sim):\n    pass\n")
+    said = run_test_file(tmp_path, "async def test_x(shardkv_sim):\n    pass\n")
     assert "shardkv_sim has an event loop of its own: write `def test_...`" in said
     assert "natively supported" not in said
 
@@ -176,8 +176,8 @@ async def test_state(world):
 
 @pytest.mark.slow
 def test_sim_strict_makes_a_failure_of_a_warning(tmp_path: Path) -> None:
-    assert "1 passed, 1 warning" in suite(tmp_path, KEEPS_STATE, "-W", "default")
-    said = suite(tmp_path, KEEPS_STATE, "-W", "default", "--sim-strict")
+    assert "1 passed, 1 warning" in run_test_file(tmp_path, KEEPS_STATE, "-W", "default")
+    said = run_test_file(tmp_path, KEEPS_STATE, "-W", "default", "--sim-strict")
     assert "1 failed" in said and "test_suite.NOTES" in said and "--sim-seed 1 --sim-strict" in said
 
 
@@ -229,7 +229,7 @@ async def test_real_socket(world, real_socket):
 
 @pytest.mark.slow
 def test_what_a_world_ignores_is_named(tmp_path) -> None:
-    said = suite(tmp_path, IGNORED, "--tb=short", others=True)
+    said = run_test_file(tmp_path, IGNORED, "--tb=short", others=True)
     assert "1 failed, 6 passed" in said
     assert "on a real socket or pipe, for which virtual time does not wait" in said
     assert dict(re.findall(r"::(test_\w+)\S*: (the [^:,]*)", said)) == {

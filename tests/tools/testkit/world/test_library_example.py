@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.support.inner_pytest import run_pytest, suite
+from tests.support.inner_pytest import run_pytest, run_test_file
 from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.slow
@@ -130,7 +130,7 @@ async def test_d(world): pass
 
 
 def test_a_sweep_that_can_try_nothing_fails_with_one_line(tmp_path) -> None:
-    report = suite(tmp_path, WRONG)
+    report = run_test_file(tmp_path, WRONG)
     assert "4 failed" in report
     for line in (
         "no fault 'rest'; there are crash, reset",
@@ -143,7 +143,7 @@ def test_a_sweep_that_can_try_nothing_fails_with_one_line(tmp_path) -> None:
 
 def test_random_faults_that_meet_no_connection_get_a_remark(tmp_path) -> None:
     test = "async def test_it(world):\n    world.host('idle')\n    await world.inject_faults(60, kinds='reset')\n"
-    assert "test_it: the random faults reset have met no connection" in suite(tmp_path, test)
+    assert "test_it: the random faults reset have met no connection" in run_test_file(tmp_path, test)
 
 
 UNHANDLED = """
@@ -164,7 +164,7 @@ async def test_it(world, divisor):
 
 
 def test_an_exception_that_asyncio_only_logs_gets_a_remark(tmp_path) -> None:
-    report = suite(tmp_path, UNHANDLED)
+    report = run_test_file(tmp_path, UNHANDLED)
     assert "2 passed" in report and "test_it[0]: server had an unhandled ZeroDivisionError" in report, report
     assert "test_it[1]:" not in report
 
@@ -184,7 +184,7 @@ async def test_host(world, anyio_backend): world.host("client", backend=anyio_ba
 
 
 def test_anyios_case_for_asyncio_is_skipped_or_gets_a_remark(tmp_path) -> None:
-    report = suite(tmp_path, BACKENDS, "-v", others=True)
+    report = run_test_file(tmp_path, BACKENDS, "-v", others=True)
     assert "5 passed, 2 skipped" in report and "test_host[asyncio] PASSED" in report
     assert "test_both[asyncio-1] SKIPPED" in report
     assert re.findall(r"::(\w+).*`anyio_backend` says asyncio", report) == ["test_only_asyncio"]
@@ -206,4 +206,4 @@ def pytest_pyfunc_call(pyfuncitem):
 def test_the_asyncio_mark_of_a_module_selects_a_test_and_does_not_claim_it(tmp_path) -> None:
     (tmp_path / "conftest.py").write_text(LIKE_PYTEST_ASYNCIO)
     tests = "import pytest\npytestmark = pytest.mark.asyncio\nasync def test_it(world): pass\n"
-    assert "1 passed" in suite(tmp_path, tests, "-m", "asyncio")
+    assert "1 passed" in run_test_file(tmp_path, tests, "-m", "asyncio")

@@ -210,5 +210,5 @@ def test_a_program_gets_the_same_answers(kind, seeds):
 
 @pytest.mark.slow
 def test_a_difference_is_found(monkeypatch):
-    monkeypatch.setattr(tcp.End, "was_reset", lambda end: end.fail(errno.ECONNRESET))
+    monkeypatch.setattr(tcp.TcpEndpoint, "on_reset", lambda end: end.fail(errno.ECONNRESET))
     assert list(differences(TcpProgram, range(40)))

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.testing import NotSimulated
 from tests.support.campaigns import CAMPAIGN
-from tests.support.inner_pytest import swept
+from tests.support.inner_pytest import run_sweep
 from tests.tools.testkit.world.mistakes import (
     SERVERS,
     AnswerBeforeSync,
@@ -21,7 +21,7 @@ from tests.tools.testkit.world.mistakes import (
     SyncErrorIgnored,
     TornTailKept,
     TwoTransactions,
-    play,
+    run_under_faults,
     write_twice,
 )
 
@@ -34,7 +34,7 @@ TWINS = [*ALIKE, *((kind,) for kind in SERVERS if not any(kind in group for grou
 
 
 def play_seeds(kinds, wrong, count, backend="trio"):
-    return sum(play(kinds[seed % len(kinds)], wrong, seed, backend)[0] for seed in range(1, count + 1))
+    return sum(run_under_faults(kinds[seed % len(kinds)], wrong, seed, backend)[0] for seed in range(1, count + 1))
 
 
 @pytest.mark.medium
@@ -64,7 +64,9 @@ def test_the_twin_passes_on_asyncio(kind, seeds) -> None:
 @pytest.mark.parametrize("kinds", ALIKE)
 def test_twins_that_share_their_seeds_play_alike(kinds) -> None:
     def story(kind, seed):
-        return re.sub(r"mistakes.py:\d+|trace \w+|rename|replace", "", "\n".join(play(kind, False, seed)[1]))
+        return re.sub(
+            r"mistakes.py:\d+|trace \w+|rename|replace", "", "\n".join(run_under_faults(kind, False, seed)[1])
+        )
 
     for seed in (1, 2, 3):
         assert len({story(kind, seed) for kind in kinds}) == 1
@@ -75,7 +77,7 @@ def test_twins_that_share_their_seeds_play_alike(kinds) -> None:
 @pytest.mark.parametrize("kind", NEED_NO_DISK_FAULT)
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_a_sweep_catches_the_mistake_that_needs_no_disk_fault(kind, backend) -> None:
-    sweep = swept(write_twice, kind, True, backend, most_failures=1)
+    sweep = run_sweep(write_twice, kind, True, backend, most_failures=1)
     error = sweep.first.error or sweep.failures[0][1].error
     assert ("mistakes.VALUES" if kind is StateInMemory else "lost or damaged") in error
 
@@ -85,14 +87,14 @@ def test_a_sweep_catches_the_mistake_that_needs_no_disk_fault(kind, backend) -> 
     ("kind", "backend"), [*((kind, "trio") for kind in NEED_NO_DISK_FAULT), (AnswerBeforeSync, "asyncio")]
 )
 def test_the_twin_passes_a_sweep(kind, backend) -> None:
-    summary = swept(write_twice, kind, False, backend, runs=120).summary()
+    summary = run_sweep(write_twice, kind, False, backend, runs=120).summary()
     assert re.match(r"(\d\d) of \1 points of server, [a-z ]*\d+ disk states", summary), summary
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", [AnswerBeforeSync, TwoTransactions])
 def test_a_seed_repeats_exactly(kind) -> None:
-    assert play(kind, False, 2) == play(kind, False, 2)
+    assert run_under_faults(kind, False, 2) == run_under_faults(kind, False, 2)
 
 
 def test_the_page_counts_them() -> None:

@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from shardkv.testing import NotSimulated, check_crashes
-from tests.support.inner_pytest import suite
+from tests.support.inner_pytest import run_test_file
 
 ROOT = Path(__file__).parents[4]
 
@@ -292,7 +292,7 @@ def test_wrong(size):
 
 @pytest.mark.slow
 def test_it_works_under_hypothesis_and_xdist(tmp_path, temporary) -> None:
-    said = suite(tmp_path, NOTE + WITH_HYPOTHESIS, "-n", "1", others=True)
+    said = run_test_file(tmp_path, NOTE + WITH_HYPOTHESIS, "-n", "1", others=True)
     assert "1 failed, 2 passed" in said and "size=1," in said, said
     assert "test_save: 6 of 6 points of program, all 13 disk states\n" in said
     assert said.count("check_crashes has left out: a kill and a restart, and then a power cut") == 1

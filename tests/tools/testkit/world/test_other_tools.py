@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from tests.support.inner_pytest import installed, suite
+from tests.support.inner_pytest import run_test_file, use_installed_tools
 
 pytestmark = pytest.mark.system
 
@@ -99,8 +99,8 @@ def test_fake_files_afterwards(fs):
     ids=["time-machine", "time-machine 2.16", "pyfakefs"],
 )
 def test_a_tool_that_patches_works_or_is_refused_and_leaves_all_whole(folder, tests, tmp_path, monkeypatch) -> None:
-    installed(folder, monkeypatch)
-    assert " 5 passed in " in (said := suite(tmp_path, HEAD + tests)), said
+    use_installed_tools(folder, monkeypatch)
+    assert " 5 passed in " in (said := run_test_file(tmp_path, HEAD + tests)), said
 
 
 STOPPED = """import os, sys, debugpy, trio
@@ -126,7 +126,7 @@ print(play() == alone)
 
 
 def test_a_debugger_stops_in_a_program_and_the_seed_goes_on_as_without_it(tmp_path, monkeypatch) -> None:
-    installed("other-tools", monkeypatch)
+    use_installed_tools("other-tools", monkeypatch)
     (file := tmp_path / "stopped.py").write_text(STOPPED)
 
     def send(command, **arguments):
@@ -186,5 +186,5 @@ def test_afterwards():
 
 @pytest.mark.system
 def test_grpc_and_uvloop_are_refused_before_they_open_anything(tmp_path, monkeypatch):
-    installed("services", monkeypatch)
-    assert "5 passed" in (said := suite(tmp_path, C_LIBRARIES)) and "failed" not in said, said
+    use_installed_tools("services", monkeypatch)
+    assert "5 passed" in (said := run_test_file(tmp_path, C_LIBRARIES)) and "failed" not in said, said

@@ -9,7 +9,7 @@ import trio
 
 from shardkv.testing import World
 from shardkv.tools.testkit.world.faults import USUAL, Plan
-from tests.tools.testkit.world.overlaps import catching, forgotten_vote, play, unsynced_recovery
+from tests.tools.testkit.world.overlaps import catching_seeds, forgotten_vote, run_seed, unsynced_recovery
 
 pytestmark = pytest.mark.virtual
 
@@ -54,8 +54,8 @@ def test_only_the_named_kinds_happen(kinds, states) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("test", CATCHING)
 def test_these_seeds_catch_the_mistake_and_not_its_twin(test) -> None:
-    assert catching(test, CATCHING[test]) == CATCHING[test]
-    assert all(play(test, seed, wrong=False) > 5 for seed in CATCHING[test])
+    assert catching_seeds(test, CATCHING[test]) == CATCHING[test]
+    assert all(run_seed(test, seed, wrong=False) > 5 for seed in CATCHING[test])
 
 
 @pytest.mark.long
@@ -63,6 +63,6 @@ def test_these_seeds_catch_the_mistake_and_not_its_twin(test) -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("test", CATCHING)
 def test_5_of_100_seeds_catch_the_mistake_and_none_its_twin(test) -> None:
-    found = catching(test, range(1, 101))
+    found = catching_seeds(test, range(1, 101))
     assert len(found) >= 5 and set(CATCHING[test]) <= set(found), found
-    assert sum(play(test, seed, wrong=False) for seed in range(1, 101)) > 500, "the program has hardly worked"
+    assert sum(run_seed(test, seed, wrong=False) for seed in range(1, 101)) > 500, "the program has hardly worked"

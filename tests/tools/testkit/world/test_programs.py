@@ -18,14 +18,14 @@ from starlette.routing import Route
 from trio_websocket import ConnectionClosed, WebSocketRequest, open_websocket, serve_websocket
 
 from shardkv.tools.testkit.world import World
-from tests.support.hosts import answer
+from tests.support.hosts import serve_http
 
 # --- httpx and h11 -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.medium
 async def test_httpx_and_h11(world: World) -> None:
-    server = world.host("server", trio.serve_tcp, answer, 80)
+    server = world.host("server", trio.serve_tcp, serve_http, 80)
     async with httpx.AsyncClient(timeout=3, base_url="http://server") as client:
         assert (await client.get("/a")).text == "you asked for /a"
 

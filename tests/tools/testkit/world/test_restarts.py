@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from shardkv.testing import NotSimulated, check_crashes
-from tests.support.hosts import after_crash, play, restarted, stories, sync_folder
+from tests.support.hosts import fault_descriptions, files_after_crash, files_after_restart, run_world, sync_folder
 
 
 def log(*args):
@@ -83,7 +83,7 @@ def test_a_database_is_not_closed_while_it_calls_back(use, tmp_path, monkeypatch
                 list(db.execute("SELECT a FROM t LIMIT 2"))
                 await trio.sleep(0.4)
 
-    assert any("crashes" in text for text in stories(program, seeds=1)) and not list(tmp_path.iterdir())
+    assert any("crashes" in text for text in fault_descriptions(program, seeds=1)) and not list(tmp_path.iterdir())
 
 
 @pytest.mark.medium
@@ -99,7 +99,7 @@ def test_the_test_cannot_end_a_host_in_a_callback_of_sqlite(how) -> None:
         await trio.sleep(1)
 
     with pytest.raises(NotSimulated, match="the end of a inside of a callback of SQLite"):
-        play(main)
+        run_world(main)
 
 
 def mapped():
@@ -129,7 +129,7 @@ def test_a_dead_program_writes_to_no_map_and_no_raw_file(opens, write) -> None:
             finally:
                 write(data)
 
-    assert restarted(program, how="kill") == {"data": b"1"}
+    assert files_after_restart(program, how="kill") == {"data": b"1"}
 
 
 def test_a_dead_program_cannot_read_the_memory_of_lmdb_and_a_living_one_can() -> None:
@@ -152,7 +152,7 @@ def test_a_dead_program_cannot_read_the_memory_of_lmdb_and_a_living_one_can() ->
         host.crash()
         await trio.sleep(2)
 
-    play(main)
+    run_world(main)
     assert seen == {"b": b"1"}
 
 
@@ -196,7 +196,7 @@ def test_state_in_a_closure_or_a_thread_local_is_named(change, name) -> None:
         change()
 
     with pytest.raises(NotSimulated, match=f"keeps in [^,]*{name} is still there"):
-        restarted(program, strict=True)
+        files_after_restart(program, strict=True)
 
 
 @pytest.mark.parametrize("before", [False, True])
@@ -217,7 +217,7 @@ def test_a_restarted_program_logs_to_its_file_and_leaves_no_closed_one(before, c
         await trio.sleep(1)
         return (host.folder / "log").read_text()
 
-    assert play(main) == "starts\n" * 2
+    assert run_world(main) == "starts\n" * 2
     assert [handler.stream for handler in logger.handlers] == [None] * before and not capsys.readouterr().err
 
 
@@ -231,7 +231,7 @@ def test_an_unsafe_setting_of_sqlite_is_named(name, setting, factory) -> None:
             db.executescript("INSERT INTO t VALUES (2)")
 
     with pytest.warns(UserWarning, match=f"the database {name} with {setting}: a real crash"):
-        after_crash(program)
+        files_after_crash(program)
 
 
 def test_an_attached_database_without_rows_is_trusted_too() -> None:
@@ -239,7 +239,7 @@ def test_an_attached_database_without_rows_is_trusted_too() -> None:
         with closing(sqlite3.connect(":memory:")) as db:
             db.executescript("ATTACH 'other' AS other; CREATE TABLE other.t (a)")
 
-    assert after_crash(program)[0]["other"]
+    assert files_after_crash(program)[0]["other"]
 
 
 @pytest.mark.medium
@@ -256,7 +256,7 @@ def test_opening_a_database_does_not_sync_it(put, then) -> None:
             sync_folder("db")
             sync_folder(".")
 
-    left = {after_crash(restore, seed)[0].get("db") for seed in range(6)}
+    left = {files_after_crash(restore, seed)[0].get("db") for seed in range(6)}
     assert not all(left) if then == "read" else len(left) == 1 and all(left)
 
 
@@ -269,7 +269,7 @@ def test_os_says_the_same_about_its_functions_in_a_world_and_after_it() -> None:
         return supported()
 
     before = supported(), len(os.supports_fd)
-    assert play(main) == before[0] and (supported(), len(os.supports_fd)) == before
+    assert run_world(main) == before[0] and (supported(), len(os.supports_fd)) == before
 
 
 @pytest.mark.parametrize("how", ["kill", "crash"])
@@ -293,7 +293,7 @@ def test_the_test_may_remove_the_folder_of_a_host(again, how) -> None:
             host.start()
             await trio.sleep(1)
 
-    play(main)
+    run_world(main)
     assert seen == [[], [], ["data"]]
 
 
@@ -312,7 +312,7 @@ def test_the_end_of_a_program_does_not_checkpoint_sqlite(locking, how) -> None:
             db.executescript("CREATE TABLE t AS SELECT 'green tea'; CREATE TABLE b.u AS SELECT 'green tea'")
             await trio.sleep_forever()
 
-    restarted(program, how=how)
+    files_after_restart(program, how=how)
     assert found == [[], ["a-wal", "b-wal"], [("green tea", "green tea")]]
 
 
@@ -335,5 +335,5 @@ def test_bytecode_of_a_late_import_is_no_write_of_the_program(tmp_path, monkeypa
     (tmp_path / "late.py").touch()
     monkeypatch.setattr(sys, "pycache_prefix", str(tmp_path / "cache"))
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    restarted(program, strict=True)
+    files_after_restart(program, strict=True)
     assert list((tmp_path / "cache").rglob("late.*.pyc"))

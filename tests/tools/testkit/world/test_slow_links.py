@@ -237,7 +237,7 @@ async def test_everybody_dials_again_when_connections_swallow_their_bytes(begin:
         leader = trial.leader()
         for source, target in permutations(trial.world.net.hosts, 2):
             if ways == "both" or leader == (target if ways == "to the leader" else source):
-                trial.world.net._swallow(source, target)
+                trial.world.net._blackhole(source, target)
         assert await trial.kv.put("small", b"2", deadline_s=15) == 2
         assert (await trial.kv.get("small")).version == 2
 
@@ -251,7 +251,7 @@ async def test_a_watch_outlasts_a_connection_that_swallows_its_bytes(begin: Begi
             (connection,) = [one for one in trial.kv._router.rpc._connections.values() if one.calls]
             assert connection is first and not connection.closed, "signs of life keep it open"
             for peer in range(3):
-                trial.world.net._swallow(f"server-1-{peer}", trial.world.here.name)
+                trial.world.net._blackhole(f"server-1-{peer}", trial.world.here.name)
             await other.put("small", b"2")
 
         first = trial.kv._router.rpc._connections[f"{trial.leader()}:{PORT}", 1]

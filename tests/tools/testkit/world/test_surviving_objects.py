@@ -272,10 +272,12 @@ def save_of(source, **variables):
 
 @pytest.mark.medium
 def test_objects_that_many_variables_reach_are_compared_once_and_in_one_run(monkeypatch) -> None:
-    registry, parts, visits = [[] for _ in range(3000)], ModuleState._parts, []
+    registry, parts, visits = [[] for _ in range(3000)], ModuleState._summary_and_children, []
     fields = {f"field{n}": [registry] for n in range(30)}
     save = save_of(f"def save(): put('new'); return {', '.join(fields)}", **fields)
-    monkeypatch.setattr(ModuleState, "_parts", lambda self, thing: visits.append(id(thing)) or parts(self, thing))
+    monkeypatch.setattr(
+        ModuleState, "_summary_and_children", lambda self, thing: visits.append(id(thing)) or parts(self, thing)
+    )
     assert ", all 11 " in sweep_of(save)
     assert visits.count(id(registry)) == 3
     with pytest.raises(NotSimulated, match=r"keeps in models\.field0"):

@@ -14,10 +14,10 @@ import pytest
 import trio
 
 from shardkv.testing import HostCrashed, World
-from shardkv.tools.pytest_plugin.options import crash_points
+from shardkv.tools.pytest_plugin.options import parse_crash_points
 from shardkv.tools.testkit.world.disk.model import LOSSES
-from shardkv.tools.testkit.world.sweeps.sweep_run import Play
-from tests.support.inner_pytest import played, run_pytest, suite, swept
+from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
+from tests.support.inner_pytest import run_one_play, run_pytest, run_sweep, run_test_file
 
 
 async def once(world, program):
@@ -45,14 +45,14 @@ def test_each_file_call_statement_and_send_is_a_point() -> None:
             db.execute("CREATE TABLE t (x)")
             db.commit()
 
-    played(play := Play(()), once, program)
+    run_one_play(play := SweepRun(()), once, program)
     assert [re.split(",| at ", point.where)[0].strip() for point in play.found] == [
         *("in open", "in write", "in fsync", "in chmod", "in replace", "after its file call"),
         *("before a send", "after a send", "after a send"),
         *("in execute of SQLite", "in commit of SQLite", "after its file call"),
     ]
     assert (
-        swept(once, program)
+        run_sweep(once, program)
         .summary()
         .startswith("12 of 12 points of a, 32 disk states; not tried: points inside SQLite")
     )
@@ -81,12 +81,12 @@ def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, endi
             getattr(host, call)()
         assert (host.folder / "note").read_text() in ("old", "new")
 
-    sweep = swept(test)
+    sweep = run_sweep(test)
     play = sweep.causes()[0].play
     assert play.struck[0].where.startswith(" after its file call")
     assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending and how != "run")
-    assert crash_points(str(play)).startswith("4:state")
-    assert played(Play((), [play.cuts[0]._replace(known=None)]), test).error, "its name repeats it"
+    assert parse_crash_points(str(play)).startswith("4:state")
+    assert run_one_play(SweepRun((), [play.cuts[0]._replace(known=None)]), test).error, "its name repeats it"
 
 
 def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> None:
@@ -98,10 +98,10 @@ def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> Non
                 await host.run(os.sync)
             assert (host.folder / "note").exists()
 
-    ((play, _),) = swept(test, False).failures
+    ((play, _),) = run_sweep(test, False).failures
     assert "has returned without any sync" in next(play.explanation())
-    assert played(Play((), play.cuts), test, False).error, "its name repeats it"
-    assert swept(test, True).summary() == "3 of 3 points of a, all 5 disk states"
+    assert run_one_play(SweepRun((), play.cuts), test, False).error, "its name repeats it"
+    assert run_sweep(test, True).summary() == "3 of 3 points of a, all 5 disk states"
 
 
 @pytest.mark.medium
@@ -119,7 +119,7 @@ def test_only_a_recovery_after_the_tests_own_power_cut_needs_no_sync(steps, fail
             await host.run(os.mkdir, "index")
             assert (host.folder / "index").exists() and (steps == "crash" or (host.folder / "note").exists())
 
-    sweep = swept(test)
+    sweep = run_sweep(test)
     assert bool(sweep.failures) == fails
     assert fails or "not tried: whether the last changes of a are durable" in sweep.summary()
 
@@ -138,8 +138,8 @@ def test_a_rename_with_a_sync_of_only_its_source_folder_is_named(folders) -> Non
         with suppress(HostCrashed):
             await host.run(move)
 
-    sweep = swept(test)
-    assert ("only the source was synced" in sweep.summary()) == (not sweep.is_whole) == (folders == "source")
+    sweep = run_sweep(test)
+    assert ("only the source was synced" in sweep.summary()) == (not sweep.is_exhaustive) == (folders == "source")
 
 
 def save_synced():
@@ -157,9 +157,9 @@ def test_a_check_in_the_wrong_folder_is_named_with_advice_that_works(load, tmp_p
 
     monkeypatch.chdir(tmp_path)
     with pytest.warns(UserWarning, match=r"with contextlib.chdir\(host.folder\)"):
-        summary = swept(test, False).summary()
+        summary = run_sweep(test, False).summary()
     assert re.fullmatch("3 of 3 points of a, 4 disk states; not tried: .* of its own current folder", summary)
-    assert swept(test, True).summary() == "3 of 3 points of a, all 4 disk states"
+    assert run_sweep(test, True).summary() == "3 of 3 points of a, all 4 disk states"
 
 
 def test_a_check_on_the_host_may_change_files_after_the_last_power_cut() -> None:
@@ -171,8 +171,12 @@ def test_a_check_on_the_host_may_change_files_after_the_last_power_cut() -> None
             host.start()
         await host.run(lambda: Path("temporary").unlink(missing_ok=True))
 
-    assert swept(test, True).summary().startswith("3 of 4 points of a, 4 disk states, in 5 runs; not tried: crashes in")
-    assert "suppress(HostCrashed)" in swept(test, False).causes()[0].advice
+    assert (
+        run_sweep(test, True)
+        .summary()
+        .startswith("3 of 4 points of a, 4 disk states, in 5 runs; not tried: crashes in")
+    )
+    assert "suppress(HostCrashed)" in run_sweep(test, False).causes()[0].advice
 
 
 def test_later_power_cuts_lose_all_keep_all_or_keep_a_part_as_the_first_did() -> None:
@@ -185,7 +189,7 @@ def test_later_power_cuts_lose_all_keep_all_or_keep_a_part_as_the_first_did() ->
             left[str(world._sweep)] = sum(path.read_bytes().count(b"x") for path in host.folder.iterdir())
 
     left = {}
-    assert swept(test).summary().endswith(" 5 runs; not tried: all combinations with the test's own power cuts")
+    assert run_sweep(test).summary().endswith(" 5 runs; not tried: all combinations with the test's own power cuts")
     assert left["1:lost"] == 0 < left["1:torn1"] < left["1:kept"] == 2000
 
 
@@ -200,7 +204,7 @@ def test_hosts_that_lose_power_together_can_all_lose_their_copies() -> None:
                 host.crash()
             assert any((host.folder / "copy").exists() for host in hosts)
 
-    assert swept(test, most_failures=1).failures
+    assert run_sweep(test, most_failures=1).failures
 
 
 def test_a_large_write_is_lost_kept_and_then_torn_within_the_bound() -> None:
@@ -219,7 +223,7 @@ def test_a_large_write_is_lost_kept_and_then_torn_within_the_bound() -> None:
         assert host.up
         left.append((host.folder / "file").read_bytes())
 
-    assert "3 of 3 points of a, a sample of 15 disk states" in swept(test, most=3).summary()
+    assert "3 of 3 points of a, a sample of 15 disk states" in run_sweep(test, most=3).summary()
     lost, kept, *torn = left[3:]
     assert (len(left), lost, kept) == (16, b"old", data)
     assert len({lost, kept, *torn}) == 13
@@ -243,13 +247,13 @@ def test_only_a_crash_in_the_recovery_shows_that_it_is_not_safe() -> None:
         await trio.sleep(1)
         assert (host.folder / "data").read_bytes() == b"kept"
 
-    assert not swept(test).failures
-    sweep = swept(test, recovery=True, most=8, most_failures=1)
+    assert not run_sweep(test).failures
+    sweep = run_sweep(test, recovery=True, most=8, most_failures=1)
     ((play, _),) = sweep.failures
     assert play.struck[1].where.startswith((" in write", " in sync"))
-    assert played(Play((), play.cuts), test).error, "its cuts repeat it"
+    assert run_one_play(SweepRun((), play.cuts), test).error, "its cuts repeat it"
     assert re.match(r"7 of 7 points of a, and \d of \d\d points of the recoveries.*stopped early", sweep.summary())
-    assert "a sample of 9 disk states" in swept(test, recovery=True, runs=9).summary()
+    assert "a sample of 9 disk states" in run_sweep(test, recovery=True, runs=9).summary()
 
 
 def test_a_sample_says_so_and_has_the_rare_lines() -> None:
@@ -264,7 +268,9 @@ def test_a_sample_says_so_and_has_the_rare_lines() -> None:
         await once(world, program)
         reached.extend(text for _, text in world._story if "crashes" in text)
 
-    assert swept(test, most=3).summary().startswith("3 of 33 points of a (a sample of 3, by the seed), 4 disk states")
+    assert (
+        run_sweep(test, most=3).summary().startswith("3 of 33 points of a (a sample of 3, by the seed), 4 disk states")
+    )
     assert sum("in mkdir" in text for text in reached) == 1
 
 
@@ -282,7 +288,7 @@ def test_a_play_that_differs_before_its_point_is_an_error(later: str, said: str)
         if how != "ends":
             await once(world, send)
 
-    sweep = swept(test)
+    sweep = run_sweep(test)
     assert "differs from the first one" in sweep.problem and said in sweep.problem
     assert sweep.summary().startswith("0 of 1 points")
 
@@ -300,11 +306,11 @@ def test_hosts_without_points_are_an_error_and_others_are_left_alone() -> None:
         await once(world, send)
         await trio.sleep(1)
 
-    assert "no host 'c' with `world.host`. It makes: idle, b, a" in swept(test, hosts=["c"]).problem
-    assert "The host 'idle' has no point" in swept(test, hosts=["a", "idle"]).problem
-    assert "No host has a point" in swept(once, trio.lowlevel.checkpoint).problem
-    assert swept(test, hosts=["b"]).summary().startswith("1 of 1 points of b,")
-    assert re.match("2 of 2 points of (a, b|b, a),", swept(test).summary())
+    assert "no host 'c' with `world.host`. It makes: idle, b, a" in run_sweep(test, hosts=["c"]).problem
+    assert "The host 'idle' has no point" in run_sweep(test, hosts=["a", "idle"]).problem
+    assert "No host has a point" in run_sweep(once, trio.lowlevel.checkpoint).problem
+    assert run_sweep(test, hosts=["b"]).summary().startswith("1 of 1 points of b,")
+    assert re.match("2 of 2 points of (a, b|b, a),", run_sweep(test).summary())
 
 
 def test_calls_that_cannot_be_points_are_named() -> None:
@@ -316,14 +322,14 @@ def test_calls_that_cannot_be_points_are_named() -> None:
 
     sys.setprofile(lambda *_: None)
     try:
-        summary = swept(once, program).summary()
+        summary = run_sweep(once, program).summary()
     finally:
         sys.setprofile(None)
     assert summary == "1 of 1 points of a, 1 disk state; not tried: calls inside callbacks of SQLite"
 
 
 def test_the_option_knows_each_loss() -> None:
-    assert [crash_points(f"1:{loss}") for loss in LOSSES] == [f"1:{loss}" for loss in LOSSES]
+    assert [parse_crash_points(f"1:{loss}") for loss in LOSSES] == [f"1:{loss}" for loss in LOSSES]
 
 
 def test_a_purpose_gives_the_same_numbers_at_each_call() -> None:
@@ -417,7 +423,7 @@ THREADS = "\ndef executor():\n    import concurrent.futures\n    return concurre
 @pytest.mark.slow
 def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    said = suite(tmp_path, SUITE, "-n", "1", "--shrink")
+    said = run_test_file(tmp_path, SUITE, "-n", "1", "--shrink")
     assert "6 failed, 4 passed, 1 skipped, 1 xfailed, 1 warning in" in said, said
     for line in (
         "test_passes[any]: 4 of 4 points of a, all 12 disk states\n",
@@ -448,7 +454,7 @@ def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
 def test_an_executor_sweeps_the_points_that_are_asked_for(tmp_path: Path) -> None:
     text = SUITE.replace('sim_sweep("a")', 'sim_sweep("a", most=1)') + THREADS
     options = ("-k", "passes", "--sim-seeds", "2", "--sim-executor", "test_suite:executor", "--sim-points", "all")
-    said = suite(tmp_path, text, *options)
+    said = run_test_file(tmp_path, text, *options)
     assert "2 passed" in said and said.count(": 4 of 4 points of a, all 12 disk states") == 2, said
 
 
@@ -477,7 +483,7 @@ async def test_second(world):
 
 @pytest.mark.slow
 def test_maxfail_and_a_time_out_stop_a_sweep(tmp_path: Path) -> None:
-    said = suite(tmp_path, STOPPED, "--maxfail", "2")
+    said = run_test_file(tmp_path, STOPPED, "--maxfail", "2")
     assert (
         "2 of 10 points of a (a sample of 5, by the seed), 2 disk states; the test fails at 2 points; stopped early"
         in said

@@ -14,7 +14,7 @@ import trio
 import trustme
 
 from shardkv.tools.testkit.world import LinkConditions, World
-from tests.support.hosts import answer
+from tests.support.hosts import serve_http
 
 
 def make_certificates(folder: Path) -> None:
@@ -31,7 +31,7 @@ def play(seed: int, folder: Path) -> World:
     trusting = ssl.create_default_context(cafile=str(folder / "authority.pem"))
 
     async def serve() -> None:
-        await trio.serve_ssl_over_tcp(answer, 443, serving, https_compatible=True)  # type: ignore[arg-type]
+        await trio.serve_ssl_over_tcp(serve_http, 443, serving, https_compatible=True)  # type: ignore[arg-type]
 
     async def main() -> None:
         server = world.host("server", serve)

@@ -5,5 +5,5 @@ loop       the event loop that programs see
 selector   what it has in place of `epoll`
 threads    its thread pools
 internals  all private names of asyncio that these use
-standins   what is changed or refused outside of the loop
+patches    what is changed or refused outside of the loop
 """

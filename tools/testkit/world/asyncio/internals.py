@@ -19,7 +19,7 @@ from shardkv.tools.testkit.world.base.current import NotSimulated
 _SKIPPED = SimpleNamespace(_cancelled=True)
 
 
-class _Ready(deque[Any]):
+class _ReadyQueue(deque[Any]):
     """The loop's queue of callbacks. Those that the loop is about to run are moved to `due` instead."""
 
     def __init__(self, loop: SteppedLoop) -> None:
@@ -28,7 +28,7 @@ class _Ready(deque[Any]):
     def append(self, handle: Any) -> None:
         if not self._loop.is_closed():
             super().append(handle)
-            self._loop.scheduled(handle._callback, handle._context)
+            self._loop.on_scheduled(handle._callback, handle._context)
 
     def popleft(self) -> Any:
         self._loop.due.append(super().popleft())
@@ -40,17 +40,17 @@ class SteppedLoop(BaseSelectorEventLoop):
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
         super().__init__(selector)
-        self._ready = _Ready(self)
+        self._ready = _ReadyQueue(self)
         self.due: deque[asyncio.Handle] = deque()
         """The callbacks of this iteration that have not run yet."""
 
-    def _nothing(self) -> None:
+    def _do_nothing(self) -> None:
         """No other thread has to wake the loop, so it needs no self-pipe, whose sends would be crash points. And a loop
         that has ended ignores callbacks: the test may still set an event for which a dead task has waited."""
 
-    _make_self_pipe = _write_to_self = _check_closed = __del__ = _nothing
+    _make_self_pipe = _write_to_self = _check_closed = __del__ = _do_nothing
 
-    def scheduled(self, callback: object, context: Context) -> None:
+    def on_scheduled(self, callback: object, context: Context) -> None:
         """Called for each callback that becomes ready."""
 
     def begin_iteration(self: Any) -> None:
@@ -68,12 +68,12 @@ class SteppedLoop(BaseSelectorEventLoop):
         self._closed = True
 
 
-def parts_of(handle: Any) -> tuple[object, Context, Callable[[], None]]:
+def unpack_handle(handle: Any) -> tuple[object, Context, Callable[[], None]]:
     """Its callback, its context, and the function that runs it."""
     return handle._callback, handle._context, handle._run
 
 
-def set_running(loop: asyncio.AbstractEventLoop | None) -> None:
+def set_running_loop(loop: asyncio.AbstractEventLoop | None) -> None:
     """What `asyncio.get_running_loop` returns."""
     asyncio._set_running_loop(loop)
 
@@ -82,15 +82,15 @@ def set_running(loop: asyncio.AbstractEventLoop | None) -> None:
 def no_running_loop() -> Iterator[None]:
     """Code in the block finds no loop, as in another thread."""
     loop = asyncio._get_running_loop()
-    set_running(None)
+    set_running_loop(None)
     try:
         yield
     finally:
-        set_running(loop)
+        set_running_loop(loop)
 
 
 @contextmanager
-def as_current(task: asyncio.Task[Any]) -> Iterator[None]:
+def as_current_task(task: asyncio.Task[Any]) -> Iterator[None]:
     """In the block, `asyncio.current_task` returns this task."""
     asyncio._enter_task(task.get_loop(), task)
     try:
@@ -99,19 +99,19 @@ def as_current(task: asyncio.Task[Any]) -> Iterator[None]:
         asyncio._leave_task(task.get_loop(), task)
 
 
-def has_unseen_error(task: asyncio.Task[Any]) -> bool:
+def has_unretrieved_error(task: asyncio.Task[Any]) -> bool:
     """Whether the task has failed, and nobody has retrieved its exception."""
     return bool(task._log_traceback)
 
 
-def error_of(task: Any) -> BaseException:
+def peek_exception(task: Any) -> BaseException:
     """Return the exception of a failed asyncio task. Unlike `Task.exception`, this does not mark the exception as
     retrieved."""
     error: BaseException = task._exception
     return error
 
 
-def settings_of(executor: Any) -> tuple[int, Callable[[], object]]:
+def executor_settings(executor: Any) -> tuple[int, Callable[[], object]]:
     """Of a `ThreadPoolExecutor`: how many threads it may have, and what a new one calls first."""
     if executor._shutdown:
         raise RuntimeError("cannot schedule new futures after shutdown")
@@ -121,7 +121,7 @@ def settings_of(executor: Any) -> tuple[int, Callable[[], object]]:
     return executor._max_workers, lambda: initializer and initializer(*args)
 
 
-def check() -> None:
+def check_internals() -> None:
     """Raise `NotSimulated` if this Python's asyncio is not as this module expects."""
     try:
         for owner, names in (
@@ -131,9 +131,9 @@ def check() -> None:
         ):
             for name in names.split():
                 getattr(owner, name)
-        settings_of(ThreadPoolExecutor(1))
+        executor_settings(ThreadPoolExecutor(1))
         loop = SteppedLoop(selectors.SelectSelector())
-        parts_of(handle := loop.call_soon(int))
+        unpack_handle(handle := loop.call_soon(int))
         loop.begin_iteration()
         due = list(loop.due)
         loop.abandon()
@@ -146,4 +146,4 @@ def check() -> None:
         ) from None
 
 
-check()
+check_internals()

@@ -21,11 +21,11 @@ from outcome import acapture
 from shardkv.tools.testkit.world.asyncio import internals
 from shardkv.tools.testkit.world.asyncio.patches import OWN_LOOP, loops, seeded_hash
 from shardkv.tools.testkit.world.asyncio.selector import Selector
-from shardkv.tools.testkit.world.asyncio.threads import Pool, settle
-from shardkv.tools.testkit.world.base.current import HOST, playing, refuse
+from shardkv.tools.testkit.world.asyncio.threads import SimThreadPool, resolve_future
+from shardkv.tools.testkit.world.base.current import HOST, active, refuse
 from shardkv.tools.testkit.world.base.patches import NO_PROCESSES
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.base.tasks import hidden
+from shardkv.tools.testkit.world.base.tasks import hide_current_task
 from shardkv.tools.testkit.world.net.ports import Ports
 
 Args = TypeVarTuple("Args")
@@ -34,7 +34,7 @@ THREADS = 32
 """The size of the default pool. Python's depends on the number of CPUs, and a seed must not."""
 
 
-class _Seeded:
+class _SeededFutureMixin:
     """What our tasks and futures add to asyncio's."""
 
     __hash__ = seeded_hash
@@ -46,15 +46,15 @@ class _Seeded:
         asyncio.Future.add_done_callback(self, callback, context=context)
 
 
-class Task(_Seeded, asyncio.Task[Any]):
+class Task(_SeededFutureMixin, asyncio.Task[Any]):
     """See `asyncio.Task`."""
 
 
-class Future(_Seeded, asyncio.Future[Any]):
+class Future(_SeededFutureMixin, asyncio.Future[Any]):
     """See `asyncio.Future`."""
 
 
-def _refusal(what: str, instead: str) -> Any:
+def _refusing_method(what: str, instead: str) -> Any:
     def method(*args: object, **options: object) -> NoReturn:
         __tracebackhide__ = True
         raise refuse(what, instead)
@@ -74,7 +74,7 @@ class Loop(internals.SteppedLoop):
         """Around the wait for the next callback."""
         self.has_new_work = False
         """Whether the loop was given a callback or a timer while it waited. Otherwise a socket has woken it."""
-        self.pools: WeakKeyDictionary[ThreadPoolExecutor, Pool] = WeakKeyDictionary()
+        self.pools: WeakKeyDictionary[ThreadPoolExecutor, SimThreadPool] = WeakKeyDictionary()
         self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         self.contexts: dict[asyncio.Task[Any], Context] = {}
         """Of the tasks that have not ended, oldest first. So the garbage collector ends none on another host's turn."""
@@ -87,10 +87,10 @@ class Loop(internals.SteppedLoop):
 
     # --- for programs: see `asyncio.AbstractEventLoop` ---------------------------------------------------------------
 
-    run_forever = run_until_complete = stop = _refusal("running or stopping the event loop", OWN_LOOP)
-    subprocess_exec = subprocess_shell = _refusal("a subprocess", NO_PROCESSES)
-    create_unix_connection = create_unix_server = _refusal("a Unix socket", "use TCP or UDP")
-    connect_read_pipe = connect_write_pipe = _refusal("a pipe in asyncio", "use socket.socketpair")
+    run_forever = run_until_complete = stop = _refusing_method("running or stopping the event loop", OWN_LOOP)
+    subprocess_exec = subprocess_shell = _refusing_method("a subprocess", NO_PROCESSES)
+    create_unix_connection = create_unix_server = _refusing_method("a Unix socket", "use TCP or UDP")
+    connect_read_pipe = connect_write_pipe = _refusing_method("a pipe in asyncio", "use socket.socketpair")
 
     def is_running(self) -> bool:
         """Also between two turns of the host."""
@@ -138,9 +138,9 @@ class Loop(internals.SteppedLoop):
         __tracebackhide__ = True
         if not isinstance(executor := executor or self._executor, ThreadPoolExecutor):
             raise refuse(f"a {type(executor).__name__}", "use a ThreadPoolExecutor")
-        settings = internals.settings_of(executor)
+        settings = internals.executor_settings(executor)
         if executor not in self.pools:
-            self.pools[executor] = Pool(*settings, self.start_simulated_thread, self.rng)
+            self.pools[executor] = SimThreadPool(*settings, self.start_simulated_thread, self.rng)
         self.pools[executor].submit(partial(func, *args), future := self.create_future())
         return future
 
@@ -172,7 +172,7 @@ class Loop(internals.SteppedLoop):
             with scope:
                 result = await acapture(work)
                 await trio.lowlevel.checkpoint()
-                settle(future, result)
+                resolve_future(future, result)
 
         future, scope = self.create_future(), trio.CancelScope()
         self.start_simulated_thread(thread)
@@ -183,10 +183,10 @@ class Loop(internals.SteppedLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """What asyncio only logs is also in the world's report."""
-        if self._is_quiet or (playing.dying and playing.loop is self):
+        if self._is_quiet or (active.dying and active.loop is self):
             return
         if (error := context.get("exception")) is not None:
-            self._report(error, context.get("future"))
+            self._report_task_error(error, context.get("future"))
         super().call_exception_handler(context)
 
     # --- for the process ---------------------------------------------------------------------------------------------
@@ -195,7 +195,7 @@ class Loop(internals.SteppedLoop):
         if self.sleep is not None:
             self.sleep.cancel()
 
-    def scheduled(self, callback: object, context: Context) -> None:
+    def on_scheduled(self, callback: object, context: Context) -> None:
         """See `SteppedLoop`."""
         self.note_task(callback, context)
         self.has_new_work = True
@@ -215,16 +215,16 @@ class Loop(internals.SteppedLoop):
         """Run one of the callbacks that are due."""
         if (handle := self.due.popleft()).cancelled():
             return
-        callback, context, run = internals.parts_of(handle)
+        callback, context, run = internals.unpack_handle(handle)
         if context.get(HOST) is not self.host:  # uvicorn starts tasks in an empty context
             context.run(HOST.set, self.host)
         run()
         if isinstance(task := getattr(callback, "__self__", None), asyncio.Task) and task.done():
             self.contexts.pop(task, None)
-            if internals.has_unseen_error(task) and not playing.dying:
+            if internals.has_unretrieved_error(task) and not active.dying:
                 self._failed[task] = None
                 task._failed_s = self.host.simulation.clock.now  # type: ignore[attr-defined]  # its `__del__` needs it
-        if self.host.after_a_step and not playing.dying:
+        if self.host.after_a_step and not active.dying:
             for watcher in list(self.host.after_a_step):
                 watcher()
 
@@ -232,16 +232,16 @@ class Loop(internals.SteppedLoop):
     def running(self) -> Iterator[None]:
         """Code in the block finds this loop, and no Trio."""
         library, hooks = sniffio.thread_local.name, sys.get_asyncgen_hooks()
-        sniffio.thread_local.name, playing.loop = "asyncio", self
+        sniffio.thread_local.name, active.loop = "asyncio", self
         sys.set_asyncgen_hooks(self.generators.setdefault, self._close_generator)
-        internals.set_running(self)
+        internals.set_running_loop(self)
         try:
-            with hidden():
+            with hide_current_task():
                 yield
         finally:
-            internals.set_running(None)
+            internals.set_running_loop(None)
             sys.set_asyncgen_hooks(*hooks)
-            sniffio.thread_local.name, playing.loop = library, None
+            sniffio.thread_local.name, active.loop = library, None
 
     def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         self.call_soon(lambda: self.create_task(generator.aclose()))
@@ -249,15 +249,15 @@ class Loop(internals.SteppedLoop):
     def report_last_errors(self) -> None:
         """The process ends. asyncio has not logged the failed tasks to which the program still has a reference."""
         for task in () if self._is_quiet else list(self._failed):
-            if internals.has_unseen_error(task) and (error := task.exception()) is not None:
-                self._report(error, task)
+            if internals.has_unretrieved_error(task) and (error := task.exception()) is not None:
+                self._report_task_error(error, task)
         self._is_quiet = True
 
-    def _report(self, error: BaseException, task: object) -> None:
+    def _report_task_error(self, error: BaseException, task: object) -> None:
         self.host.doubts.note_error(error, getattr(task, "_failed_s", self.host.simulation.clock.now))
 
-    def unseen_errors(self) -> list[tuple[BaseException, float]]:
+    def unretrieved_errors(self) -> list[tuple[BaseException, float]]:
         """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure. asyncio has
         not logged them yet."""
-        failed: list[Any] = [task for task in self._failed if internals.has_unseen_error(task)]
-        return [(internals.error_of(task), task._failed_s) for task in failed]
+        failed: list[Any] = [task for task in self._failed if internals.has_unretrieved_error(task)]
+        return [(internals.peek_exception(task), task._failed_s) for task in failed]

@@ -17,9 +17,9 @@ from typing import Any, NoReturn
 
 import trio
 
-from shardkv.tools.testkit.world.base.current import host_or_none, playing, refuse
-from shardkv.tools.testkit.world.base.import_hooks import Change, Changes
-from shardkv.tools.testkit.world.base.patches import refused, replaces, stands_for
+from shardkv.tools.testkit.world.base.current import active, host_or_none, refuse
+from shardkv.tools.testkit.world.base.import_hooks import AttributePatch, ModulePatches
+from shardkv.tools.testkit.world.base.patches import patch_class_attribute, patch_function, refusing_stub
 
 OWN_LOOP = 'give the async function to world.host(..., backend="asyncio"), which has its own loop'
 NEEDS_ASYNCIO = (
@@ -29,10 +29,10 @@ NO_LOOP = ("no running event loop", "There is no current event loop", "trio.run 
 NEEDS_TRIO = 'This code needs Trio, but ran on a host with backend="asyncio". Call it from the test, or on a Trio host.'
 
 
-def add_hint(error: BaseException) -> None:
+def add_backend_hint(error: BaseException) -> None:
     """If an error that ends a world comes from using the wrong backend, add a note that says so."""
     for inner in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
-        add_hint(inner)
+        add_backend_hint(inner)
     if type(error) not in (RuntimeError, OSError, TypeError):
         return
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
@@ -52,17 +52,17 @@ def seeded_hash(self: object) -> int:
     if (key := id(self)) not in _hashes:
         if host_or_none() is None or not type(self).__weakrefoffset__:
             return object.__hash__(self)
-        loop: Any = self.get_loop() if isinstance(self, asyncio.Future) else playing.loop
+        loop: Any = self.get_loop() if isinstance(self, asyncio.Future) else active.loop
         number = object.__hash__(self) if loop is None else loop.hashes.getrandbits(60)
         _hashes[key] = number, weakref.ref(self, partial(_hashes.pop, key))
     return _hashes[key][0]
 
 
 for _class in (asyncio.StreamWriter, asyncio.Queue, asyncio.Event, asyncio.BaseProtocol, asyncio.BaseTransport):
-    replaces(_class, "__hash__", seeded_hash)
+    patch_class_attribute(_class, "__hash__", seeded_hash)
 
 
-def _on_asyncio(real: Callable[..., Any], stand_in: Callable[..., Any]) -> Callable[..., Any]:
+def _dispatch_by_backend(real: Callable[..., Any], stand_in: Callable[..., Any]) -> Callable[..., Any]:
     """A function that is `stand_in` on asyncio hosts, and `real` everywhere else."""
 
     def either(*args: Any, **options: Any) -> Any:
@@ -73,11 +73,11 @@ def _on_asyncio(real: Callable[..., Any], stand_in: Callable[..., Any]) -> Calla
     return either
 
 
-def _replace(real: Callable[..., Any], stand_in: Callable[..., Any]) -> None:
-    stands_for(real)(lambda host, *args, **options: (stand_in if host.on_asyncio else real)(*args, **options))
+def _patch_on_asyncio(real: Callable[..., Any], stand_in: Callable[..., Any]) -> None:
+    patch_function(real)(lambda host, *args, **options: (stand_in if host.on_asyncio else real)(*args, **options))
 
 
-def _no_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
+def _refuse_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
     __tracebackhide__ = True
     for coroutine in filter(inspect.iscoroutine, args):
         coroutine.close()  # or Python would add a warning
@@ -90,17 +90,17 @@ def _no_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
 
 def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.as_completed) -> Any:
     """asyncio starts the coroutines in the order of their addresses. Here the seed chooses the order."""
-    loop: Any = playing.loop
+    loop: Any = active.loop
     if loop is not None and not asyncio.isfuture(fs) and not asyncio.iscoroutine(fs):
         loop.rng.shuffle(awaitables := list(dict.fromkeys(fs)))
         fs = map(asyncio.ensure_future, awaitables)
     return real(fs, timeout=timeout)
 
 
-def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
+def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
     """Keep logged exceptions for the report. asyncio's own are there already."""
     if (host := host_or_none()) is not None and host.on_asyncio:
-        if playing.dying or host.simulation.is_ending:
+        if active.dying or host.simulation.is_ending:
             return  # servers such as uvicorn also log the exceptions with which a world ends their tasks
         error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
         if error is not None and record.levelno >= logging.WARNING and logger.name != "asyncio":
@@ -113,11 +113,11 @@ loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 _real_shutdown = ThreadPoolExecutor.shutdown
 
 
-def _shutdown(executor: ThreadPoolExecutor, wait: bool = True, *, cancel_futures: bool = False) -> None:
-    """Its jobs are in a `Pool` of the caller's host. The test reaches those of all hosts."""
+def _shutdown_executor(executor: ThreadPoolExecutor, wait: bool = True, *, cancel_futures: bool = False) -> None:
+    """Its jobs are in a `SimThreadPool` of the caller's host. The test reaches those of all hosts."""
     __tracebackhide__ = True
     _real_shutdown(executor, wait, cancel_futures=cancel_futures)
-    for loop in [] if playing.dying else list(loops):
+    for loop in [] if active.dying else list(loops):
         host, pool = loop.host, loop.pools.get(executor)
         if pool is not None and host.loop is loop and host_or_none() in (host, host.simulation.here):
             if cancel_futures:
@@ -126,25 +126,26 @@ def _shutdown(executor: ThreadPoolExecutor, wait: bool = True, *, cancel_futures
                 pool.join(host)
 
 
-replaces(ThreadPoolExecutor, "shutdown", _shutdown)
-stands_for(asyncio.run)(partial(_no_other_loop, "asyncio.run()"))
-replaces(
+patch_class_attribute(ThreadPoolExecutor, "shutdown", _shutdown_executor)
+patch_function(asyncio.run)(partial(_refuse_other_loop, "asyncio.run()"))
+patch_class_attribute(
     asyncio.Runner,
     "__init__",
-    _on_asyncio(asyncio.Runner.__init__, partial(_no_other_loop, "asyncio.run() or a Runner")),
+    _dispatch_by_backend(asyncio.Runner.__init__, partial(_refuse_other_loop, "asyncio.run() or a Runner")),
 )
-replaces(logging.Logger, "handle", _log)
-_replace(asyncio.as_completed, _as_completed)
-_replace(asyncio.new_event_loop, partial(_no_other_loop, "a second event loop"))
-_replace(asyncio.get_event_loop, asyncio.get_running_loop)  # a simulated thread is not the main one
-_replace(signal.signal, lambda number, handler: signal.getsignal(number))  # uvicorn would take Ctrl-C from pytest
-_replace(trio.lowlevel.in_trio_run, lambda: playing.loop is None)
+patch_class_attribute(logging.Logger, "handle", _record_logged_error)
+_patch_on_asyncio(asyncio.as_completed, _as_completed)
+_patch_on_asyncio(asyncio.new_event_loop, partial(_refuse_other_loop, "a second event loop"))
+_patch_on_asyncio(asyncio.get_event_loop, asyncio.get_running_loop)  # a simulated thread is not the main one
+# uvicorn would take Ctrl-C from pytest.
+_patch_on_asyncio(signal.signal, lambda number, handler: signal.getsignal(number))
+_patch_on_asyncio(trio.lowlevel.in_trio_run, lambda: active.loop is None)
 
 
 # --- libraries -----------------------------------------------------------------------------------------------------------
 
 
-def _anyio(module: Any) -> Iterator[Change]:
+def _anyio_patches(module: Any) -> Iterator[AttributePatch]:
     """It has threads of its own, in which FastAPI runs handlers without `async`."""
     if (backend := getattr(module, "AsyncIOBackend", None)) is None:  # before anyio 4; its threads are refused
         return
@@ -165,24 +166,28 @@ def _anyio(module: Any) -> Iterator[Change]:
 
     for name, stand_in in (("run_sync_in_worker_thread", to_thread), ("check_cancelled", lambda: None)):
         if hasattr(backend, name):
-            yield backend, name, staticmethod(_on_asyncio(getattr(backend, name), stand_in))
+            yield backend, name, staticmethod(_dispatch_by_backend(getattr(backend, name), stand_in))
     yield module.CancelScope, "__hash__", seeded_hash
 
 
-def _grpc(module: Any) -> Iterator[Change]:
+def _grpc_patches(module: Any) -> Iterator[AttributePatch]:
     instead = "its C code opens real sockets; use a transport in Python, such as asyncio's streams or HTTP"
     for cls in (*module.Channel.__subclasses__(), *module.Server.__subclasses__()):
         if cls.__module__.startswith("grpc."):
-            yield cls, "__init__", refused(cls.__init__, "grpc.aio", instead)
+            yield cls, "__init__", refusing_stub(cls.__init__, "grpc.aio", instead)
     if hasattr(module, "init_grpc_aio"):
-        yield module, "init_grpc_aio", refused(module.init_grpc_aio, "grpc.aio", instead)
+        yield module, "init_grpc_aio", refusing_stub(module.init_grpc_aio, "grpc.aio", instead)
 
 
-def _uvloop(module: Any) -> Iterator[Change]:
-    refusal = partial(_no_other_loop, "uvloop")
-    yield module.Loop, "__new__", staticmethod(_on_asyncio(module.Loop.__new__, refusal))
+def _uvloop_patches(module: Any) -> Iterator[AttributePatch]:
+    refusal = partial(_refuse_other_loop, "uvloop")
+    yield module.Loop, "__new__", staticmethod(_dispatch_by_backend(module.Loop.__new__, refusal))
     if hasattr(module, "run"):
-        yield module, "run", _on_asyncio(module.run, refusal)
+        yield module, "run", _dispatch_by_backend(module.run, refusal)
 
 
-LIBRARIES: Changes = {"anyio._backends._asyncio": _anyio, "grpc.aio": _grpc, "uvloop": _uvloop}
+LIBRARIES: ModulePatches = {
+    "anyio._backends._asyncio": _anyio_patches,
+    "grpc.aio": _grpc_patches,
+    "uvloop": _uvloop_patches,
+}

@@ -17,12 +17,12 @@ from typing import Any, TypeVar
 import trio
 from outcome import Outcome, acapture
 
-from shardkv.tools.testkit.world.asyncio.internals import as_current
+from shardkv.tools.testkit.world.asyncio.internals import as_current_task
 from shardkv.tools.testkit.world.asyncio.loop import Loop
 from shardkv.tools.testkit.world.base import hangs
-from shardkv.tools.testkit.world.base.current import HostDown, playing
+from shardkv.tools.testkit.world.base.current import HostDown, active
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.base.tasks import MOST_AWAITS, Unending, as_dead
+from shardkv.tools.testkit.world.base.tasks import MOST_AWAITS, Unending, as_dead_host
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ MOST_SPINS = 1_000_000
 """After so many iterations without a wait, the world is ended."""
 
 
-class Process:
+class LoopProcess:
     """Of one host, from a start to the next crash. `ends_turn` says when the loop must not run its next callback yet."""
 
     loop: Loop
@@ -45,18 +45,18 @@ class Process:
         self._scope = trio.CancelScope(shield=True)
         """When the world ends, the loop and its threads go on until the cancelled tasks have ended."""
 
-    async def live(self, programs: trio.Nursery) -> None:
+    async def run_loop(self, programs: trio.Nursery) -> None:
         """Run the loop until the host goes down, or the nursery of its programs is cancelled."""
-        programs.start_soon(self._await_the_end)
+        programs.start_soon(self._shut_down_on_cancel)
         try:
             with self._scope:
                 async with trio.open_nursery() as threads:
                     self.loop = self._host.loop = Loop(self._host, self._life, threads)
-                    await self._iterate()
+                    await self._run_iterations()
         finally:
             if self._host.loop is self.loop:
                 self._host.loop = None
-            self._bury(collect=not playing.dying)  # after a crash, the host does that
+            self._finalize_after_crash(collect=not active.dying)  # after a crash, the host does that
 
     async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
         """In a Trio task of the host: run a program as a task of the loop."""
@@ -88,7 +88,7 @@ class Process:
         except BaseException as error:  # noqa: BLE001  # tidy: the test gets it
             self._host.simulation.fail(error)
 
-    async def _iterate(self) -> None:
+    async def _run_iterations(self) -> None:
         loop, spins = self.loop, 0
         while True:
             if not loop.due:
@@ -108,11 +108,11 @@ class Process:
                 await trio.lowlevel.checkpoint()
             if spins and spins % SPINS == 0 and not loop.due:
                 if spins == MOST_SPINS:
-                    self._host.simulation.fail(hangs.never_waits(self._host))
+                    self._host.simulation.fail(hangs.busy_loop_error(self._host))
                 await trio.sleep(SPINS_S * (1000 if spins > MOST_SPINS else 1))
 
     def _must_yield(self) -> bool:
-        return playing.dying or self._host.power.paused or self._ends_turn()
+        return active.dying or self._host.power.paused or self._ends_turn()
 
     async def _sleep(self, timeout_s: float | None) -> None:
         now = trio.current_time()
@@ -133,7 +133,7 @@ class Process:
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
-    async def _await_the_end(self) -> None:
+    async def _shut_down_on_cancel(self) -> None:
         try:
             await trio.sleep_forever()
         except trio.Cancelled:
@@ -151,11 +151,11 @@ class Process:
         while any(pool.working for pool in self.loop.pools.values()):
             await asyncio.sleep(0.01)
 
-    def _bury(self, *, collect: bool) -> None:
+    def _finalize_after_crash(self, *, collect: bool) -> None:
         """Run all `finally` blocks now, while they can change nothing. The garbage collector would run them on any host."""
         loop = self.loop
         loop.report_last_errors()
-        with as_dead():
+        with as_dead_host():
             with loop.running():
                 self._unwind_tasks()
                 for generator in list(loop.generators):
@@ -174,7 +174,7 @@ class Process:
         while left := [task for task in self.loop.tasks() if task not in ended]:  # a `finally` block can start tasks
             ended.update(left)
             for task in left:
-                with as_current(task):
+                with as_current_task(task):
                     if not self.loop.contexts.get(task, copy_context()).run(_unwind, task.get_coro()):
                         text = f"a task was to end with {self._host.name}, but it catches BaseException and goes on"
                         self._host.simulation.fail(Unending(text))

@@ -9,7 +9,7 @@ from random import Random
 from selectors import EVENT_READ, EVENT_WRITE, SelectorKey, SelectSelector
 from typing import Any
 
-from shardkv.tools.testkit.world.base.current import fail, refuse
+from shardkv.tools.testkit.world.base.current import raise_os_error, refuse
 from shardkv.tools.testkit.world.net.sockets import FIRST_FD, Socket
 from shardkv.tools.testkit.world.net.waiting import Waitable
 
@@ -31,11 +31,11 @@ class Selector(SelectSelector):
         if key.fd not in self._sockets:
             super().unregister(fileobj)
             if key.fd >= FIRST_FD:
-                fail(errno.EBADF)
+                raise_os_error(errno.EBADF)
             raise refuse("waiting for a real file or socket in asyncio", "use sockets that the program makes in Python")
         waits = self._watched[key.fd] = self._sockets[key.fd].waits
-        waits.watchers[key.fd] = events, partial(self._notice, key.fd)
-        self._notice(key.fd)
+        waits.watchers[key.fd] = events, partial(self._mark_maybe_ready, key.fd)
+        self._mark_maybe_ready(key.fd)
         return key
 
     def unregister(self, fileobj: Any) -> SelectorKey:
@@ -45,7 +45,7 @@ class Selector(SelectSelector):
         self._candidates.pop(key.fd, None)
         return key
 
-    def _notice(self, fd: int) -> None:
+    def _mark_maybe_ready(self, fd: int) -> None:
         self._candidates[fd] = None
         self._wake()
 

@@ -41,7 +41,7 @@ class _Once(partial[Any]):
         return copy(self.result).unwrap()
 
 
-class Pool:
+class SimThreadPool:
     """In place of one `ThreadPoolExecutor`. `start` starts a Trio task on the host."""
 
     def __init__(self, size: int, initializer: Callable[[], object], start: Callable[..., None], rng: Random) -> None:
@@ -57,7 +57,7 @@ class Pool:
         self._jobs.append((_Once(function), future))
         if self.working < self._size:
             self.working += 1
-            self._start(self._work)
+            self._start(self._run_worker)
 
     def cancel_queued(self) -> None:
         """Threads that are just starting still get a job each."""
@@ -93,9 +93,9 @@ class Pool:
     def _run_now(self, job: _Once, future: asyncio.Future[Any]) -> None:
         if isinstance(result := capture(self._initializer), Value):
             result = capture(job)
-        future.get_loop().call_soon(settle, future, result)
+        future.get_loop().call_soon(resolve_future, future, result)
 
-    async def _work(self) -> None:
+    async def _run_worker(self) -> None:
         while self._jobs:
             if self._jobs[0][1].cancelled():
                 self._jobs.popleft()
@@ -119,10 +119,10 @@ class Pool:
         result = await acapture(work)
         await trio.sleep(self._rng.uniform(*HANDOVER_S))
         del self._taken[job]
-        settle(future, result)
+        resolve_future(future, result)
 
 
-def settle(future: asyncio.Future[Any], result: Outcome[Any]) -> None:
+def resolve_future(future: asyncio.Future[Any], result: Outcome[Any]) -> None:
     """Give a future its value or its exception, unless it is cancelled."""
     if not future.done():
         future.set_exception(result.error) if isinstance(result, Error) else future.set_result(result.unwrap())

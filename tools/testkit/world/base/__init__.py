@@ -1,18 +1,18 @@
 """What all parts of the simulator stand on.
 
-system        `System` and `Simulation`: what every part knows of a host and of a world
-current       on which host the running code is; the simulator's errors
-tasks         stop and end a host's tasks from outside
-hangs         where each task waits
-seeds         random generators, and the trace of a run
-virtual_time  the clock of a world
-clocks        clocks of hosts that run too fast or too slow
-pace          how long syncs and threads take
-standins      how functions are replaced in a world; those for chance, threads and processes
-time_calls    the stand-ins for clocks
-redirects     how a function of C code is changed in place
-late_imports  how a library is changed without importing it
-doubts        why a crash may lose less than a real one
-module_state  one such reason: what programs keep in their modules
-own_code      which code is the program's
+system             `System` and `Simulation`: what every part knows of a host and of a world
+current            on which host the running code is; the simulator's errors
+tasks              stop and end a host's tasks from outside
+hangs              where each task waits
+seeds              random generators, and the trace of a run
+virtual_time       the clock of a world
+clock_drift        clocks of hosts that run too fast or too slow
+latency            how long syncs and threads take
+patches            how functions are replaced in a world; those for chance, threads and processes
+time_calls         the stand-ins for clocks
+cpython_patching   how a function of C code is changed in place
+import_hooks       how a library is changed without importing it
+fidelity_warnings  why a crash may lose less than a real one
+module_state       one such reason: what programs keep in their modules
+user_code          which code is the program's
 """

@@ -16,7 +16,7 @@ from shardkv.tools.testkit.world.base.current import HOST
 from shardkv.tools.testkit.world.base.system import System
 
 
-class Speed:
+class DriftingClock:
     """A clock that runs at another speed than the world's from a certain moment on."""
 
     def __init__(self, world_s: float, own_s: float, speed: float) -> None:
@@ -24,26 +24,26 @@ class Speed:
         self._own_s = own_s
         self._speed = speed
 
-    def own(self, world_s: float) -> float:
+    def to_host_time(self, world_s: float) -> float:
         """What this clock says at a time of the world."""
         return self._own_s + (world_s - self._world_s) * self._speed
 
-    def world(self, own_s: float) -> float:
+    def to_world_time(self, own_s: float) -> float:
         """When this clock says that. Never earlier: a task that woke before its deadline could wait for it for ever."""
         world_s = self._world_s + (own_s - self._own_s) / self._speed
         step_s = ulp(world_s)
-        while self.own(world_s) < own_s:
+        while self.to_host_time(world_s) < own_s:
             world_s, step_s = world_s + step_s, 2 * step_s
         return world_s
 
 
-def _host_in(status: CancelStatus | None) -> System | None:
+def _host_of_scope(status: CancelStatus | None) -> System | None:
     """Whose tasks are in a cancel scope."""
     if status is None:
         return None
     for task in status._tasks:
         return task.context.get(HOST)
-    return next((host for child in status._children if (host := _host_in(child))), None)
+    return next((host for child in status._children if (host := _host_of_scope(child))), None)
 
 
 class HostDeadlines(Deadlines):
@@ -58,11 +58,11 @@ class HostDeadlines(Deadlines):
         self._number = 0
         for deadline, _, scope in sorted(before._heap, key=lambda entry: entry[0]):
             if deadline == scope._registered_deadline:
-                self._push(deadline, scope, _host_in(scope._cancel_status))
+                self._push(deadline, scope, _host_of_scope(scope._cancel_status))
 
     def _push(self, deadline: float, scope: CancelScope, host: System | None) -> None:
         self._number += 1
-        at = deadline if host is None or host.speed is None else host.speed.world(deadline)
+        at = deadline if host is None or host.speed is None else host.speed.to_world_time(deadline)
         heappush(self._heap, (at, self._number, scope, deadline, host))
 
     def add(self, deadline: float, cancel_scope: CancelScope) -> None:
@@ -108,8 +108,8 @@ def set_speed(host: System, speed: float) -> None:
 
         def current_time() -> float:
             asking = HOST.get()
-            return clock.now if asking is None or asking.speed is None else asking.speed.own(clock.now)
+            return clock.now if asking is None or asking.speed is None else asking.speed.to_host_time(clock.now)
 
         clock.current_time = current_time  # type: ignore[method-assign]
-    host.speed = Speed(clock.now, host.monotonic_s(), speed)
+    host.speed = DriftingClock(clock.now, host.monotonic_s(), speed)
     runner.deadlines.speed_changed(host)

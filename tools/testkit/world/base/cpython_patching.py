@@ -28,74 +28,74 @@ ANY_BUFFER = 0x11C
 """PyBUF_FULL_RO."""
 
 
-class _Definition(ctypes.Structure):
+class _PyMethodDef(ctypes.Structure):
     """CPython's `PyMethodDef`."""
 
     _fields_ = (("name", c_char_p), ("code", c_void_p), ("flags", c_int), ("doc", c_char_p))
 
 
-class _Function(ctypes.Structure):
+class _PyCFunctionObject(ctypes.Structure):
     """CPython's `PyCFunctionObject`, behind the header that all objects have."""
 
     _fields_ = tuple((name, c_void_p) for name in ("definition", "owner", "module", "weak", "vectorcall"))
 
 
-def _api(name: str, result: Any, *arguments: Any) -> Any:
+def _c_api_function(name: str, result: Any, *arguments: Any) -> Any:
     """A function of CPython. Not the attribute of `pythonapi`, whose types all users of `ctypes` share."""
     return ctypes.PYFUNCTYPE(result, *arguments)((name, ctypes.pythonapi))
 
 
-_new_function = _api("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_p)
-_keep = _api("Py_IncRef", None, py_object)
-_let_go = _api("Py_DecRef", None, py_object)
-_type_modified = _api("PyType_Modified", None, py_object)
-_get_buffer = _api("PyObject_GetBuffer", c_int, py_object, c_void_p, c_int)
-_release_buffer = _api("PyBuffer_Release", None, c_void_p)
-_CALL = ctypes.cast(_api("PyObject_Call", None), c_void_p).value
+_new_function = _c_api_function("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_p)
+_keep = _c_api_function("Py_IncRef", None, py_object)
+_let_go = _c_api_function("Py_DecRef", None, py_object)
+_type_modified = _c_api_function("PyType_Modified", None, py_object)
+_get_buffer = _c_api_function("PyObject_GetBuffer", c_int, py_object, c_void_p, c_int)
+_release_buffer = _c_api_function("PyBuffer_Release", None, c_void_p)
+_CALL = ctypes.cast(_c_api_function("PyObject_Call", None), c_void_p).value
 
-_definitions: dict[int, _Definition] = {}
+_definitions: dict[int, _PyMethodDef] = {}
 """Ours, by the address of the real one. They are kept for ever: another thread may be in a call when a world ends."""
 
 
-def _fields(function: Any) -> _Function:
+def _function_struct(function: Any) -> _PyCFunctionObject:
     """The inside of a built-in function."""
     if type(function) is not BuiltinFunctionType:
         raise NotSimulated(f"a simulated world cannot replace {function!r}: it is no built-in function")
-    return _Function.from_address(id(function) + object.__basicsize__)
+    return _PyCFunctionObject.from_address(id(function) + object.__basicsize__)
 
 
-def _class_field(thing: object) -> c_void_p:
+def _type_pointer(thing: object) -> c_void_p:
     """The end of the header that all objects have."""
     return c_void_p.from_address(id(thing) + object.__basicsize__ - ctypes.sizeof(c_void_p))
 
 
 if not (  # the one check of the layout: without it, nothing is written
-    BuiltinFunctionType.__basicsize__ == object.__basicsize__ + ctypes.sizeof(_Function)
-    and _fields(len).owner == id(builtins)
-    and _Definition.from_address(_fields(len).definition).name == b"len"
-    and _class_field(int).value == id(type)
+    BuiltinFunctionType.__basicsize__ == object.__basicsize__ + ctypes.sizeof(_PyCFunctionObject)
+    and _function_struct(len).owner == id(builtins)
+    and _PyMethodDef.from_address(_function_struct(len).definition).name == b"len"
+    and _type_pointer(int).value == id(type)
 ):
     raise NotSimulated("this Python does not let a simulated world replace its built-in functions: use CPython")
 
 
-def copy_of(function: Any) -> Any:
+def copy_builtin(function: Any) -> Any:
     """Another object for a built-in function, which goes on doing the real thing."""
-    fields = _fields(function)
+    fields = _function_struct(function)
     return _new_function(fields.definition, fields.owner, fields.module)
 
 
-class Redirect:
+class BuiltinRedirect:
     """Inside of `with`, a call of the built-in `function` is a call of `target`."""
 
     def __init__(self, function: Any, target: Callable[..., Any]) -> None:
         self._function = function  # its memory must stay
-        self._fields = fields = _fields(function)
+        self._fields = fields = _function_struct(function)
         self._real = fields.definition, fields.owner, fields.vectorcall
         # A function whose `self` is a module is printed and pickled by its name, as before.
         self._owner = type("module", (ModuleType,), {"__call__": staticmethod(target)})(function.__module__ or "")
         if fields.definition not in _definitions:
-            real = _Definition.from_address(fields.definition)
-            _definitions[fields.definition] = _Definition(real.name, _CALL, TAKES_TUPLE_AND_DICT, real.doc)
+            real = _PyMethodDef.from_address(fields.definition)
+            _definitions[fields.definition] = _PyMethodDef(real.name, _CALL, TAKES_TUPLE_AND_DICT, real.doc)
         self._ours = ctypes.addressof(_definitions[fields.definition]), id(self._owner), None
 
     def __enter__(self) -> None:
@@ -121,7 +121,7 @@ def set_in_class(cls: type, name: str, value: Any) -> None:
 @contextmanager
 def with_metaclass(cls: type, metaclass: type) -> Iterator[None]:
     """Inside of the block, a class of C code is an instance of this subclass of `type`."""
-    field = _class_field(cls)
+    field = _type_pointer(cls)
     before, field.value = field.value, id(metaclass)
     try:
         yield
@@ -138,7 +138,7 @@ def address_of(buffer: Any) -> int:
     return address
 
 
-class BoundMethods:
+class BoundMethodFinder:
     """Finds the objects that were made by expressions like `datetime.now`, and are kept somewhere.
 
     Looking at all objects takes longer than a small world. So only the young ones are looked at, unless the garbage
@@ -152,24 +152,24 @@ class BoundMethods:
         self._collections: list[int] = []
 
     @contextmanager
-    def found(self) -> Iterator[list[Any]]:
+    def find_all(self) -> Iterator[list[Any]]:
         """All that there are. The block must not make new ones."""
         # Not `[*a, *b]`: that list is made first, so it would contain itself, and keep all young objects alive.
         objects = gc.get_objects(0) + gc.get_objects(1) + [known() for known in self._known]
-        if self._collections != _collections():
+        if self._collections != _gc_counts():
             objects = gc.get_objects()
-        methods = {id(each): each for each in objects if type(each) is BuiltinFunctionType and self._is_meant(each)}
+        methods = {id(each): each for each in objects if type(each) is BuiltinFunctionType and self._matches(each)}
         del objects
         self._known = [weakref.ref(method) for method in methods.values()]
         try:
             yield list(methods.values())
         finally:
-            self._collections = _collections()
+            self._collections = _gc_counts()
 
-    def _is_meant(self, method: Any) -> bool:
+    def _matches(self, method: Any) -> bool:
         owner = method.__self__
         return issubclass(type(owner), type) and method.__name__ in self._names and issubclass(owner, self._base)
 
 
-def _collections() -> list[int]:
+def _gc_counts() -> list[int]:
     return [generation["collections"] for generation in gc.get_stats()[1:]]

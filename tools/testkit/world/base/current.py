@@ -1,4 +1,4 @@
-"""Which world is being played, and on which of its hosts the running code is.
+"""Which world is running, and on which of its hosts the running code is.
 
 A task belongs to a host, and so do the tasks that it starts: a context variable says which.
 """
@@ -35,8 +35,8 @@ ON_ASYNCIO = {
 """What a refusal recommends on an asyncio host."""
 
 
-class _Playing:
-    """The world of this process, while it is played, and the thread that plays it."""
+class _ActiveWorld:
+    """The world of this process, while it runs, and the thread that runs it."""
 
     world: Simulation | None = None
     thread = 0
@@ -54,7 +54,7 @@ class _Playing:
         """What each `check_crashes` has tried, and whether that was all and passed. The pytest plugin takes them out."""
 
 
-playing = _Playing()
+active = _ActiveWorld()
 _this_thread = threading.get_ident
 
 
@@ -75,7 +75,7 @@ class HostDown(BaseException):
     """The host of this task is dead. Raised at whatever the task waits for; nobody outside of it ever sees this."""
 
     def __new__(cls) -> HostDown:
-        return super().__new__(cls if playing.loop is None else _LoopDown)
+        return super().__new__(cls if active.loop is None else _LoopDown)
 
 
 class _LoopDown(HostDown, SystemExit):
@@ -85,13 +85,13 @@ class _LoopDown(HostDown, SystemExit):
 def host_or_none() -> System | None:
     """The host that the running code is on. None outside of a world, in threads that have nothing to do with it, and for
     a debugger."""
-    world = playing.world
-    if world is None or _this_thread() != playing.thread or ("pydevd" in sys.modules and _debugger_calls()):
+    world = active.world
+    if world is None or _this_thread() != active.thread or ("pydevd" in sys.modules and _is_called_by_debugger()):
         return None
-    return HOST.get() or (world.here if playing.loop is None else playing.loop.host)
+    return HOST.get() or (world.here if active.loop is None else active.loop.host)
 
 
-def _debugger_calls() -> bool:
+def _is_called_by_debugger() -> bool:
     """At a breakpoint it waits, reads clocks and starts threads, all on top of the program's stack."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_name != "unrolled_run":  # Trio's loop: above it is who runs the world
@@ -103,7 +103,7 @@ def _debugger_calls() -> bool:
 
 def this_host() -> System:
     """The host that the running code is on. Raises `HostDown` for a dead one: no `finally` block reaches the network."""
-    if playing.dying:
+    if active.dying:
         raise HostDown
     host = host_or_none()
     if host is None:
@@ -112,13 +112,13 @@ def this_host() -> System:
 
 
 @contextmanager
-def for_real() -> Iterator[None]:
+def unpatched() -> Iterator[None]:
     """Inside of the block the stand-ins do nothing of their own."""
-    world, playing.world = playing.world, None
+    world, active.world = active.world, None
     try:
         yield
     finally:
-        playing.world = world
+        active.world = world
 
 
 def refuse(what: str, instead: str) -> NotSimulated:
@@ -127,11 +127,11 @@ def refuse(what: str, instead: str) -> NotSimulated:
         for name, other in ON_ASYNCIO.items():
             instead = instead.replace(name, other)
     error = NotSimulated(f"{what} is not possible in a simulated world: {instead}")
-    if playing.world is not None:
-        playing.world.fail(error)
+    if active.world is not None:
+        active.world.fail(error)
     return error
 
 
-def fail(code: int) -> NoReturn:
+def raise_os_error(code: int) -> NoReturn:
     """Raise the `OSError` that a system call would raise with this number."""
     raise OSError(code, os.strerror(code))

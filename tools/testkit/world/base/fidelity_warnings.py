@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from shardkv.tools.testkit.world.base.module_state import ModuleState
-from shardkv.tools.testkit.world.base.user_code import own_line
+from shardkv.tools.testkit.world.base.user_code import first_user_line
 
 MOST_NAMED = 3
 
 
-class Doubt(NamedTuple):
+class FidelityWarning(NamedTuple):
     """One reason."""
 
     text: str
@@ -21,7 +21,7 @@ class Doubt(NamedTuple):
 
 
 @dataclass
-class Doubts:
+class FidelityWarnings:
     """About one host. The dictionaries without values are sets that keep their order."""
 
     modules: ModuleState = field(default_factory=ModuleState)
@@ -45,38 +45,41 @@ class Doubts:
     def note_error(self, error: BaseException, at_s: float, *, is_handled: bool = False) -> None:
         """Record for the test's summary that a callback, or a task that nobody awaits, has raised `error` at the time
         `at_s`. If `is_handled`, the program has caught and logged the error itself."""
-        line = own_line(reversed(list(traceback.walk_tb(error.__traceback__))))
+        line = first_user_line(reversed(list(traceback.walk_tb(error.__traceback__))))
         kind = type(error).__name__ + (f" at {line}" if line else "")
         known, new = self.logged if is_handled else self.unhandled, (at_s, str(error).partition("\n")[0][:200], 0)
         old = known.get(kind, new)
         known[kind] = *min(old, new)[:2], old[2] + 1
 
-    def at_kill(self, host: str) -> Iterator[Doubt]:
+    def at_kill(self, host: str) -> Iterator[FidelityWarning]:
         """What is wrong when its programs end."""
-        if names := self.modules.outlived():
-            yield Doubt(
-                f"{host} has gone down, but what its program keeps in {_some(names)} is still there: a real restart "
-                "would lose it, so keep it in an object that the program makes when it starts",
+        if names := self.modules.changed_variables():
+            yield FidelityWarning(
+                f"{host} has gone down, but what its program keeps in {_format_first_names(names)} is still there: "
+                "a real restart would lose it, so keep it in an object that the program makes when it starts",
                 is_about_memory=True,
             )
 
-    def at_crash(self, host: str) -> Iterator[Doubt]:
+    def at_crash(self, host: str) -> Iterator[FidelityWarning]:
         """What is wrong when its power fails."""
         files, databases = sorted(self.not_told), list(self.unsynced)
         self.not_told.clear()
         self.unsynced.clear()
         if files:
-            yield Doubt(f"{host} has written to {_some(files)}, outside of its folder: a crash loses nothing there")
+            yield FidelityWarning(
+                f"{host} has written to {_format_first_names(files)}, outside of its folder: a crash loses nothing there"
+            )
         if databases:
-            yield Doubt(
-                f"{host} has used the database {_some(databases)}: a real crash may lose commits, and this one does not"
+            yield FidelityWarning(
+                f"{host} has used the database {_format_first_names(databases)}: a real crash may lose commits, "
+                "and this one does not"
             )
         yield from self.at_kill(host)
 
-    def at_end(self, host: str) -> Iterator[Doubt]:
+    def at_end(self, host: str) -> Iterator[FidelityWarning]:
         """What is wrong when the world ends."""
         for path, other in list(self.shared.items())[:1]:
-            yield Doubt(
+            yield FidelityWarning(
                 f"{host} has used {path}, which {other} has written, outside of its folder: real hosts share no files"
             )
 
@@ -90,9 +93,9 @@ class Doubts:
             yield f"the test did not wait for the jobs in an executor of {host}: use `await host.run(executor.shutdown)`"
         for did, files in (("read", self.read), ("written", self.written)):
             if files:
-                yield f"{host} has {did} real files outside of its folder: {_some(sorted(files))}"
+                yield f"{host} has {did} real files outside of its folder: {_format_first_names(sorted(files))}"
 
 
-def _some(names: list[str]) -> str:
+def _format_first_names(names: list[str]) -> str:
     more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
     return ", ".join(names[:MOST_NAMED]) + more

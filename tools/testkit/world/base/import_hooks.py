@@ -9,23 +9,23 @@ from importlib.machinery import ModuleSpec
 from types import SimpleNamespace
 from typing import Any
 
-from shardkv.tools.testkit.world.base.patches import set_until
+from shardkv.tools.testkit.world.base.patches import setattr_with_undo
 
-Change = tuple[Any, str, Any]
+AttributePatch = tuple[Any, str, Any]
 """A class or module, the name of an attribute, and its stand-in."""
-Changes = dict[str, Callable[[Any], Iterable[Change]]]
+ModulePatches = dict[str, Callable[[Any], Iterable[AttributePatch]]]
 """By the name of a module: a function that gets the module."""
 
 
-class _Finder:
+class _PatchingFinder:
     """See `sys.meta_path`."""
 
-    def __init__(self, changes: Changes, undo: ExitStack) -> None:
+    def __init__(self, changes: ModulePatches, undo: ExitStack) -> None:
         self._changes, self._undo = changes, undo
 
-    def change(self, name: str, module: object) -> None:
+    def patch_module(self, name: str, module: object) -> None:
         for change in self._changes[name](module):
-            set_until(self._undo, *change)
+            setattr_with_undo(self._undo, *change)
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
         if name not in self._changes:
@@ -39,19 +39,19 @@ class _Finder:
             spec.loader = module.__loader__ = loader
             loader.exec_module(module)
             if self in sys.meta_path:
-                self.change(name, module)
+                self.patch_module(name, module)
 
         spec.loader = SimpleNamespace(create_module=loader.create_module, exec_module=exec_module)  # type: ignore[assignment]
         return spec
 
 
 @contextmanager
-def in_place(changes: Changes) -> Iterator[None]:
+def patch_on_import(changes: ModulePatches) -> Iterator[None]:
     """Until the block ends, these modules are changed: at once, or as soon as they are imported."""
     with ExitStack() as undo:
-        sys.meta_path.insert(0, finder := _Finder(changes, undo))
+        sys.meta_path.insert(0, finder := _PatchingFinder(changes, undo))
         undo.callback(sys.meta_path.remove, finder)
         for name in changes:
             if getattr(sys.modules.get(name), "__file__", None):  # not a test's mock of it
-                finder.change(name, sys.modules[name])
+                finder.patch_module(name, sys.modules[name])
         yield

@@ -27,7 +27,7 @@ HOLD_UPS = 2
 """How often that happens before the host has to sync behind a send again. So other programs are hardly slowed down."""
 
 
-class Pace:
+class HostLatency:
     """Of one host."""
 
     def __init__(self, clock: VirtualClock, rng: Random) -> None:
@@ -47,36 +47,36 @@ class Pace:
         """The names of the functions that have synced in a thread."""
         self._thread_function = ""
 
-    def sent(self) -> None:
+    def after_send(self) -> None:
         """A program that uses files has given a packet to the network."""
         if self._hold_ups and self._rng.random() < 0.5:
             self._hold_ups -= 1
-            self._spend(self._rng.uniform(*HELD_UP_S))
+            self._stay_busy_for(self._rng.uniform(*HELD_UP_S))
         self._sent_s = max(self._clock.now, self.busy_until_s)
 
-    def synced(self) -> None:
+    def note_sync(self) -> None:
         """A program has synced. That takes time."""
         self.syncs += 1
         if self._clock.now <= self._sent_s + SYNC_S[0]:
             self._hold_ups = HOLD_UPS
-        seconds = self.sync_s()
+        seconds = self.next_sync_s()
         if self.in_thread:
             self._syncing.add(self._thread_function)
             self.asleep_s += seconds
         else:
-            self._spend(seconds)
+            self._stay_busy_for(seconds)
 
-    def sync_s(self) -> float:
+    def next_sync_s(self) -> float:
         """How long the next sync takes."""
         return self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)
 
-    def thread_waits_s(self, function: Any) -> float:
+    def thread_start_delay_s(self, function: Any) -> float:
         """How long it takes until a thread begins. For one that syncs, other tasks must be able to come first."""
         return (
             self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if function_name(function) in self._syncing else 0.0
         )
 
-    def thread_begins(self, function: Any) -> None:
+    def on_thread_start(self, function: Any) -> None:
         """Note that `function` runs in a thread now."""
         self._thread_function = function_name(function)
 
@@ -87,14 +87,14 @@ class Pace:
         else:
             self.busy_until_s = max(self.busy_until_s, end_s)
 
-    def _spend(self, seconds: float) -> None:
+    def _stay_busy_for(self, seconds: float) -> None:
         self.busy_until_s = max(self._clock.now, self.busy_until_s) + seconds
 
-    def put_off(self, task: trio.lowlevel.Task) -> None:
+    def defer_task(self, task: trio.lowlevel.Task) -> None:
         """Trio is about to give a task of the host a turn, but the host is busy."""
-        tasks.skip_turn(task, partial(self._wait, task))
+        tasks.skip_turn(task, partial(self._park_task, task))
 
-    def _wait(self, task: trio.lowlevel.Task, told: Any) -> None:
+    def _park_task(self, task: trio.lowlevel.Task, told: Any) -> None:
         if not self._waiting:
             self._clock.later(self.busy_until_s - self._clock.now, self._wake)
         self._waiting.append((task, told))

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.world.base.user_code import is_installed, is_tool
+from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
 
 MOST_PASSED = 20_000
 """How many objects are looked at for the functions that they hold."""
@@ -50,7 +50,7 @@ _Shared = dict[int, tuple[int, Any]]
 """By the id of an object: a number, and the object."""
 
 
-class _Names(NamedTuple):
+class _CodeNames(NamedTuple):
     """The names in a function, and in the functions inside of it."""
 
     variables: set[str]
@@ -60,20 +60,20 @@ class _Names(NamedTuple):
 
 
 @cache
-def _names(code: CodeType) -> _Names:
-    found = _Names(set(), set(), set())
+def _names_in_code(code: CodeType) -> _CodeNames:
+    found = _CodeNames(set(), set(), set())
     for step in dis.get_instructions(code):
         if step.opcode in dis.hasname:
             (found.variables if step.opname.endswith(("_GLOBAL", "D_NAME")) else found.others).add(step.argval)
             if step.opname in ("STORE_GLOBAL", "STORE_ATTR"):
                 found.assigned.add(step.argval)
         elif isinstance(step.argval, CodeType):
-            for ours, inner in zip(found, _names(step.argval), strict=True):
+            for ours, inner in zip(found, _names_in_code(step.argval), strict=True):
                 ours.update(inner)
     return found
 
 
-def _progress(thing: Any) -> Any:
+def _write_marker(thing: Any) -> Any:
     """What tells that a file or database was written which a module opened when it was imported."""
     packages = {base.__module__.partition(".")[0] for base in type(thing).__mro__}
     with suppress(Exception):  # tidy: it is closed, and each library has its own error for that
@@ -117,7 +117,7 @@ class ModuleState:
         self._assigned: set[str] = set()
         self._looked_at: set[str] = set()
 
-    def outlived(self) -> list[str]:
+    def changed_variables(self) -> list[str]:
         """The variables that have changed since a program started. Each is named once."""
         shared: defaultdict[int, _Shared] = defaultdict(dict)
         changed = {
@@ -132,9 +132,13 @@ class ModuleState:
         self._told.update(changed)
         return sorted(changed)
 
-    def _is_own(self, module: Any) -> bool:
+    def _is_user_module(self, module: Any) -> bool:
         file = vars(sys.modules[module]).get("__file__") if module in sys.modules else ""
-        if not isinstance(module, str) or (file is None and module != "__main__") or is_tool(module, file or ""):
+        if (
+            not isinstance(module, str)
+            or (file is None and module != "__main__")
+            or is_stdlib_or_tool(module, file or "")
+        ):
             return False
         return not is_installed(file or "") or module.partition(".")[0] in self._packages
 
@@ -152,7 +156,7 @@ class ModuleState:
         held = {id(program): program}
         waiting: deque[Any] = deque([program])
         while waiting:
-            for found in self._inside(waiting.popleft()):
+            for found in self._referents(waiting.popleft()):
                 has_room = len(held) < MOST_PASSED or type(found) is FunctionType
                 if has_room and type(found) not in ATOMS and id(found) not in held:
                     held[id(found)] = found
@@ -167,31 +171,31 @@ class ModuleState:
         self._shared = {}
         return held.values()
 
-    def _inside(self, thing: Any) -> Iterable[Any]:
+    def _referents(self, thing: Any) -> Iterable[Any]:
         kind = type(thing)
-        if kind is _lru_cache_wrapper and self._is_own(getattr(thing, "__module__", None)):
+        if kind is _lru_cache_wrapper and self._is_user_module(getattr(thing, "__module__", None)):
             self.caches.append(thing)
         if kind is FunctionType:
-            return self._of_function(thing)
+            return self._function_referents(thing)
         if issubclass(kind, type):
-            return self._of_class(thing)
+            return self._class_referents(thing)
         if issubclass(kind, ModuleType):
-            if self._is_own(name := vars(thing).get("__name__")):
+            if self._is_user_module(name := vars(thing).get("__name__")):
                 self._spaces.setdefault(name, vars(thing))
                 self._with_attributes.add(name)
             return ()
         module = str(kind.__module__)
-        if kind in (FrameType, CodeType) or is_tool(module, "") or module == "logging":
+        if kind in (FrameType, CodeType) or is_stdlib_or_tool(module, "") or module == "logging":
             return ()
         return [kind, *gc.get_referents(thing)]
 
-    def _of_function(self, function: FunctionType) -> Iterator[Any]:
+    def _function_referents(self, function: FunctionType) -> Iterator[Any]:
         yield from function.__closure__ or ()
         code, module = function.__code__, function.__globals__.get("__name__")
-        if code in self._followed or not self._is_own(module):
+        if code in self._followed or not self._is_user_module(module):
             return
         self._followed.add(code)
-        variables, others, assigned = _names(code)
+        variables, others, assigned = _names_in_code(code)
         self._globals.setdefault(str(module), set()).update(variables)
         self._attributes |= others
         self._assigned |= assigned
@@ -200,11 +204,11 @@ class ModuleState:
         if "<locals>" not in code.co_qualname:
             kept = {"defaults": (function.__defaults__, function.__kwdefaults__), "attributes": vars(function)}
             for name, value in kept.items():
-                self._add(f"the {name} of {module}.{code.co_qualname}", kept, name)
+                self._watch_variable(f"the {name} of {module}.{code.co_qualname}", kept, name)
                 yield value
 
-    def _of_class(self, cls: type) -> Iterator[Any]:
-        if cls not in self._followed and self._is_own(cls.__module__):
+    def _class_referents(self, cls: type) -> Iterator[Any]:
+        if cls not in self._followed and self._is_user_module(cls.__module__):
             self._followed.add(cls)
             self._spaces.setdefault(cls.__module__, vars(sys.modules.get(cls.__module__, object)))
             if "<locals>" not in cls.__qualname__:
@@ -225,12 +229,12 @@ class ModuleState:
                     continue
                 # A number or a text that this code only reads is a setting, which the test may change.
                 if type(space.get(name)) not in ATOMS or name in self._assigned:
-                    self._add(label, space, name)
+                    self._watch_variable(label, space, name)
                 if label not in self._looked_at:
                     self._looked_at.add(label)
                     yield space.get(name)
 
-    def _add(self, label: str, space: Mapping[str, Any], name: str) -> None:
+    def _watch_variable(self, label: str, space: Mapping[str, Any], name: str) -> None:
         if label not in self._variables:
             first = self._fingerprint(space.get(name), self._shared)
             self._variables[label] = _Variable(space, name, first, self._searches)
@@ -250,7 +254,7 @@ class ModuleState:
                 marks.append((shared[id(thing)][0],))
             elif id(thing) not in seen:
                 seen[id(thing)] = thing
-                mark, parts = self._parts(thing)
+                mark, parts = self._summary_and_children(thing)
                 marks.append(mark)
                 before = len(waiting)
                 waiting.extend(islice(parts, max(MOST_COMPARED - len(marks) - before, 0)))
@@ -261,7 +265,7 @@ class ModuleState:
         self.work += len(marks)
         return hash(tuple(marks))
 
-    def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:
+    def _summary_and_children(self, thing: Any) -> tuple[Any, Iterable[Any]]:
         """What is compared of an object itself, and the objects in it."""
         kind = type(thing)
         if issubclass(kind, dict):
@@ -273,26 +277,28 @@ class ModuleState:
         if kind in (BytesIO, StringIO):
             return thing.closed or thing.getvalue(), ()
         if kind is _lru_cache_wrapper:
-            return None, self._cached(thing)
-        if kind is FunctionType and self._is_own(thing.__globals__.get("__name__")):
+            return None, self._mutable_cached_results(thing)
+        if kind is FunctionType and self._is_user_module(thing.__globals__.get("__name__")):
             return kind, thing.__closure__ or ()
         if kind is CellType:
             return kind, gc.get_referents(thing)
         if issubclass(kind, type | ModuleType | FunctionType):
             return kind, ()
-        if self._is_own(kind.__module__) or kind.__module__ in HOLDERS or issubclass(kind, Mapping):
+        if self._is_user_module(kind.__module__) or kind.__module__ in HOLDERS or issubclass(kind, Mapping):
             if hasattr(thing, "__dict__"):  # CPython makes it when it is first asked for
                 return kind, [vars(thing)]
             return kind, gc.get_referents(thing)
-        return (id(thing), _progress(thing)), ()
+        return (id(thing), _write_marker(thing)), ()
 
-    def _cached(self, function: Any) -> Iterator[Any]:
+    def _mutable_cached_results(self, function: Any) -> Iterator[Any]:
         """The results that `functools.cache` holds, if they can change. Numbers and texts would be the same again."""
-        if not self._is_own(getattr(function, "__module__", None)):
+        if not self._is_user_module(getattr(function, "__module__", None)):
             return
         parts = [part for part in gc.get_referents(function) if part is not vars(function)]
         # A cache with a size names its results first, and then its own dictionary. Without a size they are in that.
         own = next(part for part in reversed(parts) if type(part) is dict)
         for result in (*own.values(), *(part for part in parts if part is not own)):
-            if issubclass(type(result), list | dict | set | deque | bytearray) or self._is_own(type(result).__module__):
+            if issubclass(type(result), list | dict | set | deque | bytearray) or self._is_user_module(
+                type(result).__module__
+            ):
                 yield result

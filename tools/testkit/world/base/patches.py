@@ -1,7 +1,7 @@
-"""What programs get inside of a world instead of the real clocks, chance, sockets, threads and processes.
+"""The patches that, inside of a world, replace the real clocks, randomness, sockets, threads and processes.
 
 Each stand-in looks who calls: programs on a simulated host get simulated things, everybody else (another thread, or code
-that has kept a name after the world has ended) gets the real ones. While a world is played, the stand-ins replace the real
+that has kept a name after the world has ended) gets the real ones. While a world runs, the stand-ins replace the real
 functions in all loaded modules, also where a module has imported one by name (`from os import read`). Clocks
 (`time_calls`), name resolution and `os.urandom` are changed in place instead, and no class is replaced.
 """
@@ -29,7 +29,7 @@ import sniffio
 import trio
 import trio.testing
 
-from shardkv.tools.testkit.world.base.cpython_patching import Redirect, copy_of
+from shardkv.tools.testkit.world.base.cpython_patching import BuiltinRedirect, copy_builtin
 from shardkv.tools.testkit.world.base.current import host_or_none, refuse
 from shardkv.tools.testkit.world.base.latency import function_name
 from shardkv.tools.testkit.world.base.system import System
@@ -41,7 +41,7 @@ REPLACED: dict[int, tuple[Any, Any]] = {}
 """By the real thing's id: the real thing, and its stand-in."""
 
 
-def stands_for(real: Any, part: type = System) -> Callable[[OnHost], OnHost]:
+def patch_function(real: Any, part: type = System) -> Callable[[OnHost], OnHost]:
     """The function below replaces `real` for programs on a host. Its first argument is this part of the host."""
 
     def decorate(on_host: OnHost) -> OnHost:
@@ -57,58 +57,58 @@ def stands_for(real: Any, part: type = System) -> Callable[[OnHost], OnHost]:
     return decorate
 
 
-REDIRECTS: list[Redirect] = []
+REDIRECTS: list[BuiltinRedirect] = []
 
 
-def answers_for(function: Any, on_host: OnHost, part: type = System) -> None:
+def intercept(function: Any, on_host: OnHost, part: type = System) -> None:
     """A built-in function calls `on_host(host, real, ...)` for programs on a host, whatever name they have for it. `real`
     does what the function does elsewhere."""
     if not isinstance(function, BuiltinFunctionType):  # somebody has replaced it before us
-        stands_for(function, part)(lambda host, *args, **kwargs: on_host(host, function, *args, **kwargs))
+        patch_function(function, part)(lambda host, *args, **kwargs: on_host(host, function, *args, **kwargs))
         return
-    real = copy_of(function)
+    real = copy_builtin(function)
 
     def stand_in(*args: Any, **kwargs: Any) -> Any:
         __tracebackhide__ = True
         host = host_or_none()
         return real(*args, **kwargs) if host is None else on_host(host.parts[part], real, *args, **kwargs)
 
-    REDIRECTS.append(Redirect(function, stand_in))
+    REDIRECTS.append(BuiltinRedirect(function, stand_in))
 
 
 _REPLACED_IN_CLASSES: list[tuple[type, str, Any]] = []
 
 
-def replaces(cls: type, name: str, stand_in: Any) -> None:
-    """A class of Python code has this attribute while a world is played, and stays the class that it is."""
+def patch_class_attribute(cls: type, name: str, stand_in: Any) -> None:
+    """A class of Python code has this attribute while a world runs, and stays the class that it is."""
     _REPLACED_IN_CLASSES.append((cls, name, stand_in))
 
 
 # --- chance --------------------------------------------------------------------------------------------------------------
 
-answers_for(os.urandom, lambda host, real, size: host.rng.randbytes(size))
+intercept(os.urandom, lambda host, real, size: host.rng.randbytes(size))
 if hasattr(os, "getrandom"):  # not in a Python that was built for old systems
-    answers_for(os.getrandom, lambda host, real, size, flags=0: host.rng.randbytes(size))
-stands_for(uuid.getnode)(lambda host: host.number | 0x0200_0000_0000)
+    intercept(os.getrandom, lambda host, real, size, flags=0: host.rng.randbytes(size))
+patch_function(uuid.getnode)(lambda host: host.number | 0x0200_0000_0000)
 
 _real_seed = random.Random.seed
 
 
 @functools.wraps(_real_seed)
-def _seed(self: random.Random, a: Any = None, version: int = 2) -> None:
+def _random_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
     host = host_or_none()
     if a is None and host is not None:
         a = host.rng.getrandbits(256)
     _real_seed(self, a, version)
 
 
-stands_for(random.seed)(lambda host, a=None, version=2: _seed(random._inst, a, version))
+patch_function(random.seed)(lambda host, a=None, version=2: _random_seed(random._inst, a, version))
 
 
 # --- threads and processes -----------------------------------------------------------------------------------------------
 
 
-@stands_for(trio.to_thread.run_sync)
+@patch_function(trio.to_thread.run_sync)
 async def _run_sync(
     host: System,
     sync_fn: Callable[..., Any],
@@ -123,12 +123,12 @@ async def _run_sync(
     thread = object()
     await limiter.acquire_on_behalf_of(thread)
     try:
-        if waits_s := host.pace.thread_waits_s(sync_fn):
+        if waits_s := host.pace.thread_start_delay_s(sync_fn):
             with trio.CancelScope(shield=True):
                 await trio.sleep(waits_s)
         if (watcher := host.simulation.threads) is not None:
             await watcher.before_call(host, function_name(sync_fn), can_be_abandoned=abandon_on_cancel)
-        host.pace.thread_begins(sync_fn)
+        host.pace.on_thread_start(sync_fn)
         context = contextvars.copy_context()
         context.run(sniffio.current_async_library_cvar.set, None)
         library, sniffio.thread_local.name = sniffio.thread_local.name, None
@@ -147,27 +147,27 @@ async def _run_sync(
         limiter.release_on_behalf_of(thread)
 
 
-@stands_for(trio.from_thread.run_sync)
-def _back_in_trio(host: System, fn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+@patch_function(trio.from_thread.run_sync)
+def _from_thread_run_sync(host: System, fn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
     return fn(*args)
 
 
-@stands_for(trio.from_thread.run)
-def _await_from_thread(host: System, afn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
+@patch_function(trio.from_thread.run)
+def _from_thread_run(host: System, afn: Callable[..., Any], *args: Any, trio_token: Any = None) -> Any:
     raise refuse("trio.from_thread.run()", "threads do not run beside Trio here; call only functions without async")
 
 
-stands_for(trio.from_thread.check_cancelled)(lambda host: None)
+patch_function(trio.from_thread.check_cancelled)(lambda host: None)
 
 
-@stands_for(trio.testing.wait_all_tasks_blocked)
+@patch_function(trio.testing.wait_all_tasks_blocked)
 async def _rest(host: System, cushion: float = 0.0) -> None:
-    await host.simulation.clock.rest()
+    await host.simulation.clock.wait_until_idle()
     if cushion:
         await trio.sleep(cushion)
 
 
-def refused(real: Callable[..., Any], what: str, instead: str) -> Callable[..., Any]:
+def refusing_stub(real: Callable[..., Any], what: str, instead: str) -> Callable[..., Any]:
     """A stand-in that raises `NotSimulated` on a host."""
 
     @functools.wraps(real)
@@ -184,14 +184,17 @@ NO_PROCESSES = "run the other program as a host of its own, or start it before t
 _start: Any
 for _start in (_thread.start_new_thread, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
     _instead = _NO_THREADS if _start is _thread.start_new_thread else NO_PROCESSES
-    REPLACED[id(_start)] = (_start, refused(_start, f"{_start.__name__}()", _instead))
+    REPLACED[id(_start)] = (_start, refusing_stub(_start, f"{_start.__name__}()", _instead))
 _start = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
-REPLACED[id(_start)] = (_start, refused(_start, "a real thread", "write trio.to_thread.run_sync where it is called"))
+REPLACED[id(_start)] = (
+    _start,
+    refusing_stub(_start, "a real thread", "write trio.to_thread.run_sync where it is called"),
+)
 
 ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
-    (random.Random, "seed", _seed),
-    (threading.Thread, "start", refused(threading.Thread.start, "a real thread", _NO_THREADS)),
-    (subprocess.Popen, "__init__", refused(subprocess.Popen.__init__, "a real process", NO_PROCESSES)),
+    (random.Random, "seed", _random_seed),
+    (threading.Thread, "start", refusing_stub(threading.Thread.start, "a real thread", _NO_THREADS)),
+    (subprocess.Popen, "__init__", refusing_stub(subprocess.Popen.__init__, "a real process", NO_PROCESSES)),
     *((shutil, name, False) for name in vars(shutil) if name.startswith("_USE_CP_")),  # it hides errors of these
     (shutil, "_HAS_FCOPYFILE", False),  # macOS would copy in C, unseen
     (tempfile, "_name_sequence", None),
@@ -211,19 +214,19 @@ _places: list[tuple[ModuleType, str]] = []
 """The names of `_names` in those modules."""
 
 
-def _exchange(table: dict[int, Any]) -> None:
+def _swap_in_modules(table: dict[int, Any]) -> None:
     """In all modules. Each world does this twice, and most modules have nothing to replace."""
     modules = list(sys.modules.values())
-    # A sweep plays thousands of worlds with the same modules, and this comparison needs no loop in Python.
+    # A sweep runs thousands of worlds with the same modules, and this comparison needs no loop in Python.
     if len(modules) != len(_modules) or any(map(operator.is_not, modules, _modules)):
-        _places[:] = _places_to_exchange(table)
+        _places[:] = _references_to_swap(table)
         _modules[:] = modules
     for module, key in _places:
         if (found := table.get(id(vars(module).get(key)))) is not None:
             vars(module)[key] = found
 
 
-def _places_to_exchange(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str]]:
+def _references_to_swap(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str]]:
     for name, module in list(sys.modules.items()):
         known = _names.get(name)
         if known is None or known[0] is not module:
@@ -234,7 +237,7 @@ def _places_to_exchange(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str
             yield module, key
 
 
-def _hash_again() -> None:
+def _rehash_os_supports() -> None:
     """A function that is changed in place has another hash, and a stand-in is another object. Programs look for both in
     these sets, and take other ways if they are missing."""
     stand_ins = {id(stand_in) for _, stand_in in REPLACED.values()}
@@ -244,7 +247,7 @@ def _hash_again() -> None:
         functions.update(real, (vars(os)[function.__name__] for function in real if id(function) in REPLACED))
 
 
-def set_until(undo: ExitStack, owner: Any, name: str, stand_in: Any) -> None:
+def setattr_with_undo(undo: ExitStack, owner: Any, name: str, stand_in: Any) -> None:
     """Set an attribute of a class or module until `undo` is closed."""
     before = vars(owner).get(name)
     setattr(owner, name, stand_in)
@@ -252,30 +255,30 @@ def set_until(undo: ExitStack, owner: Any, name: str, stand_in: Any) -> None:
 
 
 @contextmanager
-def _objects_changed() -> Iterator[None]:
+def _patch_objects() -> Iterator[None]:
     with ExitStack() as undo:
         for cls, name, stand_in in _REPLACED_IN_CLASSES:
-            set_until(undo, cls, name, stand_in)
+            setattr_with_undo(undo, cls, name, stand_in)
         for redirect in REDIRECTS:
             undo.enter_context(redirect)
         yield
 
 
 @contextmanager
-def in_place() -> Iterator[None]:
+def apply_patches() -> Iterator[None]:
     """All stand-ins are in place, until the block ends."""
     there = {key: stand_in for key, (_, stand_in) in REPLACED.items()}
     back = {id(stand_in): real for real, stand_in in REPLACED.values()}
     kept = [(owner, name, getattr(owner, name)) for owner, name, _ in ATTRIBUTES]
-    _exchange(there)
+    _swap_in_modules(there)
     for owner, attribute, stand_in in ATTRIBUTES:
         setattr(owner, attribute, stand_in)
     try:
-        with _objects_changed():
-            _hash_again()
+        with _patch_objects():
+            _rehash_os_supports()
             yield
     finally:
         for owner, attribute, real in kept:
             setattr(owner, attribute, real)
-        _exchange(back)  # also in those that were loaded meanwhile
-        _hash_again()
+        _swap_in_modules(back)  # also in those that were loaded meanwhile
+        _rehash_os_supports()

@@ -12,13 +12,13 @@ from weakref import WeakKeyDictionary
 import trio
 
 from shardkv.tools.testkit.world.base.current import HOST
-from shardkv.tools.testkit.world.base.fidelity_warnings import Doubts
-from shardkv.tools.testkit.world.base.latency import Pace
+from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarnings
+from shardkv.tools.testkit.world.base.latency import HostLatency
 from shardkv.tools.testkit.world.base.seeds import Trace
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.base.clock_drift import Speed
+    from shardkv.tools.testkit.world.base.clock_drift import DriftingClock
 
 T = TypeVar("T")
 
@@ -63,7 +63,7 @@ class ThreadWatcher(Protocol):
         """Note that this function has ended."""
 
 
-class Power(Protocol):
+class PowerSwitch(Protocol):
     """The switches of a host, as a test sees them."""
 
     up: bool
@@ -87,7 +87,7 @@ class EventLoop(Protocol):
     def tasks(self) -> list[Any]:
         """Those that have not ended."""
 
-    def unseen_errors(self) -> list[tuple[BaseException, float]]:
+    def unretrieved_errors(self) -> list[tuple[BaseException, float]]:
         """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure."""
 
     async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
@@ -97,12 +97,12 @@ class EventLoop(Protocol):
 class System:
     """The tasks, clocks and chance of one host. Each task and each stand-in knows its host by this object."""
 
-    def __init__(self, simulation: Simulation, name: str, number: int, power: Power) -> None:
+    def __init__(self, simulation: Simulation, name: str, number: int, power: PowerSwitch) -> None:
         self.simulation, self.name, self.number, self.power = simulation, name, number, power
         self.rng = simulation.rng("host", name)
-        self.pace = Pace(simulation.clock, simulation.rng("moments", name))
-        self.doubts = Doubts()
-        self.speed: Speed | None = None
+        self.pace = HostLatency(simulation.clock, simulation.rng("moments", name))
+        self.doubts = FidelityWarnings()
+        self.speed: DriftingClock | None = None
         """Its clocks, if they do not run as fast as the world's."""
         self.wall_offset_s = 0.0
         self.root: trio.lowlevel.Task | None = None
@@ -136,7 +136,7 @@ class System:
         now = self.simulation.clock.now
         if self.pace.busy_until_s > now and HOST.get() is self:  # the program has just synced
             now = self.pace.busy_until_s
-        return (now if self.speed is None else self.speed.own(now)) + self.pace.asleep_s
+        return (now if self.speed is None else self.speed.to_host_time(now)) + self.pace.asleep_s
 
     def wall_s(self) -> float:
         """What `time.time` says there."""

@@ -21,12 +21,12 @@ def is_installed(file: str) -> bool:
 
 
 @cache
-def is_tool(module: str, file: str) -> bool:
+def is_stdlib_or_tool(module: str, file: str) -> bool:
     """Whether a module is Python's own, or one of `TOOLS`."""
     return module.partition(".")[0] in TOOLS or (file.startswith(STANDARD) and not is_installed(file))
 
 
-class Line(NamedTuple):
+class SourceLine(NamedTuple):
     """A line of a program. It is shown without its folder, so that traces are the same everywhere."""
 
     code: CodeType
@@ -36,9 +36,9 @@ class Line(NamedTuple):
         return f"{PurePath(self.code.co_filename).name}:{self.number} ({self.code.co_name})"
 
 
-def calling_line(frame: FrameType | None) -> Line | None:
+def calling_line(frame: FrameType | None) -> SourceLine | None:
     """The program's line that has led to this frame. If it has none, that of a library."""
-    return own_line(_callers(frame))
+    return first_user_line(_callers(frame))
 
 
 def _callers(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
@@ -47,13 +47,13 @@ def _callers(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
         frame = frame.f_back
 
 
-def own_line(frames: Iterable[tuple[FrameType, int]]) -> Line | None:
+def first_user_line(frames: Iterable[tuple[FrameType, int]]) -> SourceLine | None:
     """The first of these lines that is the program's. If there is none, the first of a library."""
     library = None
     for frame, number in frames:
         code = frame.f_code
-        if not is_tool(frame.f_globals.get("__name__") or "", code.co_filename):
+        if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", code.co_filename):
             if not is_installed(code.co_filename):
-                return Line(code, number)
-            library = library or Line(code, number)
+                return SourceLine(code, number)
+            library = library or SourceLine(code, number)
     return library

@@ -90,9 +90,9 @@ class VirtualClock(trio.abc.Clock, trio.abc.Instrument):
                 self.now += events[0][0] - self.now
             else:
                 self._asleep = trio.lowlevel.current_task()
-                await trio.lowlevel.wait_task_rescheduled(self._give_up)
+                await trio.lowlevel.wait_task_rescheduled(self._abort_sleep)
 
-    async def rest(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until no other task can run, before time moves on. (`trio.testing.wait_all_tasks_blocked` returns too
         late with this clock.)"""
         task = trio.lowlevel.current_task()
@@ -109,6 +109,6 @@ class VirtualClock(trio.abc.Clock, trio.abc.Instrument):
         assert task is not None
         trio.lowlevel.reschedule(task)
 
-    def _give_up(self, _: object) -> trio.lowlevel.Abort:
+    def _abort_sleep(self, _: object) -> trio.lowlevel.Abort:
         self._asleep = None
         return trio.lowlevel.Abort.SUCCEEDED

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES
-from shardkv.tools.testkit.world.base.user_code import Line
+from shardkv.tools.testkit.world.base.user_code import SourceLine
 from shardkv.tools.testkit.world.disk.model import File
 
 MOST_CALLS = 10_000
@@ -17,12 +17,12 @@ SHOWN = 25
 
 
 @dataclass
-class _Call:
+class _LoggedCall:
     number: int
     text: str
-    line: Line | str | None
+    line: SourceLine | str | None
     name_call: int = 0
-    """Its number in `Names`, if it has changed a name."""
+    """Its number in `DirectoryTree`, if it has changed a name."""
     file: File | None = None
     """The file that it has changed, until that is synced."""
     offset: int = 0
@@ -36,43 +36,43 @@ class CallLog:
     """Of one disk."""
 
     def __init__(self) -> None:
-        self._calls: deque[_Call] = deque(maxlen=MOST_CALLS)
-        self._unsynced: dict[File, list[_Call]] = {}
+        self._calls: deque[_LoggedCall] = deque(maxlen=MOST_CALLS)
+        self._unsynced: dict[File, list[_LoggedCall]] = {}
         self._count = self.lost = 0
 
-    def add(self, text: str, line: Line | str | None) -> None:
+    def add(self, text: str, line: SourceLine | str | None) -> None:
         """A program makes a call. The next three methods say what it has done."""
         self._count += 1
-        self._calls.append(_Call(self._count, text, line))
+        self._calls.append(_LoggedCall(self._count, text, line))
 
-    def named(self, name_call: int) -> None:
+    def note_name_change(self, name_call: int) -> None:
         """It has changed a name."""
         self._calls[-1].name_call = name_call
 
-    def wrote(self, file: File, offset: int, data: bytes) -> None:
+    def note_write(self, file: File, offset: int, data: bytes) -> None:
         """It has written."""
-        call = self._changed(file)
+        call = self._note_unsynced(file)
         call.offset, call.data = offset, data
         call.text += f" ({len(data)} byte{'s' if len(data) != 1 else ''} at {offset})"
 
-    def resizes(self, file: File, size_bytes: int) -> None:
+    def note_resize(self, file: File, size_bytes: int) -> None:
         """It is about to set the length."""
         if size_bytes != file.size_bytes:
-            call = self._changed(file)
+            call = self._note_unsynced(file)
             call.old_size = file.size_bytes
             call.text += f" (length {file.size_bytes} -> {size_bytes})"
 
-    def _changed(self, file: File) -> _Call:
+    def _note_unsynced(self, file: File) -> _LoggedCall:
         self._unsynced.setdefault(file, []).append(call := self._calls[-1])
         call.file = file
         return call
 
-    def synced(self, file: File) -> None:
+    def note_sync(self, file: File) -> None:
         """The changes of this file cannot be lost any more."""
         for call in self._unsynced.pop(file, ()):
             call.file, call.data = None, b""
 
-    def judge(self, lost_names: Collection[int], was: Mapping[File, File]) -> None:
+    def mark_lost_calls(self, lost_names: Collection[int], was: Mapping[File, File]) -> None:
         """Mark the calls that a crash has lost. `was` has the files that it has changed, as they were."""
         kept: set[tuple[File, int]] = set()
         for call in reversed(self._calls):
@@ -80,7 +80,7 @@ class CallLog:
             if call.name_call in lost_names:
                 call.fate = "LOST"
             elif call.file is not None and call.file in was:
-                call.fate = _fate(call, call.file, was[call.file], kept)
+                call.fate = _loss_label(call, call.file, was[call.file], kept)
         self.lost = sum(bool(call.fate) for call in self._calls)
 
     def lines(self) -> list[str]:
@@ -96,7 +96,7 @@ class CallLog:
         return lines
 
 
-def _fate(call: _Call, file: File, was: File, kept: set[tuple[File, int]]) -> str:
+def _loss_label(call: _LoggedCall, file: File, was: File, kept: set[tuple[File, int]]) -> str:
     """Return "LOST" or "TORN" for a write or resize that `file` lacks wholly or partly, and otherwise "".
 
     `kept` has the sectors in which a later write was kept, which keeps the earlier ones too. This write's are added.

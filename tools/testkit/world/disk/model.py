@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, stored_with, tears, unsynced_targets
+from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, calls_made_durable, torn_lengths, unsynced_targets
 
 PAGE_BYTES = 4096
 VERSIONS = 8
@@ -60,7 +60,7 @@ class File:
     _failed: dict[int, list[bytes]] = field(default_factory=dict)
     """The same for the pages whose sync has failed."""
 
-    def _keep(self, versions: list[bytes] | list[int], version: bytes | int) -> None:
+    def _keep_version(self, versions: list[bytes] | list[int], version: bytes | int) -> None:
         versions.append(version)  # type: ignore[arg-type]
         if len(versions) > self.most_versions:
             del versions[1]
@@ -71,11 +71,11 @@ class File:
         (number, at), count = divmod(begin, PAGE_BYTES), max(min(end, self.size_bytes) - begin, 0)
         return self.pages.get(number, b"")[at : at + count].ljust(count, b"\0")
 
-    def _put(self, number: int, page: bytes) -> None:
+    def _put_page(self, number: int, page: bytes) -> None:
         versions = self._older.get(number)
         if versions is None:
             versions = self._older[number] = self._failed.pop(number, [])
-        self._keep(versions, self.pages.get(number, b""))
+        self._keep_version(versions, self.pages.get(number, b""))
         self.pages[number] = page
 
     def write(self, offset: int, data: bytes, *, synced: bool = False) -> None:
@@ -84,9 +84,9 @@ class File:
         for number in range(offset // PAGE_BYTES, -(-end // PAGE_BYTES)):
             at = max(offset - number * PAGE_BYTES, 0)
             part = data[number * PAGE_BYTES + at - offset : (number + 1) * PAGE_BYTES - offset]
-            self._put(number, _patched(self.pages.get(number, b""), at, part))
+            self._put_page(number, _patch_page(self.pages.get(number, b""), at, part))
             if synced:
-                versions = [_patched(version, at, part) for version in self._older.pop(number)]
+                versions = [_patch_page(version, at, part) for version in self._older.pop(number)]
                 if any(version != self.pages[number] for version in versions):
                     self._older[number] = versions
         if end > self.size_bytes:
@@ -99,9 +99,9 @@ class File:
         if size_bytes < self.size_bytes:
             for number, page in list(self.pages.items()):
                 if len(page) > (kept := max(size_bytes - number * PAGE_BYTES, 0)):
-                    self._put(number, page[:kept])
+                    self._put_page(number, page[:kept])
         if size_bytes != self.size_bytes:
-            self._keep(self._sizes, self.size_bytes)
+            self._keep_version(self._sizes, self.size_bytes)
             self.size_bytes = size_bytes
 
     def sync(self) -> None:
@@ -133,21 +133,21 @@ class File:
         if (not older and len(sizes) == 1) or (left is None and (how := how or rng.choice(HOW_MUCH)) == ALL):
             return None
         kept = sizes[-1], {number: self.pages.get(number, b"").rstrip(b"\0") for number in older}
-        left = left or self._left(older, sizes, rng, how)
+        left = left or self._draw_crash_state(older, sizes, rng, how)
         for _ in range(tries):
-            if _trimmed(*left) not in (kept, _trimmed(*self._left(older, sizes, rng, NOTHING))):
+            if _trim_zeros(*left) not in (kept, _trim_zeros(*self._draw_crash_state(older, sizes, rng, NOTHING))):
                 break
-            left = self._left(older, sizes, rng, how)
+            left = self._draw_crash_state(older, sizes, rng, how)
         self.size_bytes, pages = left
         self.pages.update(pages)
         changed = [number for number, page in pages.items() if page.rstrip(b"\0") != kept[1][number]]
         return changed if changed or self.size_bytes != sizes[-1] else None
 
-    def _left(
+    def _draw_crash_state(
         self, older: dict[int, list[bytes]], sizes: list[int], rng: Random, how: str
     ) -> tuple[int, dict[int, bytes]]:
         """Its length and those pages, as a crash may leave them."""
-        size_bytes = sizes[0] if how == NOTHING else _some_size(sizes, rng)
+        size_bytes = sizes[0] if how == NOTHING else _draw_size(sizes, rng)
         only_shorter = how == A_PART and size_bytes < sizes[-1] and rng.random() < 0.5
         pages = {}
         for number, versions in sorted(older.items()):
@@ -155,33 +155,37 @@ class File:
             if how == NOTHING:
                 page = versions[0]
             elif not only_shorter:
-                page = _torn([*versions, newest], rng) if len(older) <= TORN_PAGES else rng.choice((*versions, newest))
+                page = (
+                    _tear_page([*versions, newest], rng)
+                    if len(older) <= TORN_PAGES
+                    else rng.choice((*versions, newest))
+                )
             pages[number] = page[: max(size_bytes - number * PAGE_BYTES, 0)]
         return size_bytes, pages
 
 
-def _trimmed(size_bytes: int, pages: dict[int, bytes]) -> tuple[int, dict[int, bytes]]:
+def _trim_zeros(size_bytes: int, pages: dict[int, bytes]) -> tuple[int, dict[int, bytes]]:
     return size_bytes, {number: page.rstrip(b"\0") for number, page in pages.items()}
 
 
-def _patched(page: bytes, at: int, part: bytes) -> bytes:
+def _patch_page(page: bytes, at: int, part: bytes) -> bytes:
     return page[:at].ljust(at, b"\0") + part + page[at + len(part) :]
 
 
-def _torn(versions: list[bytes], rng: Random) -> bytes:
+def _tear_page(versions: list[bytes], rng: Random) -> bytes:
     starts = range(0, max(map(len, versions)), SECTOR_BYTES)
     return b"".join(rng.choice(versions)[at : at + SECTOR_BYTES].ljust(SECTOR_BYTES, b"\0") for at in starts)
 
 
-def _some_size(sizes: list[int], rng: Random) -> int:
+def _draw_size(sizes: list[int], rng: Random) -> int:
     """One of these, or the end of a sector on the way to it."""
     at = rng.randrange(len(sizes))
-    on_the_way = tears(sizes[at - 1], sizes[at]) if at else ()
+    on_the_way = torn_lengths(sizes[at - 1], sizes[at]) if at else ()
     return rng.choice(on_the_way) if on_the_way and rng.random() < 0.5 else sizes[at]
 
 
 @dataclass(eq=False)
-class Link:
+class Symlink:
     """A symbolic link. It is there whole, or not at all."""
 
     target: str
@@ -197,10 +201,10 @@ class Directory:
     mode: int = 0o755
 
 
-Node = File | Link | Directory
+Node = File | Symlink | Directory
 
 
-class Change(NamedTuple):
+class NameChange(NamedTuple):
     """A name comes to mean a node, or nothing."""
 
     directory: Directory
@@ -215,12 +219,12 @@ class Change(NamedTuple):
             names[self.name] = self.node
 
 
-class Names:
+class DirectoryTree:
     """All directories of a disk. The changes of one call are durable together, or not at all."""
 
     def __init__(self) -> None:
         self.root = Directory()
-        self.pending: dict[int, tuple[Change, ...]] = {}
+        self.pending: dict[int, tuple[NameChange, ...]] = {}
         """The calls that are not durable, by their numbers."""
         self.count = 0
         self.unsynced_targets: set[Directory] = set()
@@ -229,10 +233,10 @@ class Names:
         self._replaced: deque[tuple[int, int]] = deque()
         """Calls that took a name from a file, each with its number of pages."""
         self._replaced_pages = 0
-        self._moves = Change(Directory(), "", None)
+        self._moves = NameChange(Directory(), "", None)
         """A part of each call that moves a directory. It keeps them in order, so that none ends up inside of itself."""
 
-    def change(self, *changes: Change) -> None:
+    def change(self, *changes: NameChange) -> None:
         """One call."""
         if isinstance(changes[-1].node, Directory) and changes[0].directory is not changes[-1].directory:
             changes = (self._moves, *changes)
@@ -249,10 +253,10 @@ class Names:
                 call, pages = self._replaced.popleft()
                 self._replaced_pages -= pages
                 self._forgotten.update(change.directory for change in self.pending.get(call, ()))
-                self._store([call])
+                self._make_durable([call])
 
     @property
-    def forgot(self) -> bool:
+    def has_dropped_history(self) -> bool:
         """Whether a call counts as durable only because of `REPLACED_PAGES`."""
         return bool(self._forgotten)
 
@@ -263,29 +267,33 @@ class Names:
             self._forgotten.discard(directory)
             targets = (self.pending[call][-1].directory for call in calls)
             self.unsynced_targets = unsynced_targets(self.unsynced_targets, directory, targets)
-        self._store(calls if name is None else [call for call in calls if self._is_about(call, directory, name)])
+        self._make_durable(
+            calls if name is None else [call for call in calls if self._touches_name(call, directory, name)]
+        )
 
     def sync_all(self) -> None:
         """All names are durable."""
-        self._store(list(self.pending))
+        self._make_durable(list(self.pending))
         self.unsynced_targets.clear()
         self._forgotten.clear()
 
     def is_synced(self, directory: Directory, name: str) -> bool:
         """Whether a crash leaves this name as it is."""
-        return not any(self._is_about(call, directory, name) for call in directory.pending)
+        return not any(self._touches_name(call, directory, name) for call in directory.pending)
 
-    def _is_about(self, call: int, directory: Directory, name: str) -> bool:
+    def _touches_name(self, call: int, directory: Directory, name: str) -> bool:
         return any(change.directory is directory and change.name == name for change in self.pending[call])
 
-    def _store(self, calls: list[int]) -> None:
+    def _make_durable(self, calls: list[int]) -> None:
         """Make `calls` durable, and with them the earlier calls about the same names."""
         chosen = {call for call in calls if call in self.pending}
         names = {change[:2] for call in chosen for change in self.pending[call]}
         if any(call not in chosen for directory in {name[0] for name in names} for call in directory.pending):
             latest = max(chosen)
             earlier = (call for call in reversed(self.pending) if call <= latest)
-            chosen = stored_with(chosen, ((call, {change[:2] for change in self.pending[call]}) for call in earlier))
+            chosen = calls_made_durable(
+                chosen, ((call, {change[:2] for change in self.pending[call]}) for call in earlier)
+            )
         for call in sorted(chosen):
             for change in self.pending.pop(call):
                 change.apply(change.directory.durable)

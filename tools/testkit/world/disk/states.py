@@ -11,8 +11,8 @@ from itertools import chain, pairwise, product, zip_longest
 from random import Random
 from typing import NamedTuple
 
-from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, lengths
-from shardkv.tools.testkit.world.disk.model import PAGE_BYTES, TORN_PAGES, Directory, File, Names, Node
+from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES, lengths_to_try
+from shardkv.tools.testkit.world.disk.model import PAGE_BYTES, TORN_PAGES, Directory, DirectoryTree, File, Node
 
 MOST_REPEATS = 20_000
 """The search gives up after so many combinations in a row that give no new state."""
@@ -43,7 +43,7 @@ class _UnsyncedFile:
         self.starts = [page * PAGE_BYTES + at for page in self.pages for at in range(0, PAGE_BYTES, self.block_bytes)]
         self.lengths = sizes[:1]
         for before, after in pairwise(sizes):
-            new, are_all = lengths(before, after)
+            new, are_all = lengths_to_try(before, after)
             self.exact &= are_all
             self.lengths += new
 
@@ -51,13 +51,13 @@ class _UnsyncedFile:
         page, at = divmod(start, PAGE_BYTES)
         return self.pages[page][version][at : at + size_bytes].ljust(size_bytes, b"\0")
 
-    def equals(self, start: int, size_bytes: int) -> tuple[int, ...]:
+    def equal_versions(self, start: int, size_bytes: int) -> tuple[int, ...]:
         """For each version of these bytes, the latest one that is equal to it."""
         found = [self._read(start, version, size_bytes) for version in range(len(self.pages[start // PAGE_BYTES]))]
         latest = {data: version for version, data in enumerate(found)}
         return tuple(latest[data] for data in found)
 
-    def left(self, state: FileState) -> tuple[int, dict[int, bytes]]:
+    def surviving_content(self, state: FileState) -> tuple[int, dict[int, bytes]]:
         """Its length and its unsynced pages."""
         size_bytes, pages = self.lengths[state.length], dict.fromkeys(self.pages, b"")
         for start, version in zip(self.starts, state.versions, strict=True):
@@ -66,10 +66,10 @@ class _UnsyncedFile:
         return size_bytes, pages
 
 
-class Unsynced:
+class UnsyncedChanges:
     """What is not durable on a disk at this moment."""
 
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: DirectoryTree) -> None:
         self.calls = list(names.pending.values())
         self.nodes: dict[Node, int] = {names.root: 0}
         """All that can have a name after a crash, each with a number."""
@@ -81,7 +81,7 @@ class Unsynced:
                     self.nodes[node] = len(self.nodes)
                     directories += [node] if isinstance(node, Directory) else []
         self.files = {one: _UnsyncedFile(one) for one in self.nodes if isinstance(one, File) and not one.is_synced()}
-        self.exact = not names.forgot and all(file.exact for file in self.files.values())
+        self.exact = not names.has_dropped_history and all(file.exact for file in self.files.values())
         """False if there is so much that the model has left states out."""
 
     def shape(self) -> int:
@@ -91,10 +91,10 @@ class Unsynced:
         )
         return hash((len(self.calls), *files))
 
-    def left(self, state: DiskState) -> dict[File, tuple[int, dict[int, bytes]]]:
+    def surviving_content(self, state: DiskState) -> dict[File, tuple[int, dict[int, bytes]]]:
         """The length and the unsynced pages of the files that the state names."""
         chosen = ((node, state.files.get(self.nodes[node])) for node in self.files)
-        return {node: self.files[node].left(left) for node, left in chosen if left is not None}
+        return {node: self.files[node].surviving_content(left) for node, left in chosen if left is not None}
 
 
 class _FileStates:
@@ -102,9 +102,9 @@ class _FileStates:
 
     def __init__(self, file: _UnsyncedFile) -> None:
         self._lengths, self._starts, block = file.lengths, file.starts, file.block_bytes
-        self._whole = [file.equals(start, block) for start in file.starts]
+        self._whole = [file.equal_versions(start, block) for start in file.starts]
         self._tails = {
-            (size - size % block, size): file.equals(size - size % block, size % block)
+            (size - size % block, size): file.equal_versions(size - size % block, size % block)
             for size in file.lengths
             if size % block and size // PAGE_BYTES in file.pages
         }
@@ -112,28 +112,30 @@ class _FileStates:
         self.kept = FileState(len(file.lengths) - 1, tuple(len(equals) - 1 for equals in self._whole))
         self.changed = [block for block, equals in enumerate(self._whole) if len(set(equals)) > 1]
 
-    def _visible(self, size: int) -> list[tuple[int, ...]]:
-        """`equals` of each block that begins within this length."""
+    def _versions_within(self, size: int) -> list[tuple[int, ...]]:
+        """`equal_versions` of each block that begins within this length."""
         blocks = zip(self._starts, self._whole, strict=True)
         return [self._tails.get((start, size), equals) for start, equals in blocks if start < size]
 
     def key(self, state: FileState) -> tuple[int, ...]:
         """Equal for states with equal bytes."""
         size = self._lengths[state.length]
-        return size, *(equals[version] for equals, version in zip(self._visible(size), state.versions, strict=False))
+        return size, *(
+            equals[version] for equals, version in zip(self._versions_within(size), state.versions, strict=False)
+        )
 
-    def every(self) -> Iterator[FileState]:
+    def all_states(self) -> Iterator[FileState]:
         """Each once."""
         for size, length in {size: length for length, size in enumerate(self._lengths)}.items():
-            for versions in product(*(sorted(set(equals), reverse=True) for equals in self._visible(size))):
+            for versions in product(*(sorted(set(equals), reverse=True) for equals in self._versions_within(size))):
                 yield FileState(length, versions + self.kept.versions[len(versions) :])
 
-    def but(self, block: int, usual: FileState, other: FileState) -> FileState:
+    def with_one_block(self, block: int, usual: FileState, other: FileState) -> FileState:
         """The new length, with one block as in `other`, and the rest as in `usual`."""
         versions = (*usual.versions[:block], other.versions[block], *usual.versions[block + 1 :])
         return FileState(self.kept.length, versions)
 
-    def drawn(self, rng: Random) -> FileState:
+    def random_state(self, rng: Random) -> FileState:
         """One by chance."""
         share, newest = rng.choice((0.0, 0.5, 0.9)), (self.kept.length, *self.kept.versions)
         length, *versions = (last if rng.random() < share else rng.randint(0, last) for last in newest)
@@ -146,7 +148,7 @@ class DiskStates:
     First come all lost and all kept. Then those in which only one thing is lost, or only one is kept. Then all others.
     """
 
-    def __init__(self, disk: Unsynced, rng: Random) -> None:
+    def __init__(self, disk: UnsyncedChanges, rng: Random) -> None:
         self.shape, self.exact, self._rng = disk.shape(), disk.exact, rng
         number = disk.nodes
         self._files = {number[node]: _FileStates(file) for node, file in disk.files.items()}
@@ -169,16 +171,17 @@ class DiskStates:
             for where in number
             if isinstance(where, Directory)
         }
-        self._lost = DiskState(self._keeping(()), {at: file.lost for at, file in self._files.items()})
-        self._kept = DiskState(self._losing(()), {at: file.kept for at, file in self._files.items()})
+        self._lost = DiskState(self._lost_if_keeping(()), {at: file.lost for at, file in self._files.items()})
+        self._kept = DiskState(self._with_dependents(()), {at: file.kept for at, file in self._files.items()})
 
     def __iter__(self) -> Iterator[tuple[str, DiskState]]:
         """Yield each distinct state with its name: lost, kept, state3, state4 and so on."""
         seen = set()
         repeats = 0
         number = 2  # "lost" and "kept" count as the first two
-        others = (one for state in self._every() for one in (self._drawn(), state))  # a sample has some of each
-        for state in chain((self._lost, self._kept), self._singles(), others):
+        # A sample has some of each.
+        others = (one for state in self._all_states() for one in (self._random_state(), state))
+        for state in chain((self._lost, self._kept), self._single_change_states(), others):
             if (key := self._key(state)) not in seen:
                 seen.add(key)
                 repeats = 0
@@ -193,7 +196,7 @@ class DiskStates:
                 self.exact = False
                 return
 
-    def _losing(self, calls: Iterable[int]) -> frozenset[int]:
+    def _with_dependents(self, calls: Iterable[int]) -> frozenset[int]:
         """Return `calls`, and the calls that need them."""
         lost = set(calls)
         for at, needs in enumerate(self._needs):
@@ -201,7 +204,7 @@ class DiskStates:
                 lost.add(at)
         return frozenset(lost)
 
-    def _keeping(self, calls: Iterable[int]) -> frozenset[int]:
+    def _lost_if_keeping(self, calls: Iterable[int]) -> frozenset[int]:
         """All calls but these, and those that they need."""
         kept = set(calls)
         for at in reversed(range(len(self._needs))):
@@ -209,7 +212,7 @@ class DiskStates:
                 kept |= self._needs[at]
         return frozenset(range(len(self._needs))) - kept
 
-    def _tree(self, lost: frozenset[int]) -> frozenset[tuple[int, str, int]]:
+    def _surviving_names(self, lost: frozenset[int]) -> frozenset[tuple[int, str, int]]:
         """The names that are left, as directory, name and node. Files that no crash changes are left out."""
         names: dict[int, dict[str, int | None]] = {where: dict(found) for where, found in self._durable.items()}
         for at, call in enumerate(self._calls):
@@ -224,10 +227,10 @@ class DiskStates:
         return sorted({node for _, _, node in tree} & self._files.keys())
 
     def _key(self, state: DiskState) -> tuple[object, ...]:
-        tree = self._tree(state.lost)
+        tree = self._surviving_names(state.lost)
         return tree, *(self._files[at].key(state.files[at]) for at in self._files_in(tree))
 
-    def _singles(self) -> Iterator[DiskState]:
+    def _single_change_states(self) -> Iterator[DiskState]:
         """The kinds take turns, so that the sectors of a large file do not crowd out the names."""
         lost, kept, files = self._lost, self._kept, self._files
         calls = range(len(self._calls))[::-1]
@@ -241,30 +244,33 @@ class DiskStates:
 
         def only_kept(at: int, left: FileState) -> DiskState:
             naming = (call for call in calls if any(node == at for _, _, node in self._calls[call]))
-            return DiskState(self._keeping(naming), {**lost.files, at: left})
+            return DiskState(self._lost_if_keeping(naming), {**lost.files, at: left})
 
         turns = zip_longest(
             (only_lost(at, file.lost) for at, file in files.items()),
-            (DiskState(self._losing([call]), kept.files) for call in calls),
-            (only_lost(at, files[at].but(block, files[at].kept, files[at].lost)) for at, block in blocks),
+            (DiskState(self._with_dependents([call]), kept.files) for call in calls),
+            (only_lost(at, files[at].with_one_block(block, files[at].kept, files[at].lost)) for at, block in blocks),
             (only_lost(at, files[at].kept._replace(length=length)) for at, length in lengths),
             (only_kept(at, file.kept) for at, file in files.items()),
-            (DiskState(self._keeping([call]), lost.files) for call in calls),
-            (only_kept(at, files[at].but(block, files[at].lost, files[at].kept)) for at, block in blocks),
+            (DiskState(self._lost_if_keeping([call]), lost.files) for call in calls),
+            (only_kept(at, files[at].with_one_block(block, files[at].lost, files[at].kept)) for at, block in blocks),
         )
         return (state for turn in turns for state in turn if state is not None)
 
-    def _drawn(self) -> DiskState:
+    def _random_state(self) -> DiskState:
         some = [at for at in range(len(self._calls)) if self._rng.random() < 2 / (len(self._calls) + 2)]
-        lost = self._rng.choice((self._losing, self._keeping))(some)
-        return DiskState(lost, {at: file.drawn(self._rng) for at, file in self._files.items()})
+        lost = self._rng.choice((self._with_dependents, self._lost_if_keeping))(some)
+        return DiskState(lost, {at: file.random_state(self._rng) for at, file in self._files.items()})
 
-    def _every(self) -> Iterator[DiskState]:
+    def _all_states(self) -> Iterator[DiskState]:
         waiting: list[tuple[int, frozenset[int]]] = [(0, frozenset())]
         while waiting:
             at, lost = waiting.pop()
             if at == len(self._calls):
-                yield from (DiskState(lost, files) for files in self._contents(self._files_in(self._tree(lost))))
+                yield from (
+                    DiskState(lost, files)
+                    for files in self._file_combinations(self._files_in(self._surviving_names(lost)))
+                )
                 continue
             can_be_kept = not self._needs[at] & lost
             if self._calls[at] or not can_be_kept:  # an empty call was in a directory that is gone for good
@@ -272,10 +278,14 @@ class DiskStates:
             if can_be_kept:
                 waiting.append((at + 1, lost))
 
-    def _contents(self, files: list[int]) -> Iterator[dict[int, FileState]]:
+    def _file_combinations(self, files: list[int]) -> Iterator[dict[int, FileState]]:
         """All combinations. `itertools.product` would first list the states of each file, which can be billions."""
         if len(files) > 1:
             half = len(files) // 2
-            yield from (one | two for one in self._contents(files[:half]) for two in self._contents(files[half:]))
+            yield from (
+                one | two
+                for one in self._file_combinations(files[:half])
+                for two in self._file_combinations(files[half:])
+            )
         else:
-            yield from ({files[0]: state} for state in self._files[files[0]].every()) if files else [{}]
+            yield from ({files[0]: state} for state in self._files[files[0]].all_states()) if files else [{}]

@@ -1,14 +1,14 @@
 """The files of simulated hosts: real folders, which a crash changes as the model in `disk` says.
 
-host_files    `HostFiles`: what these modules get as their `host`
-folder        keeps a real folder and its model in step
-file_calls    the stand-ins that open, write and sync
-name_calls    those that make, move, remove and list names
-places        in whose folder a path is
-moments       where a crash strikes
-databases     the files of SQLite and LMDB
-statements    crashes between their transactions
-handles       what is closed when a program ends; `leftovers` and `log_handlers` find more of it
-wrong_folder  checks that look in the wrong place
-looks         checks that a cache answers
+host_files       `HostFiles`: what these modules get as their `host`
+folder           keeps a real folder and its model in step
+file_calls       the stand-ins that open, write and sync
+directory_calls  those that make, move, remove and list names
+locations        in whose folder a path is
+crash_points     where a crash strikes
+databases        the files of SQLite and LMDB
+database_points  crashes between their transactions
+handles          what is closed when a program ends; `untracked_handles` and `log_handlers` find more of it
+wrong_folder     checks that look in the wrong place
+cache_detection  checks that a cache answers
 """

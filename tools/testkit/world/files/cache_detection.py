@@ -1,4 +1,4 @@
-"""What a check has looked at in its folder. Memory outlives a simulated crash, so a cache may have answered it instead."""
+"""What a check has read in its folder. Memory outlives a simulated crash, so a cache may have answered it instead."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
-from shardkv.tools.testkit.world.base.current import for_real
+from shardkv.tools.testkit.world.base.current import unpatched
 from shardkv.tools.testkit.world.base.module_state import ATOMS, MOST_COMPARED, ModuleState
-from shardkv.tools.testkit.world.base.user_code import TOOLS, Line, is_installed, is_tool
+from shardkv.tools.testkit.world.base.user_code import TOOLS, SourceLine, is_installed, is_stdlib_or_tool
 
 READS = frozenset({"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"})
 STORES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_GLOBAL"})
@@ -30,7 +30,7 @@ def can_cache(*codes: CodeType) -> bool:
     return reads and any(step.opname in STORES for code in codes for step in dis.get_instructions(code))
 
 
-class Snapshot(ModuleState):
+class MemorySnapshot(ModuleState):
     """The objects that the user's check can reach at one moment, so that later changes to them can be found.
 
     It keeps only their hashes, so that their files still close when they are dropped.
@@ -40,21 +40,25 @@ class Snapshot(ModuleState):
         super().__init__()
         self._unchanged: set[int] = set()
         """The ids of the objects that are known to be unchanged, so that `has_changed` need not walk them again."""
-        with for_real():
+        with unpatched():
             found = ModuleState().watch(partial(check))
             self._functions = [thing for thing in found if type(thing) is FunctionType]
             self._hashes = dict(self._walk(found))
 
-    def _is_own(self, module: Any) -> bool:
+    def _is_user_module(self, module: Any) -> bool:
         """Return whether the objects of this module are recorded. All are, except those of the standard library and of test
         tools: a cache is often a library's object."""
         package = str(module).partition(".")[0]
         return package not in sys.stdlib_module_names and package not in TOOLS
 
-    def _parts(self, thing: Any) -> tuple[Any, Iterable[Any]]:
+    def _summary_and_children(self, thing: Any) -> tuple[Any, Iterable[Any]]:
         """Return a summary of an object, and the objects that it holds. A proxy, such as Flask's `request`, is not asked
         for attributes, because that would run its code."""
-        return (type(thing), gc.get_referents(thing)) if hasattr(type(thing), "__getattr__") else super()._parts(thing)
+        return (
+            (type(thing), gc.get_referents(thing))
+            if hasattr(type(thing), "__getattr__")
+            else super()._summary_and_children(thing)
+        )
 
     def _walk(self, roots: Iterable[Any]) -> Iterator[tuple[int, int]]:
         """Yield the id of each object that can be reached from `roots`, with a hash of what it holds directly."""
@@ -63,13 +67,13 @@ class Snapshot(ModuleState):
         while waiting and len(seen) < MOST_COMPARED:
             if id(thing := waiting.pop()) not in seen and id(thing) not in self._unchanged:
                 seen[id(thing)] = thing
-                mark, inside = self._parts(thing)
+                mark, inside = self._summary_and_children(thing)
                 parts = list(islice(inside, MOST_COMPARED))
                 waiting += [part for part in parts if type(part) not in ATOMS]
                 yield id(thing), hash((mark, *(part if type(part) in ATOMS else id(part) for part in parts)))
                 yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
 
-    def has_changed(self, before: Snapshot, frame: FrameType, result: object) -> bool:
+    def has_changed(self, before: MemorySnapshot, frame: FrameType, result: object) -> bool:
         """Return whether the function of `frame`, which is returning `result`, uses an object that was created or changed
         between the snapshot `before` and this one."""
         code = frame.f_code
@@ -77,7 +81,7 @@ class Snapshot(ModuleState):
         if is_installed(code.co_filename) and any(issubclass(type(thing), dict) for thing in named):
             return True  # the variables of a library's modules are in no snapshot
         closures = [function for function in self._functions if function.__code__ is code]
-        with for_real():
+        with unpatched():
             roots = [thing for thing in (*frame.f_locals.values(), *named, *closures) if type(thing) not in ATOMS]
             used = [key for key, _ in self._walk([*roots, result]) if key in self._hashes]
         if any(self._hashes[key] != before._hashes.get(key) for key in used):
@@ -87,7 +91,7 @@ class Snapshot(ModuleState):
 
 
 @dataclass
-class Looks:
+class ReadLog:
     """Of one run."""
 
     counts: Counter[str] = field(default_factory=Counter)
@@ -95,9 +99,9 @@ class Looks:
     asked: set[str] = field(default_factory=set)
     """The files with contents that had a `stat`."""
     opens_elsewhere: bool = False
-    loaders: dict[Line, object] = field(default_factory=dict)
+    loaders: dict[SourceLine, object] = field(default_factory=dict)
     """The functions that can read a file, but returned before any was opened, with their results."""
-    suspects: set[Line] = field(default_factory=set)
+    suspects: set[SourceLine] = field(default_factory=set)
     """The source lines of the check's loading functions that use an object which `setup` or the action has changed. Only
     they can answer from the action's memory instead of the disk."""
 
@@ -107,12 +111,12 @@ class Looks:
         if opens or has_contents:
             (self.opened if opens else self.asked).add(path)
 
-    def unread(self) -> set[str]:
+    def unread_files(self) -> set[str]:
         """The files with a `stat` that were not opened."""
         return self.asked - self.opened
 
     @contextmanager
-    def noting_loaders(self, before: Snapshot, now: Snapshot) -> Iterator[None]:
+    def trace_loaders(self, before: MemorySnapshot, now: MemorySnapshot) -> Iterator[None]:
         """Fill `loaders` and `suspects`, unless a profiler is at work. `before` is from before `setup`."""
 
         def note(frame: FrameType, event: str, result: object) -> None:
@@ -121,9 +125,9 @@ class Looks:
             elif (
                 event == "return"
                 and READS.intersection(frame.f_code.co_names)
-                and not is_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename)
+                and not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", frame.f_code.co_filename)
             ):
-                line = Line(frame.f_code, frame.f_lineno)
+                line = SourceLine(frame.f_code, frame.f_lineno)
                 if line not in self.suspects and now.has_changed(before, frame, result):
                     self.suspects.add(line)
                 self.loaders[line] = result
@@ -136,16 +140,16 @@ class Looks:
             if sys.getprofile() is note:
                 sys.setprofile(None)
 
-    def suspect_results(self) -> dict[Line, object]:
+    def suspect_results(self) -> dict[SourceLine, object]:
         """Return what each loading function has returned that may have answered from memory instead of the disk
         (`suspects`), by source line."""
         return {line: result for line, result in self.loaders.items() if line in self.suspects}
 
-    def cache(self, folder: Path) -> str:
+    def find_cache(self, folder: Path) -> str:
         """Names a suspect that has returned the contents of a file which nobody opened."""
         for line, result in self.suspect_results().items():
-            for path in sorted(self.unread()) if isinstance(result, bytes | str | dict | list) and result else ():
-                with for_real(), suppress(OSError, ValueError):
+            for path in sorted(self.unread_files()) if isinstance(result, bytes | str | dict | list) and result else ():
+                with unpatched(), suppress(OSError, ValueError):
                     data = (folder / path).read_bytes()
                     if result == (data if isinstance(result, bytes) else data.decode()) or result == json.loads(data):
                         return f"the check never opened {path!r}, and {line} answers from a cache"

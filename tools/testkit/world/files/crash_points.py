@@ -1,4 +1,4 @@
-"""The moments at which a crash does the most harm.
+"""Crash points: the moments at which a crash does the most harm.
 
 Python cannot be stopped inside of a call that does not await. So a random crash waits for such a moment, and happens
 inside of the call.
@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 import trio
 
 from shardkv.tools.testkit.world.base import tasks
-from shardkv.tools.testkit.world.base.current import HostDown, playing
-from shardkv.tools.testkit.world.base.user_code import Line, calling_line
+from shardkv.tools.testkit.world.base.current import HostDown, active
+from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_line
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.files.host_files import HostFiles, Sweeper
+    from shardkv.tools.testkit.world.files.host_files import CrashSweeper, HostFiles
 
 CHANCES = (0.3, 0.15, 0.05)
 """How likely a crash is at each moment. Small ones reach the end of a long row of calls."""
@@ -34,7 +34,7 @@ AROUND_A_SYNC = ("in fsync", "in fdatasync", "in sync", AFTER_A_CALL)
 AFTER_A_RUN = " after `host.run` has returned without any sync"
 
 
-class _Trap(NamedTuple):
+class _PendingCrash(NamedTuple):
     """A crash or a kill that waits for a moment."""
 
     strike: Callable[[], object]
@@ -44,118 +44,118 @@ class _Trap(NamedTuple):
     over: trio.Event
 
 
-class Moments:
+class CrashPoints:
     """Of one host."""
 
     def __init__(self, host: HostFiles) -> None:
         self._host = host
         self._pace, self._clock = host.system.pace, host.system.simulation.clock
-        self.trap: _Trap | None = None
+        self.trap: _PendingCrash | None = None
         self.uses_files = False
         self.callbacks = 0
         """How many functions run that SQLite has called."""
         self.has_sent = False
         self.changes = 0
         """How many calls have changed its disk."""
-        self.last_call: tuple[str, Line | None] = "", None
+        self.last_call: tuple[str, SourceLine | None] = "", None
         """The latest file call of its programs."""
         self.where = ""
         """While a crash strikes at a moment: in which call and line, for people."""
         self._changed = False
         """It has changed its disk since its last send."""
-        self._uncut: tuple[Line | None, bool] | None = None
+        self._uncut: tuple[SourceLine | None, bool] | None = None
         """If it has done so since its last point: in which line, and whether in a thread."""
 
-    async def strike_at_one(
+    async def inject_at_next_point(
         self, strike: Callable[[], object], rng: Random, aim: Callable[[str, float], float] | None = None
     ) -> None:
         """Call `strike` at one of the next moments, which `aim` may choose. Also returns if the host goes down for another
         reason."""
         chance = rng.choice(CHANCES)
-        trap = self.trap = _Trap(strike, aim or (lambda what, weight: weight * chance), rng, trio.Event())
+        trap = self.trap = _PendingCrash(strike, aim or (lambda what, weight: weight * chance), rng, trio.Event())
         try:
             await trap.over.wait()
         finally:
             if self.trap is trap:
                 self.trap = None
 
-    def file_call(self, name: str, *paths: str) -> None:
+    def before_file_call(self, name: str, *paths: str) -> None:
         """A program is about to change these paths in its folder."""
         self.uses_files = True
         self.last_call = name, calling_line(sys._getframe(1))
-        self.about_to(f"in {name}", WEIGHTS.get(name, 1.0))
-        self.log(name, *paths)
+        self.before_change(f"in {name}", WEIGHTS.get(name, 1.0))
+        self.log_call(name, *paths)
 
-    def log(self, call: str, *paths: str) -> None:
+    def log_call(self, call: str, *paths: str) -> None:
         """A program makes this call now. A sweep reports it, and has a point after it."""
         host, play, stopper = self._host, self._host.disks.sweep, self._host.disks.stopper
-        is_swept = play is not None and play.sweeps(host)
-        if host.disk is None or not (is_swept or (stopper is not None and stopper.logs(host))):
+        is_swept = play is not None and play.crashes_host(host)
+        if host.disk is None or not (is_swept or (stopper is not None and stopper.needs_call_log(host))):
             return
         line, host.disk.log = calling_line(sys._getframe(1)), host.disk.log or CallLog()
         host.disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
         if play is not None:
             self._uncut = line, host.system.pace.in_thread
-            play.relative_paths.changed(host, *paths)
+            play.relative_paths.note_changed(host, *paths)
 
     @property
-    def swept(self) -> bool:
+    def is_swept(self) -> bool:
         """Whether its moments are points of a sweep now."""
-        return self._sweep() is not None
+        return self._active_sweep() is not None
 
     @property
-    def watched(self) -> bool:
+    def is_watched(self) -> bool:
         """Whether a crash may wait for one of its moments."""
-        return self.trap is not None or self.swept
+        return self.trap is not None or self.is_swept
 
-    def ends_turn(self) -> bool:
+    def must_yield(self) -> bool:
         """Whether an asyncio loop has to give up its turn before the next callback: time passes, or a point follows."""
-        return self._pace.busy_until_s > self._clock.now or (self._uncut is not None and self.swept)
+        return self._pace.busy_until_s > self._clock.now or (self._uncut is not None and self.is_swept)
 
-    def _sweep(self) -> Sweeper | None:
+    def _active_sweep(self) -> CrashSweeper | None:
         play = self._host.disks.sweep
-        return play if play is not None and play.watches(self._host) else None
+        return play if play is not None and play.has_points_now(self._host) else None
 
-    def about_to(self, what: str, weight: float = 1.0) -> None:
+    def before_change(self, what: str, weight: float = 1.0) -> None:
         """A program is about to change its disk. Raises `HostDown` if it ends here, as the next three do."""
-        self.point(what)
+        self.sweep_point(what)
         self._changed = True
         self.changes += 1
-        self.reach(what, weight)
+        self.random_crash_point(what, weight)
 
-    def sending(self) -> None:
+    def before_send(self) -> None:
         """A program is about to send. What it has just changed may outlast a crash of which nobody has been told."""
         if self._changed:
             self._changed = False
-            self.point("before a send")
+            self.sweep_point("before a send")
 
-    def point(self, what: str) -> None:
+    def sweep_point(self, what: str) -> None:
         """A moment for a sweep."""
         if self.callbacks:
-            self.no_point("calls inside callbacks of SQLite")
-        elif where := self.is_cut(what):
-            self.cut(where)
-        if (stopper := self._host.disks.stopper) is not None and (where := stopper.kills(self._host, what)):
-            self._strike(partial(self._restart, self._host.system.power.kill), where)
+            self.note_uncovered_calls("calls inside callbacks of SQLite")
+        elif where := self.offer_power_cut(what):
+            self.cut_power(where)
+        if (stopper := self._host.disks.stopper) is not None and (where := stopper.offer_kill(self._host, what)):
+            self._inject(partial(self._restart, self._host.system.power.kill), where)
 
-    def is_cut(self, what: str) -> str:
-        """The same, but the caller has to call `cut` with the result, unless that is empty."""
-        if (play := self._sweep()) is None:
+    def offer_power_cut(self, what: str) -> str:
+        """The same, but the caller has to call `cut_power` with the result, unless that is empty."""
+        if (play := self._active_sweep()) is None:
             return ""
-        if not tasks.runs_below(self._host.system.root):
-            self.no_point("calls in tasks that outlive their host")
+        if not tasks.is_running_under(self._host.system.root):
+            self.note_uncovered_calls("calls in tasks that outlive their host")
             return ""
         self._uncut = None
-        return where if play.reach(self._host, where := with_line(what), what) else ""
+        return where if play.offer_crash(self._host, where := format_with_line(what), what) else ""
 
-    def cut(self, where: str) -> NoReturn:
+    def cut_power(self, where: str) -> NoReturn:
         """The sweep cuts the power."""
-        self._strike(partial(self._restart, self._host.system.power.crash), where)
+        self._inject(partial(self._restart, self._host.system.power.crash), where)
 
-    def after_a_turn(self, task: trio.lowlevel.Task) -> None:
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """A task of the host waits, or has ended. The call that it has just made may be the last before the test's checks.
         So this is a point, if a crash can lose something, or starts a program again."""
-        if self._uncut is None or (play := self._sweep()) is None:
+        if self._uncut is None or (play := self._active_sweep()) is None:
             return
         host, (line, in_thread) = self._host, self._uncut
         if in_thread and task._next_send_fn is not None:  # it is only on its way from one thread to the next
@@ -165,28 +165,28 @@ class Moments:
         if (
             host.system.root is not None
             and (host.system.has_programs or not host.disk.is_synced())
-            and play.reach(host, where, AFTER_A_CALL)
+            and play.offer_crash(host, where, AFTER_A_CALL)
         ):
             self._cut_from_outside(task, where)
 
-    def returns_without_a_sync(self) -> None:
+    def on_unsynced_return(self) -> None:
         """`host.run` still returns after a cut here. That replaces a last power cut that the test has left out."""
-        host, play = self._host, self._sweep()
+        host, play = self._host, self._active_sweep()
         if play is None or play.struck or play.owns_last_cut or host.disk is None or host.system.root is None:
             return
-        if not host.disk.is_synced() and play.reach(host, AFTER_A_RUN):
+        if not host.disk.is_synced() and play.offer_crash(host, AFTER_A_RUN):
             self._cut_from_outside(host.system.root, AFTER_A_RUN)
 
     def _cut_from_outside(self, task: trio.lowlevel.Task, where: str) -> None:
         with suppress(HostDown):
-            task.context.copy().run(self.cut, where)
-        playing.dying = False
+            task.context.copy().run(self.cut_power, where)
+        active.dying = False
 
-    def before_a_crash(self) -> None:
+    def before_explicit_crash(self) -> None:
         """The test cuts the power. That is a point, too, if something is not synced."""
         stopper, disk = self._host.disks.stopper, self._host.disk
         if stopper is not None and disk is not None and not self.where and not disk.is_synced():
-            stopper.before_own_cut(self._host)
+            stopper.before_explicit_crash(self._host)
 
     def _restart(self, end: Callable[[], None]) -> None:
         """The host starts again at once, so the test never finds it off, and can switch it off itself."""
@@ -195,22 +195,22 @@ class Moments:
         end()
         context.run(self._host.system.power.start)
 
-    def reach(self, what: str, weight: float = 1.0) -> None:
+    def random_crash_point(self, what: str, weight: float = 1.0) -> None:
         """A moment for a random crash."""
         if (
             (trap := self.trap) is not None
             and not self.callbacks
-            and tasks.runs_below(self._host.system.root)
+            and tasks.is_running_under(self._host.system.root)
             and trap.rng.random() < trap.chance(what, weight)
         ):
-            self._strike(trap.strike, with_line(what))
+            self._inject(trap.strike, format_with_line(what))
 
-    def no_point(self, calls: str) -> None:
+    def note_uncovered_calls(self, calls: str) -> None:
         """No crash can strike at such calls. A sweep has to say so."""
-        if (play := self._sweep()) is not None:
+        if (play := self._active_sweep()) is not None:
             play.gaps.add(calls)
 
-    def _strike(self, strike: Callable[[], object], where: str) -> NoReturn:
+    def _inject(self, strike: Callable[[], object], where: str) -> NoReturn:
         self.where = where
         try:
             strike()
@@ -225,16 +225,16 @@ class Moments:
             self.trap.over.set()
         self.trap, self._changed, self._uncut = None, False, None
 
-    def sent(self) -> None:
+    def after_send(self) -> None:
         """A program has given a packet to the network."""
         self.has_sent = True
-        self.point(AFTER_A_SEND)
-        self.reach(AFTER_A_SEND)
+        self.sweep_point(AFTER_A_SEND)
+        self.random_crash_point(AFTER_A_SEND)
         if self.uses_files:
-            self._pace.sent()
+            self._pace.after_send()
 
 
-def with_line(what: str) -> str:
+def format_with_line(what: str) -> str:
     """Describe the present moment for people, by its name and the program's line."""
     line = calling_line(sys._getframe(1))
     return f" {what}" if line is None else f" {what}, at {line}"

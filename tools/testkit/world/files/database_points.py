@@ -13,12 +13,12 @@ from functools import wraps
 from typing import Any
 
 from shardkv.tools.testkit.world.base.cpython_patching import set_in_class
-from shardkv.tools.testkit.world.base.current import for_real, playing, refuse
-from shardkv.tools.testkit.world.base.fidelity_warnings import Doubt
-from shardkv.tools.testkit.world.files.crash_points import Moments
+from shardkv.tools.testkit.world.base.current import active, refuse, unpatched
+from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarning
+from shardkv.tools.testkit.world.files.crash_points import CrashPoints
 from shardkv.tools.testkit.world.files.databases import lmdb, pragma, real_execute, sqlite3
 from shardkv.tools.testkit.world.files.host_files import HostFiles, files_or_none
-from shardkv.tools.testkit.world.files.locations import place_of
+from shardkv.tools.testkit.world.files.locations import locate_file
 
 MAY_COMMIT = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
 WRITES = re.compile(r"\b(INSERT|UPDATE|DELETE|CREATE|DROP|ALTER|REPLACE\s+INTO)\b", re.IGNORECASE)
@@ -29,7 +29,7 @@ EXECUTES = ("execute", "executemany", "executescript")
 Method = Callable[..., Any]
 
 
-def _whole(moments: Moments, real: Method, /, *args: Any, **options: Any) -> Any:
+def _run_uninterrupted(moments: CrashPoints, real: Method, /, *args: Any, **options: Any) -> Any:
     """No crash strikes inside of the call: a database cannot be closed while it calls back."""
     __tracebackhide__ = True
     moments.callbacks += 1
@@ -39,7 +39,7 @@ def _whole(moments: Moments, real: Method, /, *args: Any, **options: Any) -> Any
         moments.callbacks -= 1
 
 
-def _by_row(moments: Moments, real: Method, cursor: Any, sql: str, rows: Any, /) -> Any:
+def _execute_by_row(moments: CrashPoints, real: Method, cursor: Any, sql: str, rows: Any, /) -> Any:
     """Outside of a transaction, `executemany` commits each row. To crash before one, it ends there."""
     __tracebackhide__ = True
     where = ""
@@ -49,34 +49,34 @@ def _by_row(moments: Moments, real: Method, cursor: Any, sql: str, rows: Any, /)
         for number, row in enumerate(rows, 1):
             # The point before the first row is that of the call itself.
             if number > 1 and not cursor.connection.in_transaction:
-                if where := moments.is_cut(f"in executemany of SQLite, before row {number}"):
+                if where := moments.offer_power_cut(f"in executemany of SQLite, before row {number}"):
                     return
-                moments.log(f"SQLite: the same for row {number}")
+                moments.log_call(f"SQLite: the same for row {number}")
             yield row
 
-    _whole(moments, real, cursor, sql, until_the_cut())
+    _run_uninterrupted(moments, real, cursor, sql, until_the_cut())
     if where:
-        moments.cut(where)
+        moments.cut_power(where)
     return cursor
 
 
-def _by_statement(moments: Moments, real: Method, cursor: Any, script: Any, /) -> Any:
+def _execute_by_statement(moments: CrashPoints, real: Method, cursor: Any, script: Any, /) -> Any:
     """What `executescript` does, with a point before each statement that may commit."""
     __tracebackhide__ = True
     if not isinstance(script, str) or "\0" in script:
         return real(cursor, script)  # which raises the right error
     connection, commits = cursor.connection, cursor.connection.in_transaction
-    _whole(moments, real, cursor, "")  # it commits an open transaction
-    for number, statement in enumerate(_statements(script), 1):
+    _run_uninterrupted(moments, real, cursor, "")  # it commits an open transaction
+    for number, statement in enumerate(_split_statements(script), 1):
         # The call's own point covers the first statement, unless a commit has come in between. Inside a transaction, all
         # crashes before the commit leave the same data.
         if (number > 1 or commits) and (not connection.in_transaction or MAY_COMMIT.search(statement)):
-            moments.about_to(f"in executescript of SQLite, before statement {number}")
-        moments.log(f"SQLite: {_short(statement)}")
+            moments.before_change(f"in executescript of SQLite, before statement {number}")
+        moments.log_call(f"SQLite: {_shorten_sql(statement)}")
         if connection.in_transaction:
-            _whole(moments, _run_in_transaction, connection, statement)
+            _run_uninterrupted(moments, _run_in_transaction, connection, statement)
         else:
-            _whole(moments, real, cursor, statement)
+            _run_uninterrupted(moments, real, cursor, statement)
     return cursor
 
 
@@ -91,7 +91,7 @@ def _run_in_transaction(connection: Any, statement: str) -> None:
         connection.text_factory = factory
 
 
-def _statements(script: str) -> Iterator[str]:
+def _split_statements(script: str) -> Iterator[str]:
     begin = 0
     for semicolon in re.finditer(";", script):
         if sqlite3.complete_statement(statement := script[begin : semicolon.end()]):
@@ -101,12 +101,12 @@ def _statements(script: str) -> Iterator[str]:
         yield script[begin:]
 
 
-def _short(sql: object) -> str:
+def _shorten_sql(sql: object) -> str:
     text = " ".join(str(sql).split())
     return text if len(text) <= 50 else f"{text[:47]}..."
 
 
-def _progress(host: HostFiles, owner: Any) -> int | None:
+def _commit_counter(host: HostFiles, owner: Any) -> int | None:
     """A number that changes with each commit of this connection, cursor or transaction. None in a transaction of SQLite."""
     if lmdb is not None and isinstance(owner, lmdb.Transaction):
         commits = 0
@@ -119,7 +119,7 @@ def _progress(host: HostFiles, owner: Any) -> int | None:
 
 
 @contextmanager
-def _no_waiting(owner: Any) -> Iterator[None]:
+def _refuse_lock_wait(owner: Any) -> Iterator[None]:
     """While a simulated thread waits for a lock, its holder cannot run. That timeout would be our fault. The same error
     without a wait is the program's: SQLite has avoided a deadlock."""
     __tracebackhide__ = True
@@ -137,18 +137,18 @@ def _no_waiting(owner: Any) -> Iterator[None]:
 
 
 def _real_time() -> float:
-    with for_real():
+    with unpatched():
         return time.monotonic()
 
 
-def _uses_foreign(host: HostFiles, database: str, written: str = "") -> None:
+def _note_untracked_database(host: HostFiles, database: str, written: str = "") -> None:
     """A program uses a database that no crash closes. `check_crashes` does not let it write to that file."""
     __tracebackhide__ = True
-    host.moments.no_point(f"calls of {database} on a database that the program did not open itself")
+    host.moments.note_uncovered_calls(f"calls of {database} on a database that the program did not open itself")
     # `owns_last_cut` is set only by `check_crashes`.
     if written and (play := host.disks.sweep) and play.owns_last_cut:
         text = f"{host.name} writes to the database {written}, which was opened before the call and outlives each crash"
-        host.warn([Doubt(f"{text}: open it in `setup`, and again in `check`")])
+        host.warn([FidelityWarning(f"{text}: open it in `setup`, and again in `check`")])
 
 
 def _note_connection(host: HostFiles, owner: Any, sql: object = "", *args: object) -> None:
@@ -166,35 +166,38 @@ def _note_connection(host: HostFiles, owner: Any, sql: object = "", *args: objec
                 )
         file = pragma(connection, "database_list")[0][2] if writes else ""
         # `folder` is None for a file outside of all simulated disks.
-        _uses_foreign(host, "SQLite", file if place_of(host, file).folder is None else "")
+        _note_untracked_database(host, "SQLite", file if locate_file(host, file).folder is None else "")
 
 
-def _begin(environment: Any, db: Any = None, parent: Any = None, write: bool = False, *args: Any, **more: Any) -> Any:
+def _lmdb_begin(
+    environment: Any, db: Any = None, parent: Any = None, write: bool = False, *args: Any, **more: Any
+) -> Any:
     __tracebackhide__ = True
-    host = files_or_none() if write and not playing.dying else None
-    if host is not None and host.moments.swept and environment not in host.handles.databases:
-        _uses_foreign(host, "LMDB", environment.path())
+    host = files_or_none() if write and not active.dying else None
+    if host is not None and host.moments.is_swept and environment not in host.handles.databases:
+        _note_untracked_database(host, "LMDB", environment.path())
     return _real_begin(environment, db, parent, write, *args, **more)
 
 
-def _stand_in(database: str, cls: type, name: str) -> Method:
+def _wrap_method(database: str, cls: type, name: str) -> Method:
     """Return the replacement for a method of a database: it adds crash points, and in a thread the time of a sync."""
     real = vars(cls)[name]
     # Leaving a `with` block commits.
     call = "commit" if name == "__exit__" else name
-    in_parts: dict[str, Method] = {"executemany": _by_row, "executescript": _by_statement}
+    in_parts: dict[str, Method] = {"executemany": _execute_by_row, "executescript": _execute_by_statement}
 
     @wraps(real)
     def method(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         host = files_or_none()
         # Nothing is simulated outside of a host, on the test's own host (which has no `disk`), or in the `finally` blocks
-        # of a dead one (`dying`). Otherwise a thread needs the time of a sync, and a sweep or trap needs points (`watched`).
+        # of a dead one (`dying`). Otherwise a thread needs the time of a sync, and a sweep or trap needs points
+        # (`is_watched`).
         if (
             host is None
             or host.disk is None
-            or playing.dying
-            or not (host.system.pace.in_thread or host.moments.watched)
+            or active.dying
+            or not (host.system.pace.in_thread or host.moments.is_watched)
         ):
             return real(*args, **options)
         if name in EXECUTES and cls is not sqlite3.Cursor:
@@ -203,48 +206,48 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
         # A commit takes time only in a thread, and only if a database was opened on the host's disk.
         if not host.system.pace.in_thread or not host.disk.has_databases:
             return with_points(host, *args, **options)
-        before = _progress(host, args[0])
+        before = _commit_counter(host, args[0])
         # Only asyncio hosts refuse this wait. On Trio hosts it is documented to end with "database is locked".
-        with _no_waiting(args[0]) if host.system.on_asyncio and database == "SQLite" else nullcontext():
+        with _refuse_lock_wait(args[0]) if host.system.on_asyncio and database == "SQLite" else nullcontext():
             result = with_points(host, *args, **options)
-        after = _progress(host, args[0])
+        after = _commit_counter(host, args[0])
         if after is None:  # a transaction is open, but with `autocommit=False` a commit begins the next one
             has_committed = call == "commit"
         else:
             has_committed = after != before
         if has_committed:
-            host.system.pace.asleep_s += host.system.pace.sync_s()
+            host.system.pace.asleep_s += host.system.pace.next_sync_s()
         return result
 
     def with_points(host: HostFiles, /, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         # A thread also comes here if nobody needs points. `method` has tested `disk`: here that is for the type checker.
-        if host.disk is None or not (moments := host.moments).watched:
+        if host.disk is None or not (moments := host.moments).is_watched:
             return real(*args, **options)
         # A sweep must report a connection that this host has not opened, since no crash closes it.
-        if database == "SQLite" and moments.swept:
+        if database == "SQLite" and moments.is_swept:
             _note_connection(host, *args)
         # The host has no database open, so this one is somebody else's, and gets no points.
         if not host.handles.databases:
-            _uses_foreign(host, database)
+            _note_untracked_database(host, database)
             return real(*args, **options)
-        moments.about_to(f"in {call} of {database}")
+        moments.before_change(f"in {call} of {database}")
         # A script may be long, and in a sweep its statements are logged one by one. Without SQL, `real` raises the error.
         has_statement = name in ("execute", "executemany") and args[1:]
-        moments.log(f"{database}: {_short(args[1]) if has_statement else call}")
+        moments.log_call(f"{database}: {_shorten_sql(args[1]) if has_statement else call}")
         # A database writes its files in C, unseen by the simulated disk. The summary must admit that gap.
         if host.disk.has_databases:
-            moments.no_point(
+            moments.note_uncovered_calls(
                 f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"
             )
-        may_crash_inside = moments.swept and not moments.callbacks  # a database cannot be closed while it calls back
-        run = in_parts.get(name, _whole) if may_crash_inside else _whole
+        may_crash_inside = moments.is_swept and not moments.callbacks  # a database cannot be closed while it calls back
+        run = in_parts.get(name, _run_uninterrupted) if may_crash_inside else _run_uninterrupted
         return run(moments, real, *args, **options)
 
     return method
 
 
-def _methods() -> Iterator[tuple[str, type, str]]:
+def _methods_to_patch() -> Iterator[tuple[str, type, str]]:
     if sqlite3 is not None:
         yield from (("SQLite", cls, name) for cls in (sqlite3.Connection, sqlite3.Cursor) for name in EXECUTES)
         yield from (("SQLite", sqlite3.Connection, name) for name in ("commit", "__exit__", "backup", "blobopen"))
@@ -252,14 +255,14 @@ def _methods() -> Iterator[tuple[str, type, str]]:
         yield from (("LMDB", lmdb.Transaction, name) for name in ("commit", "__exit__"))
 
 
-_REPLACED = [(cls, name, _stand_in(database, cls, name)) for database, cls, name in _methods()]
+_REPLACED = [(cls, name, _wrap_method(database, cls, name)) for database, cls, name in _methods_to_patch()]
 if lmdb is not None:
     _real_begin = lmdb.Environment.begin
-    _REPLACED.append((lmdb.Environment, "begin", _begin))
+    _REPLACED.append((lmdb.Environment, "begin", _lmdb_begin))
 
 
 @contextmanager
-def in_place() -> Iterator[None]:
+def patch_database_methods() -> Iterator[None]:
     """The methods are replaced, until the block ends."""
     with ExitStack() as undo:
         for cls, name, method in _REPLACED:

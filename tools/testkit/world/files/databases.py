@@ -1,7 +1,7 @@
 """SQLite and LMDB on simulated hosts. They write and sync in C, so their files are trusted: what they have committed stays.
 
 What is left to do here: to know their files, to close them when their program ends, and to say if their syncing is switched
-off. `statements` lets a crash fall between two of their transactions.
+off. `database_points` lets a crash fall between two of their transactions.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.tools.testkit.world.base.cpython_patching import with_metaclass
-from shardkv.tools.testkit.world.base.current import for_real, playing, this_host
-from shardkv.tools.testkit.world.files.crash_points import Moments
-from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for, files_or_none
-from shardkv.tools.testkit.world.files.locations import note_written, place_of
-from shardkv.tools.testkit.world.files.wrong_folder import looks_at
+from shardkv.tools.testkit.world.base.current import active, this_host, unpatched
+from shardkv.tools.testkit.world.files.crash_points import CrashPoints
+from shardkv.tools.testkit.world.files.host_files import HostFiles, files_or_none, intercept
+from shardkv.tools.testkit.world.files.locations import locate_file, note_written
+from shardkv.tools.testkit.world.files.wrong_folder import record_read
 
 TAKE_CALLBACKS = (
     "create_function",
@@ -33,7 +33,7 @@ TAKE_CALLBACKS = (
 TAKE_AGGREGATES = ("create_aggregate", "create_window_function")
 
 
-def optional(name: str) -> Any:
+def import_optional(name: str) -> Any:
     """A module that only some programs use, and that we do not need ourselves."""
     try:
         return importlib.import_module(name)
@@ -41,24 +41,28 @@ def optional(name: str) -> Any:
         return None
 
 
-sqlite3, lmdb = optional("sqlite3"), optional("lmdb")
+sqlite3, lmdb = import_optional("sqlite3"), import_optional("lmdb")
 real_execute = sqlite3 and sqlite3.Cursor.execute
 
 
-def _keeps(host: HostFiles, file: str, *others: str, writes: bool = True) -> None:
+def _register_files(host: HostFiles, file: str, *others: str, writes: bool = True) -> None:
     """A database has this file, and may make the others."""
-    folder, _ = place = place_of(host, os.path.realpath(file))
+    folder, _ = place = locate_file(host, os.path.realpath(file))
     if writes:
         note_written(host, place)
     if folder is not None:
         if folder is host.disk and (play := host.disks.sweep) is not None:
-            play.relative_paths.changed(host, place.path)
+            play.relative_paths.note_changed(host, place.path)
             if above := folder.unsynced_folder(place.path):
-                host.moments.no_point(f"the loss of the unsynced folder {above}, because it holds a database")
-        folder.trust([place_of(host, os.path.realpath(each)).path for each in ((file, *others) if writes else others)])
+                host.moments.note_uncovered_calls(
+                    f"the loss of the unsynced folder {above}, because it holds a database"
+                )
+        folder.trust_database_files(
+            [locate_file(host, os.path.realpath(each)).path for each in ((file, *others) if writes else others)]
+        )
 
 
-def _opened(host: HostFiles, database: Any, close: Any) -> None:
+def _register_database(host: HostFiles, database: Any, close: Any) -> None:
     if host.disk is not None:
         host.handles.databases[database] = close
         host.moments.uses_files = True
@@ -79,7 +83,7 @@ def _sqlite_files(file: str) -> list[str]:
     return [file + suffix for suffix in ("", "-journal", "-wal", "-shm")]
 
 
-def _last_look(host: HostFiles, connection: Any) -> None:
+def _inspect_before_close(host: HostFiles, connection: Any) -> None:
     """Before it is closed: which files it has attached, and whether it has synced its commits."""
     with suppress(sqlite3.Error):
         connection.set_trace_callback(None)
@@ -90,14 +94,16 @@ def _last_look(host: HostFiles, connection: Any) -> None:
         databases = [database for database in pragma(connection, "database_list") if database[2]]
         for number, _, file in databases:
             if number:
-                _keeps(host, *_sqlite_files(file), writes=bool(connection.total_changes) or _is_inside(host, file))
+                _register_files(
+                    host, *_sqlite_files(file), writes=bool(connection.total_changes) or _is_in_host_folder(host, file)
+                )
         for _, name, file in databases if connection.total_changes else ():
             if how := _unsafe_setting(connection, name):
-                host.doubts.unsynced[f"{place_of(host, file).path} with {how}"] = None
+                host.doubts.unsynced[f"{locate_file(host, file).path} with {how}"] = None
 
 
-def _is_inside(host: HostFiles, file: str) -> bool:
-    return place_of(host, os.path.realpath(file)).folder is host.disk
+def _is_in_host_folder(host: HostFiles, file: str) -> bool:
+    return locate_file(host, os.path.realpath(file)).folder is host.disk
 
 
 def _unsafe_setting(connection: Any, database: str) -> str:
@@ -112,23 +118,23 @@ def _unsafe_setting(connection: Any, database: str) -> str:
 
 def _drop_connection(connection: Any) -> None:
     """A cursor that has rows left would keep the file open and locked."""
-    dying, playing.dying = playing.dying, True  # closing a cursor may call the program's aggregates
+    dying, active.dying = active.dying, True  # closing a cursor may call the program's aggregates
     for holder in gc.get_referrers(connection):
         if issubclass(type(holder), sqlite3.Cursor):
             with suppress(sqlite3.Error):
                 sqlite3.Cursor.close(holder)
-    playing.dying = dying
-    _last_look(host := connection._simulated_host, connection)
-    with suppress(sqlite3.Error), for_real(), ExitStack() as back, ExitStack() as close:
+    active.dying = dying
+    _inspect_before_close(host := connection._simulated_host, connection)
+    with suppress(sqlite3.Error), unpatched(), ExitStack() as back, ExitStack() as close:
         close.callback(sqlite3.Connection.close, connection)
         # Closing would checkpoint and remove the -wal file, which no crash does. SQLite leaves a moved database alone.
         for number, _, file in pragma(connection, "database_list"):
-            if file and _is_inside(host, file) and Path(f"{file}-wal").exists():
+            if file and _is_in_host_folder(host, file) and Path(f"{file}-wal").exists():
                 with suppress(OSError):
                     back.callback(Path(file).rename(f"{host.disks.folder}/.database {number}").rename, file)
 
 
-class _Watched:
+class _TrackedConnection:
     """A base of the class of connections, which by itself allows no weak references."""
 
     _simulated_host: HostFiles
@@ -140,11 +146,11 @@ class _Watched:
 
     def __del__(self) -> None:
         host = vars(self).get("_simulated_host")
-        if host is not None and host.system.simulation is playing.world and files_or_none() is not None:
-            _last_look(host, self)
+        if host is not None and host.system.simulation is active.world and files_or_none() is not None:
+            _inspect_before_close(host, self)
 
 
-def _as_callback(moments: Moments, function: Any, *, makes_aggregate: bool = False) -> Any:
+def _without_crash_points(moments: CrashPoints, function: Any, *, makes_aggregate: bool = False) -> Any:
     """The same function, in which no crash strikes. SQLite goes on after it whatever it raises, so it must not be closed."""
 
     def callback(*args: Any) -> Any:
@@ -153,48 +159,52 @@ def _as_callback(moments: Moments, function: Any, *, makes_aggregate: bool = Fal
             result = function(*args)
         finally:
             moments.callbacks -= 1
-        return _Aggregate(moments, result) if makes_aggregate else result
+        return _AggregateProxy(moments, result) if makes_aggregate else result
 
     return callback
 
 
-class _Aggregate:
+class _AggregateProxy:
     """An object of the program whose methods SQLite calls."""
 
-    def __init__(self, moments: Moments, real: Any) -> None:
+    def __init__(self, moments: CrashPoints, real: Any) -> None:
         self._moments, self._real = moments, real
 
     def __getattr__(self, name: str) -> Any:
-        return _as_callback(self._moments, getattr(self._real, name))
+        return _without_crash_points(self._moments, getattr(self._real, name))
 
 
-def _taking_callbacks(name: str) -> Any:
-    """A method of `_Watched`."""
+def _wrap_callback_setter(name: str) -> Any:
+    """A method of `_TrackedConnection`."""
 
     def method(self: Any, *args: Any, **options: Any) -> Any:
         def marked(value: Any) -> Any:
             if host is None or not callable(value) or isinstance(value, sqlite3.Connection):
                 return value
-            return _as_callback(host.moments, value, makes_aggregate=name in TAKE_AGGREGATES)
+            return _without_crash_points(host.moments, value, makes_aggregate=name in TAKE_AGGREGATES)
 
         __tracebackhide__ = True
         host = vars(self).get("_simulated_host")
-        real = getattr(super(_Watched, self), name)
+        real = getattr(super(_TrackedConnection, self), name)
         return real(*map(marked, args), **{key: marked(value) for key, value in options.items()})
 
     return method
 
 
 for _name in (*TAKE_CALLBACKS, *TAKE_AGGREGATES):
-    setattr(_Watched, _name, _taking_callbacks(_name))
+    setattr(_TrackedConnection, _name, _wrap_callback_setter(_name))
 
 
 @cache
-def _watched(factory: Any) -> Any:
-    """The class of connections that a program has asked for, with `_Watched` among its bases."""
+def _tracked_class(factory: Any) -> Any:
+    """The class of connections that a program has asked for, with `_TrackedConnection` among its bases."""
     if factory is sqlite3.Connection:
         return _Connection
-    if not isinstance(factory, type) or not issubclass(factory, sqlite3.Connection) or issubclass(factory, _Watched):
+    if (
+        not isinstance(factory, type)
+        or not issubclass(factory, sqlite3.Connection)
+        or issubclass(factory, _TrackedConnection)
+    ):
         return factory
     return type(factory.__name__, (factory, _Connection), {"__module__": factory.__module__})
 
@@ -202,54 +212,54 @@ def _watched(factory: Any) -> Any:
 def _connect(host: HostFiles, call: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
     this_host()
-    looks_at(host, args[0] if args else options.get("database"))
+    record_read(host, args[0] if args else options.get("database"))
     if len(args) > 5:
-        args = (*args[:5], _watched(args[5]), *args[6:])
+        args = (*args[:5], _tracked_class(args[5]), *args[6:])
     else:
-        options["factory"] = _watched(options.get("factory", sqlite3.Connection))
+        options["factory"] = _tracked_class(options.get("factory", sqlite3.Connection))
     connection = call(*args, **options)
     if file := pragma(connection, "database_list")[0][2]:
-        looks_at(host, file)  # its name may have been a URI
+        record_read(host, file)  # its name may have been a URI
         name = os.fsdecode(args[0] if args else options["database"])
-        _keeps(host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name)
+        _register_files(host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name)
     if host.disk is not None and hasattr(connection, "__dict__"):
         connection._simulated_host = host
-        _opened(host, connection, _drop_connection)
+        _register_database(host, connection, _drop_connection)
     return connection
 
 
 if sqlite3 is not None:
-    _Connection = type("Connection", (_Watched, sqlite3.Connection), {"__module__": "sqlite3"})
-    answers_for(sqlite3.connect, _connect)
+    _Connection = type("Connection", (_TrackedConnection, sqlite3.Connection), {"__module__": "sqlite3"})
+    intercept(sqlite3.connect, _connect)
 
 
 # --- LMDB ----------------------------------------------------------------------------------------------------------------
 
 
-class _Opens(type):
-    """The class of `lmdb.Environment` while a world is played. `lmdb.open` is another name for it."""
+class _LmdbEnvironmentMeta(type):
+    """The class of `lmdb.Environment` while a world runs. `lmdb.open` is another name for it."""
 
     def __call__(cls, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         if (host := files_or_none()) is None:
             return super().__call__(*args, **options)
         this_host()
-        looks_at(host, args[0] if args else options.get("path"))
+        record_read(host, args[0] if args else options.get("path"))
         environment = super().__call__(*args, **options)
         flags, path = environment.flags(), environment.path()
         files = (f"{path}/data.mdb", f"{path}/lock.mdb") if flags["subdir"] else (path, f"{path}-lock")
-        _keeps(host, *files, writes=not flags["readonly"])
+        _register_files(host, *files, writes=not flags["readonly"])
         if not flags["readonly"] and (not flags["sync"] or not flags["metasync"] or flags["map_async"]):
-            host.doubts.unsynced[f"{place_of(host, path).path} without sync or metasync, or with map_async"] = None
-        _opened(host, environment, cls.close)  # type: ignore[attr-defined]
+            host.doubts.unsynced[f"{locate_file(host, path).path} without sync or metasync, or with map_async"] = None
+        _register_database(host, environment, cls.close)  # type: ignore[attr-defined]
         return environment
 
 
 @contextmanager
-def in_place() -> Iterator[None]:
+def patch_lmdb() -> Iterator[None]:
     """New environments of LMDB are noticed, until the block ends. Their class stays the object that it is."""
     if lmdb is None:
         yield
         return
-    with with_metaclass(lmdb.Environment, _Opens):
+    with with_metaclass(lmdb.Environment, _LmdbEnvironmentMeta):
         yield

@@ -11,25 +11,25 @@ from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.world.base import linux
 from shardkv.tools.testkit.world.base.user_code import SIMULATOR
-from shardkv.tools.testkit.world.files.descriptors import DELETED, path_of, real
-from shardkv.tools.testkit.world.files.folder import Folder
+from shardkv.tools.testkit.world.files.descriptors import DELETED, path_of, unpatched_builtin
+from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 
 SYSTEM = ("/dev/", "/proc/", "/sys/")
 PYTHONS = tuple(f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
 
 
-_open, _close = real(os.open), real(os.close)
+_open, _close = unpatched_builtin(os.open), unpatched_builtin(os.close)
 
 
-class Place(NamedTuple):
+class FileLocation(NamedTuple):
     """`path` is relative to the folder. Without a folder it is absolute."""
 
-    folder: Folder | None
+    folder: HostFolder | None
     path: str
 
 
-def _whole(path: Any, folder_fd: int | None) -> str:
+def _resolve_path(path: Any, folder_fd: int | None) -> str:
     """The path without symbolic links, but for its last part. Empty if the call is going to fail."""
     with suppress(OSError, TypeError, ValueError):
         if isinstance(path, int):
@@ -48,29 +48,34 @@ def _whole(path: Any, folder_fd: int | None) -> str:
     return ""
 
 
-def place_of(host: HostFiles, path: Any, folder_fd: int | None = None) -> Place:
+def locate_file(host: HostFiles, path: Any, folder_fd: int | None = None) -> FileLocation:
     """Where a file is, or would be. `path` may be a descriptor."""
-    whole = _whole(path, folder_fd)
+    whole = _resolve_path(path, folder_fd)
     name, _, inside = whole.removeprefix(f"{host.disks.folder}/").partition("/")
     owner = host.disks.hosts.get(name)
-    return Place(None, whole) if owner is None or owner.disk is None else Place(owner.disk, inside)
+    return FileLocation(None, whole) if owner is None or owner.disk is None else FileLocation(owner.disk, inside)
 
 
-def _outside(host: HostFiles, place: Place) -> str | None:
+def _outside_data_path(host: HostFiles, place: FileLocation) -> str | None:
     """The whole path, if it is data that a program keeps outside of its host's folder."""
     if host.disk is None or place.folder is host.disk:
         return None
     path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
-    bytecode = [_whole(f"{sys.pycache_prefix}/.", None)] if sys.pycache_prefix else []
+    bytecode = [_resolve_path(f"{sys.pycache_prefix}/.", None)] if sys.pycache_prefix else []
     if any(f"{path}/".startswith(f"{scratch}/") for scratch in (*host.handles.scratch, *filter(None, bytecode))):
         return None
     is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM))
     return path if is_data and not path.endswith(DELETED) and "/__pycache__" not in path else None
 
 
-def note_scratch(host: HostFiles, place: Place) -> None:
+def note_scratch(host: HostFiles, place: FileLocation) -> None:
     """A program has made this. In a sweep, what `tempfile` makes outside of the folder is scratch: a crash removes it."""
-    if host.disks.sweep is None or not host.disks.is_strict() or place.folder is not None or not _outside(host, place):
+    if (
+        host.disks.sweep is None
+        or not host.disks.is_strict()
+        or place.folder is not None
+        or not _outside_data_path(host, place)
+    ):
         return
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and str(frame.f_globals.get("__package__")).startswith(SIMULATOR):
@@ -79,18 +84,18 @@ def note_scratch(host: HostFiles, place: Place) -> None:
         host.handles.scratch[place.path] = os.lstat(place.path)
 
 
-def note_written(host: HostFiles, place: Place) -> None:
+def note_written(host: HostFiles, place: FileLocation) -> None:
     """A program has made or changed this."""
-    if (path := _outside(host, place)) is not None:
+    if (path := _outside_data_path(host, place)) is not None:
         _note_shared(host, path)
         host.doubts.written[path] = host.doubts.not_told[path] = None
     elif host.disk is None and (play := host.disks.sweep) is not None:
         play.relative_paths.of_the_test.add(place.path)
 
 
-def note_removed(host: HostFiles, place: Place) -> None:
+def note_removed(host: HostFiles, place: FileLocation) -> None:
     """A program has removed this. Nothing is left to tell of a temporary file."""
-    if host.handles.scratch.pop(place.path, None) is None and (path := _outside(host, place)) is not None:
+    if host.handles.scratch.pop(place.path, None) is None and (path := _outside_data_path(host, place)) is not None:
         if path in host.doubts.written:
             del host.doubts.written[path]
             host.doubts.not_told.pop(path, None)
@@ -98,11 +103,15 @@ def note_removed(host: HostFiles, place: Place) -> None:
             note_written(host, place)
 
 
-def note_read(host: HostFiles, place: Place) -> None:
+def note_read(host: HostFiles, place: FileLocation) -> None:
     """A program has opened this to read it."""
     if place.folder is host.disk:
         host.moments.uses_files = True
-    elif (path := _outside(host, place)) is not None and not path.startswith(PYTHONS) and not path.endswith(".py"):
+    elif (
+        (path := _outside_data_path(host, place)) is not None
+        and not path.startswith(PYTHONS)
+        and not path.endswith(".py")
+    ):
         _note_shared(host, path)
         host.doubts.read[path] = None
 

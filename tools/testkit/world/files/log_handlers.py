@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import logging
 
-from shardkv.tools.testkit.world.base.patches import replaces
+from shardkv.tools.testkit.world.base.patches import patch_class_attribute
 from shardkv.tools.testkit.world.files.host_files import files_or_none
 
 _real_add = logging.Logger.addHandler
 
 
 def _add_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
-    """`Logger.addHandler` in a world. `Handles` removes the handler when the program ends."""
+    """`Logger.addHandler` in a world. `OpenHandles` removes the handler when the program ends."""
     if (host := files_or_none()) is not None and host.disk is not None:
         host.handles.log_handlers.append((self, hdlr))
     _real_add(self, hdlr)
 
 
-replaces(logging.Logger, "addHandler", _add_handler)
+patch_class_attribute(logging.Logger, "addHandler", _add_handler)

@@ -23,7 +23,7 @@ from shardkv.tools.testkit.world.files.descriptors import path_of
 _MS_ASYNC = 1
 
 
-def close_leftovers(folder: Path) -> None:
+def close_untracked(folder: Path) -> None:
     """The databases of the host with this folder are closed. Through what is left, its `finally` blocks could change a file,
     or read memory that is gone: that would end the interpreter."""
     objects = gc.get_objects()
@@ -35,8 +35,8 @@ def close_leftovers(folder: Path) -> None:
     def is_of_the_dead(buffer: Any) -> bool:
         """Its memory is a file of the folder, or is gone."""
         if sys.platform == "darwin":
-            return _is_gone(buffer)
-        regions[:] = regions or _regions()
+            return _is_unmapped(buffer)
+        regions[:] = regions or _memory_maps()
         address = address_of(buffer)
         return all(file.startswith(f"{folder}/") for addresses, file in regions if address in addresses)
 
@@ -52,7 +52,7 @@ def close_leftovers(folder: Path) -> None:
                 each.release()
 
 
-def _is_gone(buffer: Any) -> bool:
+def _is_unmapped(buffer: Any) -> bool:
     """Return whether a view's memory was unmapped, without a list of the maps. Raises `NotSimulated` for a map."""
     address = address_of(buffer)  # first, because it raises for a closed map
     if type(buffer) is not memoryview or buffer.obj is not None:
@@ -62,7 +62,7 @@ def _is_gone(buffer: Any) -> bool:
     return bool(failed) and ctypes.get_errno() == errno.ENOMEM
 
 
-def _regions() -> list[tuple[range, str]]:
+def _memory_maps() -> list[tuple[range, str]]:
     """The memory of this process, and the files that it shows."""
     regions = []
     for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():

@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.tools.testkit.world.disk.model import File
-from shardkv.tools.testkit.world.files.host_files import HostFiles, answers_for
-from shardkv.tools.testkit.world.files.locations import place_of
+from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
+from shardkv.tools.testkit.world.files.locations import locate_file
 
 
-def looks_at(
+def record_read(
     host: HostFiles, path: Any, folder_fd: int | None = None, *, lists: bool = False, asks: bool = False
 ) -> None:
     """Code on this host is about to read or list this path, or asks whether it exists."""
     __tracebackhide__ = True
     if (play := host.disks.sweep) is None:
         return
-    if (looks := play.relative_paths.looks) is not None and (place := place_of(host, path, folder_fd)).folder:
-        file = place.folder.at(place.path)
+    if (looks := play.relative_paths.looks) is not None and (place := locate_file(host, path, folder_fd)).folder:
+        file = place.folder.node_at(place.path)
         looks.add(place.path, opens=not (lists or asks), has_contents=isinstance(file, File) and file.size_bytes > 0)
     elif looks is not None:
         looks.opens_elsewhere |= not (lists or asks)
@@ -50,11 +50,11 @@ def looks_at(
     warnings.warn(text, stacklevel=2)  # also in a strict world: it is only a guess at what the test means
 
 
-def _asks(host: HostFiles, call: Callable[..., Any], path: Any, *args: Any, **options: Any) -> Any:
+def _intercept_stat(host: HostFiles, call: Callable[..., Any], path: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
-    looks_at(host, path, options.get("dir_fd"), asks=True)
+    record_read(host, path, options.get("dir_fd"), asks=True)
     return call(path, *args, **options)
 
 
 for _function in (os.stat, os.lstat, os.access, os.readlink):
-    answers_for(_function, _asks)
+    intercept(_function, _intercept_stat)

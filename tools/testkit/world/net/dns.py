@@ -17,22 +17,22 @@ KINDS = ((socket.SOCK_STREAM, socket.IPPROTO_TCP), (socket.SOCK_DGRAM, socket.IP
 """What the system lists for each address."""
 
 
-def _text(name: str | bytes | None) -> str | None:
+def _decode_name(name: str | bytes | None) -> str | None:
     return name.decode("ascii") if isinstance(name, bytes | bytearray) else name
 
 
-def _unknown(name: str, known: list[str]) -> NoReturn:
+def _raise_unknown_host(name: str, known: list[str]) -> NoReturn:
     text = f"Name or service not known: no simulated host is called {name!r}; there are {', '.join(known)}"
     raise socket.gaierror(socket.EAI_NONAME, text)
 
 
-class Names(trio.abc.HostnameResolver):
+class SimResolver(trio.abc.HostnameResolver):
     """Looks up hosts, for Trio and for the functions of the module `socket`."""
 
     def __init__(self, net: Links) -> None:
         self.net = net
 
-    def find(
+    def resolve(
         self,
         host: str | bytes | None,
         port: str | bytes | int | None,
@@ -42,9 +42,9 @@ class Names(trio.abc.HostnameResolver):
         flags: int = 0,
     ) -> list[tuple[Any, ...]]:
         """As `socket.getaddrinfo`."""
-        number = _port_number(_text(port) if not isinstance(port, int) else port)
+        number = _port_number(_decode_name(port) if not isinstance(port, int) else port)
         found = []
-        for ip in self._addresses(_text(host), family, flags):
+        for ip in self._addresses(_decode_name(host), family, flags):
             kind_of_address = socket.AF_INET6 if ":" in ip else socket.AF_INET
             if family == socket.AF_INET6 and kind_of_address is socket.AF_INET and flags & socket.AI_V4MAPPED:
                 ip, kind_of_address = f"::ffff:{ip}", socket.AF_INET6
@@ -78,11 +78,11 @@ class Names(trio.abc.HostnameResolver):
         host = next((host for host in self.net._ports.values() if host.name.lower() == name), None)
         if host and host is not here and (host.name in self.net._unresolvable or self.net._fails_lookup(here, host)):
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
-        yield from host.addresses if host else _unknown(name, list(self.net._ports))
+        yield from host.addresses if host else _raise_unknown_host(name, list(self.net._ports))
 
-    def name_of(self, address: Any, flags: int = 0) -> tuple[str, str]:
+    def reverse_lookup(self, address: Any, flags: int = 0) -> tuple[str, str]:
         """As `socket.getnameinfo`."""
-        ip = self.find(address[0], 0, flags=socket.AI_NUMERICHOST)[0][4][0]
+        ip = self.resolve(address[0], 0, flags=socket.AI_NUMERICHOST)[0][4][0]
         host = self.net._addresses.get(ip)
         name = None if host is None else host.name
         if ip in ("127.0.0.1", "::1"):
@@ -97,12 +97,12 @@ class Names(trio.abc.HostnameResolver):
         """See `trio.abc.HostnameResolver`. Takes as long as a question to another host and its answer."""
         here = this_host().part(Ports)
         await trio.sleep(self.net._delay(here, here) if host == b"localhost" else 2 * self.net.conditions.latency_s[0])
-        return self.find(host, port, family, type, proto, flags)
+        return self.resolve(host, port, family, type, proto, flags)
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
         """See `trio.abc.HostnameResolver`."""
         await trio.sleep(2 * self.net.conditions.latency_s[0])
-        return self.name_of(sockaddr, flags)
+        return self.reverse_lookup(sockaddr, flags)
 
 
 def _port_number(port: str | int | None) -> int:

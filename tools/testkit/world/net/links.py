@@ -18,7 +18,7 @@ from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.net.ports import Ports
     from shardkv.tools.testkit.world.net.sockets import Socket
-    from shardkv.tools.testkit.world.net.tcp import End
+    from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
 Address = tuple[str, int]
 """An IP address and a port. IPv4 addresses are never written as IPv6 ones here."""
@@ -74,14 +74,14 @@ class Links:
         self._unreachable: set[str] = set()
         self._unresolvable: set[str] = set()
         """The names of the hosts for which a DNS lookup fails now."""
-        self._packet_watchers: list[Callable[[End, str, bool], None]] = []
+        self._packet_watchers: list[Callable[[TcpEndpoint, str, bool], None]] = []
         """Called before and after each TCP packet arrives: with its sender, the moment in words, and whether a packet of
         an open connection is about to arrive. They may break the connection."""
         self._fails_lookup: Callable[[Ports, Ports], bool] = lambda asker, target: False
         """A sweep sets this function, which decides whether one host's DNS lookup of another fails."""
-        self._before_accept: Callable[[End], None] = lambda client: None
+        self._before_accept: Callable[[TcpEndpoint], None] = lambda client: None
         """Set by a sweep, which may break a connection that has just entered a listener's queue."""
-        self._intercepts_data: Callable[[End], bool] | None = None
+        self._intercepts_data: Callable[[TcpEndpoint], bool] | None = None
         """Set by a sweep. Gets the sender of data that is about to arrive, and returns whether it has stalled that data."""
 
     # --- packets -----------------------------------------------------------------------------------------------------
@@ -95,7 +95,7 @@ class Links:
         unreachable."""
         return source is not target and not self._unreachable.isdisjoint((source.name, target.name))
 
-    def _between(self, source: Ports, target: Ports) -> LinkConditions:
+    def _conditions_between(self, source: Ports, target: Ports) -> LinkConditions:
         """What holds in one direction."""
         if source is target:
             return LOOPBACK
@@ -104,7 +104,7 @@ class Links:
 
     def _delay(self, source: Ports, target: Ports, size: int = 0) -> float:
         """How long a packet of this size takes that is sent now."""
-        conditions = self._between(source, target)
+        conditions = self._conditions_between(source, target)
         shortest, longest = conditions.latency_s
         taken = shortest + (longest - shortest) * self._rng.random()
         if source.pace.busy_until_s > self._clock.now:  # it is sent when the program's sync has ended
@@ -116,9 +116,9 @@ class Links:
             taken += free - now
         return taken
 
-    def _loses(self, source: Ports, target: Ports) -> bool:
+    def _drops_packet(self, source: Ports, target: Ports) -> bool:
         """Whether this packet gets lost by chance."""
-        loss = self._between(source, target).loss
+        loss = self._conditions_between(source, target).loss
         return loss > 0.0 and self._rng.random() < loss
 
     # --- addresses ---------------------------------------------------------------------------------------------------

@@ -7,10 +7,10 @@ import select
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from shardkv.tools.testkit.world.base.current import fail, host_or_none, refuse
-from shardkv.tools.testkit.world.base.patches import stands_for
+from shardkv.tools.testkit.world.base.current import host_or_none, raise_os_error, refuse
+from shardkv.tools.testkit.world.base.patches import patch_function
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.base.time_calls import block
+from shardkv.tools.testkit.world.base.time_calls import block_thread
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.sockets import FIRST_FD
 
@@ -20,43 +20,43 @@ ALWAYS_TOLD = select.POLLERR | select.POLLHUP | select.POLLNVAL
 _real_select, _real_poll = select.select, select.poll
 
 
-def _number(file: Any) -> int:
+def _fileno(file: Any) -> int:
     return file if isinstance(file, int) else int(file.fileno())
 
 
-def _events(host: System, fd: int) -> int:
+def _poll_events(host: System, fd: int) -> int:
     """What `poll` says about a simulated socket."""
     sock = host.part(Ports).net._sockets.get(fd)
     return select.POLLNVAL if sock is None else sock.events()
 
 
-def _waited(host: System, what: str, fds: list[int], seconds: float | None, really: Callable[[], Any]) -> Any:
+def _wait_or_refuse(host: System, what: str, fds: list[int], seconds: float | None, really: Callable[[], Any]) -> Any:
     """Nothing is ready, and the program wants to wait. Real files can become ready; a time-out counts like a sleep."""
     if any(fd >= FIRST_FD for fd in fds) or (seconds is None and not fds):
         raise refuse(f"waiting in {what}", f"it would stop all hosts; {INSTEAD}")
     found = really() if fds else None
     if seconds is not None and not any(found or ()):
-        block(host, f"waiting {seconds:g} s in {what}", seconds, INSTEAD)
+        block_thread(host, f"waiting {seconds:g} s in {what}", seconds, INSTEAD)
     return found
 
 
-@stands_for(select.select)
+@patch_function(select.select)
 def _select(host: System, read: Iterable[Any], write: Iterable[Any], odd: Iterable[Any], timeout: Any = None) -> Any:
     asked = list(read), list(write), list(odd)
-    real = [[file for file in files if _number(file) < FIRST_FD] for files in asked]
+    real = [[file for file in files if _fileno(file) < FIRST_FD] for files in asked]
     ready = _real_select(real[0], real[1], real[2], 0)
     masks = select.POLLIN | select.POLLHUP | select.POLLERR, select.POLLOUT | select.POLLERR, 0
-    fds = [_number(file) for files in asked for file in files]
-    events = {fd: _events(host, fd) for fd in fds if fd >= FIRST_FD}
+    fds = [_fileno(file) for files in asked for file in files]
+    events = {fd: _poll_events(host, fd) for fd in fds if fd >= FIRST_FD}
     if select.POLLNVAL in events.values():
-        fail(errno.EBADF)
+        raise_os_error(errno.EBADF)
     found = tuple(
-        [file for file in files if file in really or events.get(_number(file), 0) & mask]
+        [file for file in files if file in really or events.get(_fileno(file), 0) & mask]
         for files, really, mask in zip(asked, ready, masks, strict=True)
     )
     if any(found) or timeout == 0:
         return found
-    return _waited(host, "select()", fds, timeout, lambda: _real_select(*asked, timeout)) or found
+    return _wait_or_refuse(host, "select()", fds, timeout, lambda: _real_select(*asked, timeout)) or found
 
 
 class _Poll:
@@ -67,17 +67,17 @@ class _Poll:
 
     def register(self, fd: Any, eventmask: int = select.POLLIN | select.POLLPRI | select.POLLOUT) -> None:
         """See `select.poll`."""
-        self._masks[_number(fd)] = eventmask
+        self._masks[_fileno(fd)] = eventmask
 
     def modify(self, fd: Any, eventmask: int) -> None:
         """See `select.poll`."""
-        if _number(fd) not in self._masks:
-            fail(errno.ENOENT)
+        if _fileno(fd) not in self._masks:
+            raise_os_error(errno.ENOENT)
         self.register(fd, eventmask)
 
     def unregister(self, fd: Any) -> None:
         """See `select.poll`."""
-        del self._masks[_number(fd)]
+        del self._masks[_fileno(fd)]
 
     def poll(self, timeout: float | None = None) -> list[tuple[int, int]]:
         """See `select.poll`. The time is in milliseconds."""
@@ -85,7 +85,7 @@ class _Poll:
         for fd, mask in self._masks.items():
             if host is None or fd < FIRST_FD:
                 real.register(fd, mask)
-            elif events := _events(host, fd) & (mask | ALWAYS_TOLD):
+            elif events := _poll_events(host, fd) & (mask | ALWAYS_TOLD):
                 found.append((fd, events))
         if host is None:
             return real.poll(timeout)
@@ -93,7 +93,7 @@ class _Poll:
         if found or timeout == 0:
             return found
         seconds = None if timeout is None or timeout < 0 else timeout / 1000
-        return _waited(host, "poll()", list(self._masks), seconds, lambda: real.poll(timeout)) or found
+        return _wait_or_refuse(host, "poll()", list(self._masks), seconds, lambda: real.poll(timeout)) or found
 
 
-stands_for(select.poll)(lambda host: _Poll())
+patch_function(select.poll)(lambda host: _Poll())

@@ -7,10 +7,10 @@ import socket
 from dataclasses import dataclass
 from typing import Protocol
 
-from shardkv.tools.testkit.world.base.current import fail
+from shardkv.tools.testkit.world.base.current import raise_os_error
 from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.net.links import Address, Links
-from shardkv.tools.testkit.world.net.tcp import End, Listener, Options
+from shardkv.tools.testkit.world.net.tcp import Listener, SocketOptions, TcpEndpoint
 from shardkv.tools.testkit.world.net.udp import UdpPort
 from shardkv.tools.testkit.world.net.waiting import ANYWHERE
 
@@ -21,11 +21,11 @@ TIME_WAIT_S = 60.0
 
 
 @dataclass(eq=False, slots=True)
-class Claim:
+class PortBinding:
     """A socket's hold on a port. `both`: an IPv6 one that also gets what is sent to the IPv4 addresses."""
 
     address: Address
-    options: Options
+    options: SocketOptions
     both: bool
     user: Listener | UdpPort | None = None
 
@@ -36,11 +36,11 @@ class Claim:
             return own == address
         return self.both or (":" in own) == (":" in address)
 
-    def overlaps(self, other: Claim) -> bool:
+    def overlaps(self, other: PortBinding) -> bool:
         """Whether something could be meant for both."""
         return self.covers(other.address[0]) or other.covers(self.address[0])
 
-    def shares(self, other: Claim) -> bool:
+    def can_share_port(self, other: PortBinding) -> bool:
         """Whether both may use the port nevertheless. With SO_REUSEADDR they may, as long as neither listens."""
 
         def both_set(name: int) -> bool:
@@ -54,10 +54,10 @@ class Claim:
 class SendWatcher(Protocol):
     """Is told of each send, and may crash the host there."""
 
-    def sending(self) -> None:
+    def before_send(self) -> None:
         """Before it."""
 
-    def sent(self) -> None:
+    def after_send(self) -> None:
         """After it."""
 
 
@@ -67,21 +67,21 @@ class Ports:
     def __init__(self, system: System, net: Links, addresses: tuple[str, ...], watcher: SendWatcher) -> None:
         self.name, self.power, self.pace, self._rng = system.name, system.power, system.pace, system.rng
         self.net, self.addresses, self.watcher = net, addresses, watcher
-        self.ends: dict[End, None] = {}
+        self.ends: dict[TcpEndpoint, None] = {}
         self.has_connected = self.has_listened = False
         """Whether the host has ever addressed another host, and whether it has ever listened at a port. They tell clients
         from servers."""
-        self._claims: dict[tuple[str, int], list[Claim]] = {}
+        self._claims: dict[tuple[str, int], list[PortBinding]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_PORT
 
-    def release_all(self) -> list[Claim]:
-        """The programs end. Returns the ports that they had, for `close` or `vanish`."""
+    def release_all(self) -> list[PortBinding]:
+        """The programs end. Returns the ports that they had, for `close` or `on_power_loss`."""
         claims = [claim for claims in self._claims.values() for claim in claims]
         self._claims.clear()
         return claims
 
-    def close(self, claims: list[Claim]) -> None:
+    def close(self, claims: list[PortBinding]) -> None:
         """The system closes the sockets of killed programs."""
         for end in list(self.ends):
             end.close()
@@ -89,37 +89,37 @@ class Ports:
             if claim.user is not None:
                 claim.user.close()
 
-    def vanish(self, claims: list[Claim], *, sent_arrives: bool) -> None:
-        """The host loses power: see `End.vanish`."""
+    def on_power_loss(self, claims: list[PortBinding], *, sent_arrives: bool) -> None:
+        """The host loses power: see `TcpEndpoint.on_power_loss`."""
         for end in self.ends:
-            end.vanish(sent_arrives=sent_arrives)
+            end.on_power_loss(sent_arrives=sent_arrives)
         for claim in claims:
             if isinstance(claim.user, UdpPort):
                 claim.user.close()
         self.ends.clear()
         self._busy_ports.clear()
 
-    def claim(self, protocol: str, address: Address, options: Options, *, both: bool = False) -> Claim:
+    def bind_port(self, protocol: str, address: Address, options: SocketOptions, *, both: bool = False) -> PortBinding:
         """Bind a port; port 0 stands for any that is free. Raises `OSError`."""
         ip, port = address
         if ip not in ANYWHERE and ip not in self.addresses and ip != "::1" and not ip.startswith("127."):
-            fail(errno.EADDRNOTAVAIL)
+            raise_os_error(errno.EADDRNOTAVAIL)
         self.has_listened |= protocol == "udp" and port != 0
         port = port or self._free_port(protocol)
-        claim = Claim((ip, port), options, both)
-        self.check(protocol, claim)
+        claim = PortBinding((ip, port), options, both)
+        self.check_port_free(protocol, claim)
         if protocol == "tcp" and not options.get((socket.SOL_SOCKET, socket.SO_REUSEADDR)) and self._is_busy(port):
-            fail(errno.EADDRINUSE)
+            raise_os_error(errno.EADDRINUSE)
         self._claims.setdefault((protocol, port), []).append(claim)
         return claim
 
-    def check(self, protocol: str, claim: Claim) -> None:
+    def check_port_free(self, protocol: str, claim: PortBinding) -> None:
         """Raise `OSError` if another socket has the port."""
         for other in self._claims.get((protocol, claim.address[1]), ()):
-            if other is not claim and other.overlaps(claim) and not other.shares(claim):
-                fail(errno.EADDRINUSE)
+            if other is not claim and other.overlaps(claim) and not other.can_share_port(claim):
+                raise_os_error(errno.EADDRINUSE)
 
-    def release(self, protocol: str, claim: Claim) -> None:
+    def release(self, protocol: str, claim: PortBinding) -> None:
         """The socket is closed."""
         claims = self._claims.get((protocol, claim.address[1]), [])
         if claim in claims:
@@ -145,28 +145,28 @@ class Ports:
             return True
         return any(end.local[1] == port for end in self.ends)
 
-    def _at(self, protocol: str, address: Address) -> list[Claim]:
+    def _bindings_at(self, protocol: str, address: Address) -> list[PortBinding]:
         claims = [claim for claim in self._claims.get((protocol, address[1]), ()) if claim.covers(address[0])]
         exact = [claim for claim in claims if claim.address[0] == address[0]]
         return exact or claims
 
     def listener_at(self, address: Address) -> Listener | None:
         """Choose who gets a connection to an address; one of several by chance (SO_REUSEPORT)."""
-        listeners = [claim.user for claim in self._at("tcp", address) if isinstance(claim.user, Listener)]
+        listeners = [claim.user for claim in self._bindings_at("tcp", address) if isinstance(claim.user, Listener)]
         if not listeners:
             return None
         return listeners[0] if len(listeners) == 1 else self._rng.choice(listeners)
 
     def udp_port_at(self, address: Address) -> UdpPort | None:
         """Who gets a datagram to an address."""
-        found = [claim.user for claim in self._at("udp", address) if isinstance(claim.user, UdpPort)]
+        found = [claim.user for claim in self._bindings_at("udp", address) if isinstance(claim.user, UdpPort)]
         return found[-1] if found else None
 
-    def address_towards(self, target: str) -> str:
+    def source_address_for(self, target: str) -> str:
         """The IP address that another host sees when this one talks to `target`."""
         if target.startswith("127.") or target in ("::1", *ANYWHERE):
             return "::1" if ":" in target else "127.0.0.1"
         if target in self.addresses:
             return target
         same_kind = [address for address in self.addresses if (":" in address) == (":" in target)]
-        return same_kind[0] if same_kind else fail(errno.ENETUNREACH)
+        return same_kind[0] if same_kind else raise_os_error(errno.ENETUNREACH)

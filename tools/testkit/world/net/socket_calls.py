@@ -12,15 +12,21 @@ from typing import Any
 import trio
 
 from shardkv.tools.testkit.world.base.current import host_or_none
-from shardkv.tools.testkit.world.base.patches import OnHost, answers_for, refused, replaces, stands_for
+from shardkv.tools.testkit.world.base.patches import (
+    OnHost,
+    intercept,
+    patch_class_attribute,
+    patch_function,
+    refusing_stub,
+)
 from shardkv.tools.testkit.world.base.system import System
-from shardkv.tools.testkit.world.net.dns import Names
+from shardkv.tools.testkit.world.net.dns import SimResolver
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.sockets import FIRST_FD, RealSocket, Socket, TrioSocket, socket_pair
 
 
-def _names(host: System) -> Names:
-    return Names(host.part(Ports).net)
+def _resolver(host: System) -> SimResolver:
+    return SimResolver(host.part(Ports).net)
 
 
 def _new_socket(cls: Any, *args: Any, **kwargs: Any) -> Any:
@@ -29,33 +35,35 @@ def _new_socket(cls: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def _host_by_name(host: System, name: str) -> tuple[str, list[str], list[str]]:
-    found = _names(host).find(name, 0, socket.AF_INET, socket.SOCK_STREAM)
+    found = _resolver(host).resolve(name, 0, socket.AF_INET, socket.SOCK_STREAM)
     return name, [], [entry[4][0] for entry in found]
 
 
 def _host_by_address(host: System, name: str) -> tuple[str, list[str], list[str]]:
     try:
-        ip = _names(host).find(name, 0)[0][4][0]
-        return _names(host).name_of((ip, 0), socket.NI_NAMEREQD)[0], [], [ip]
+        ip = _resolver(host).resolve(name, 0)[0][4][0]
+        return _resolver(host).reverse_lookup((ip, 0), socket.NI_NAMEREQD)[0], [], [ip]
     except socket.gaierror as error:
         raise socket.herror(1, f"Unknown host: {name}") from error
 
 
-replaces(RealSocket, "__new__", staticmethod(_new_socket))
-replaces(
-    RealSocket, "__init__", refused(RealSocket.__init__, "a real socket", "use socket.socket() as it is in the world")
+patch_class_attribute(RealSocket, "__new__", staticmethod(_new_socket))
+patch_class_attribute(
+    RealSocket,
+    "__init__",
+    refusing_stub(RealSocket.__init__, "a real socket", "use socket.socket() as it is in the world"),
 )
-stands_for(socket.socketpair)(lambda host, *args, **kwargs: socket_pair(*args, **kwargs))
-answers_for(_socket.getaddrinfo, lambda host, real, *args, **kwargs: _names(host).find(*args, **kwargs))
-answers_for(socket.getnameinfo, lambda host, real, address, flags: _names(host).name_of(address, flags))
-answers_for(socket.gethostname, lambda host, real: host.name)
-answers_for(socket.gethostbyname, lambda host, real, name: _host_by_name(host, name)[2][0])
-answers_for(socket.gethostbyname_ex, lambda host, real, name: _host_by_name(host, name))
-answers_for(socket.gethostbyaddr, lambda host, real, name: _host_by_address(host, name))
-stands_for(platform.node)(lambda host: host.name)
+patch_function(socket.socketpair)(lambda host, *args, **kwargs: socket_pair(*args, **kwargs))
+intercept(_socket.getaddrinfo, lambda host, real, *args, **kwargs: _resolver(host).resolve(*args, **kwargs))
+intercept(socket.getnameinfo, lambda host, real, address, flags: _resolver(host).reverse_lookup(address, flags))
+intercept(socket.gethostname, lambda host, real: host.name)
+intercept(socket.gethostbyname, lambda host, real, name: _host_by_name(host, name)[2][0])
+intercept(socket.gethostbyname_ex, lambda host, real, name: _host_by_name(host, name))
+intercept(socket.gethostbyaddr, lambda host, real, name: _host_by_address(host, name))
+patch_function(platform.node)(lambda host: host.name)
 
 
-@stands_for(trio.socket.from_stdlib_socket)
+@patch_function(trio.socket.from_stdlib_socket)
 def _from_stdlib_socket(host: System, sock: socket.socket) -> Any:
     return TrioSocket(sock) if isinstance(sock, Socket) else real_from_stdlib_socket(sock)
 
@@ -63,7 +71,7 @@ def _from_stdlib_socket(host: System, sock: socket.socket) -> Any:
 real_from_stdlib_socket = trio.socket.from_stdlib_socket
 
 
-@stands_for(trio.socket.socketpair)
+@patch_function(trio.socket.socketpair)
 def _trio_socketpair(host: System, *args: Any, **kwargs: Any) -> tuple[TrioSocket, TrioSocket]:
     one, two = socket_pair(*args, **kwargs)
     return TrioSocket(one), TrioSocket(two)
@@ -74,26 +82,26 @@ def _socket_of(host: System, sock: Any) -> Socket | None:
     return host.part(Ports).net._sockets.get(sock if isinstance(sock, int) else sock.fileno())
 
 
-def _waiting(real: Callable[..., Any], name: str) -> None:
+def _patch_wait(real: Callable[..., Any], name: str) -> None:
     async def on_host(host: System, sock: Any) -> None:
         found = _socket_of(host, sock)
         await (real(sock) if found is None else getattr(found.waits, name)())
 
-    stands_for(real)(on_host)
+    patch_function(real)(on_host)
 
 
-_waiting(trio.lowlevel.wait_readable, "wait_readable")
-_waiting(trio.lowlevel.wait_writable, "wait_writable")
+_patch_wait(trio.lowlevel.wait_readable, "wait_readable")
+_patch_wait(trio.lowlevel.wait_writable, "wait_writable")
 _real_notify_closing = trio.lowlevel.notify_closing
 
 
-@stands_for(trio.lowlevel.notify_closing)
+@patch_function(trio.lowlevel.notify_closing)
 def _notify_closing(host: System, sock: Any) -> None:
     found = _socket_of(host, sock)
     _real_notify_closing(sock) if found is None else found.waits.wake_for_close()
 
 
-def _of_descriptor(real: Callable[..., Any], name: str) -> OnHost:
+def _patch_fd_call(real: Callable[..., Any], name: str) -> OnHost:
     """`os.read` and the like on the descriptor of a simulated socket."""
 
     def on_host(host: System, fd: int, *args: Any) -> Any:
@@ -102,14 +110,14 @@ def _of_descriptor(real: Callable[..., Any], name: str) -> OnHost:
         found = host.part(Ports).net._sockets.get(fd)
         return getattr(found, name)(*args) if found else real(-1, *args)  # which raises the right error
 
-    return stands_for(real)(on_host)
+    return patch_function(real)(on_host)
 
 
-_of_descriptor(os.read, "recv")
-write_to_socket = _of_descriptor(os.write, "send")
-_of_descriptor(os.close, "close")
+_patch_fd_call(os.read, "recv")
+write_to_socket = _patch_fd_call(os.write, "send")
+_patch_fd_call(os.close, "close")
 if (_readinto := getattr(os, "readinto", None)) is not None:  # since Python 3.14
-    _of_descriptor(_readinto, "recv_into")
+    _patch_fd_call(_readinto, "recv_into")
 
 
 class SocketFactory(trio.abc.SocketFactory):

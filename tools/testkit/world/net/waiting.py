@@ -32,7 +32,7 @@ class Waitable:
             return True
         return self._writer is not None
 
-    def _tell_watchers(self, event: int) -> None:
+    def _notify_watchers(self, event: int) -> None:
         for events, tell in self.watchers.values():
             if events & event:
                 tell()
@@ -84,7 +84,7 @@ class Waitable:
     def wake_reader(self) -> None:
         """It is readable now."""
         if self.watchers:
-            self._tell_watchers(EVENT_READ)
+            self._notify_watchers(EVENT_READ)
         if self._reader is not None:
             task, self._reader = self._reader, None
             trio.lowlevel.reschedule(task)
@@ -92,7 +92,7 @@ class Waitable:
     def wake_writer(self) -> None:
         """It is writable now."""
         if self.watchers:
-            self._tell_watchers(EVENT_WRITE)
+            self._notify_watchers(EVENT_WRITE)
         if self._writer is not None:
             task, self._writer = self._writer, None
             trio.lowlevel.reschedule(task)

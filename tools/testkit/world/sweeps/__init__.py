@@ -2,7 +2,7 @@
 The caller makes a world for each run.
 
 sweep          chooses the runs, and groups their failures
-play           one run: counts the points, and causes a fault at the chosen ones
+sweep_run      one run: counts the points, and causes a fault at the chosen ones
 cancellable    the calls that a test marks, whose steps are points
 packets        the points on the network, and their faults
 file_points    the kills at file calls

@@ -9,9 +9,9 @@ from typing import Any
 import trio
 
 from shardkv.tools.testkit.world.base import hangs
-from shardkv.tools.testkit.world.base.current import HOST, playing, this_host
+from shardkv.tools.testkit.world.base.current import HOST, active, this_host
 from shardkv.tools.testkit.world.base.user_code import calling_line
-from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, SweepRun
 
 
 class MarkedCalls(trio.abc.Instrument):
@@ -21,26 +21,26 @@ class MarkedCalls(trio.abc.Instrument):
     the wake-up is a callback, and so has a point after it. On Trio, this instrument adds that point.
     """
 
-    def __init__(self, play: Play) -> None:
+    def __init__(self, play: SweepRun) -> None:
         self.play = play
         self.open: list[Cancellable] = []
 
-    def on(self, host: str) -> list[Cancellable]:
+    def open_on_host(self, host: str) -> list[Cancellable]:
         """Return the open blocks of a host."""
         return [call for call in self.open if call._host.name == host]
 
-    def _beside(self, task: trio.lowlevel.Task) -> list[Cancellable]:
+    def _open_on_host_of(self, task: trio.lowlevel.Task) -> list[Cancellable]:
         host = task.context.get(HOST) if self.open else None
-        return [] if host is None or host.on_asyncio else self.on(host.name)
+        return [] if host is None or host.on_asyncio else self.open_on_host(host.name)
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
-        for call in self._beside(task):
+        for call in self._open_on_host_of(task):
             call._has_new_wake_up = True
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
-        for call in self._beside(task):
+        for call in self._open_on_host_of(task):
             # Trio does not tell in any public way whether an `await` is about to raise.
             if call._is_pending and isinstance(getattr(task._next_send, "error", None), trio.Cancelled):
                 call.cancelled |= call._has_task(task)
@@ -75,11 +75,11 @@ class Cancellable:
         self._play.marked_lines.setdefault(self._line, False)
         self._calls.open.append(self)
         self._host.after_a_step.append(self._after_a_step)
-        if playing.loop is None:
+        if active.loop is None:
             self._task: Any = trio.lowlevel.current_task()
             self._outer_nurseries = len(self._task.child_nurseries)
             self._scope = trio.CancelScope().__enter__()
-            if self._offer("before its first step"):  # a deadline of Trio can have passed already
+            if self._offer_cancel("before its first step"):  # a deadline of Trio can have passed already
                 self._cancel()
         else:
             self._task = asyncio.current_task()
@@ -95,14 +95,14 @@ class Cancellable:
 
     def _is_chosen(self, when: str = "", *, series: str = "") -> bool:
         """Offer a point at which the block waits. Return whether the caller must cancel it."""
-        if not self._play.counts(series=series):  # walking the stack is expensive
+        if not self._play.is_counting_points(series=series):  # walking the stack is expensive
             return False
-        where = hangs.awaiting(self._task, self._outer_nurseries)
-        return self._offer(f"{where}, {when}" if when else where, series=series)
+        where = hangs.format_await_site(self._task, self._outer_nurseries)
+        return self._offer_cancel(f"{where}, {when}" if when else where, series=series)
 
-    def _offer(self, where: str, *, series: str = "") -> bool:
-        if is_chosen := bool(self._play.offer(self._host.name, f" {where}", ("cancel",), series=series)):
-            self._play.tell(f"a marked call on {self._host.name} is cancelled {where}")
+    def _offer_cancel(self, where: str, *, series: str = "") -> bool:
+        if is_chosen := bool(self._play.offer_fault(self._host.name, f" {where}", ("cancel",), series=series)):
+            self._play.record_fault(f"a marked call on {self._host.name} is cancelled {where}")
         return is_chosen
 
     def _cancel(self) -> None:

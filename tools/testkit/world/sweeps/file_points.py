@@ -10,46 +10,48 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shardkv.tools.testkit.world.base import tasks
-from shardkv.tools.testkit.world.files.crash_points import AFTER_A_SEND, with_line
+from shardkv.tools.testkit.world.files.crash_points import AFTER_A_SEND, format_with_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
-from shardkv.tools.testkit.world.sweeps.packets import Processes
-from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, ONLY_OWN_CUTS, OWN_CUT, Play
+from shardkv.tools.testkit.world.sweeps.packets import ProcessControl
+from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, ONLY_OWN_CUTS, OWN_CUT, SweepRun
 
 NO_KILLS = 'a kill between two file calls, and then a power cut (add "kill" to `kinds`)'
 IN_A_RUN = "kills at file calls during `host.run`, or on a host without a program that starts again"
 IN_A_CALLBACK = "kills at file calls inside callbacks of SQLite, or in tasks that outlive their host"
 
 
-class FilePoints:
-    """The file calls of one run, as points for `play`. It is the `Stopper` of the hosts' files."""
+class FileKillPoints:
+    """The file calls of one run, as points for `play`. It is the `KillSweeper` of the hosts' files."""
 
-    def __init__(self, play: Play, hosts: Mapping[str, Processes]) -> None:
+    def __init__(self, play: SweepRun, hosts: Mapping[str, ProcessControl]) -> None:
         self._play, self._hosts = play, hosts
 
-    def logs(self, host: HostFiles) -> bool:
-        """See `Stopper`."""
-        return (self._play.series == AT_FILES or len(self._play.cuts) > 1) and self._play.selects(host.name)
+    def needs_call_log(self, host: HostFiles) -> bool:
+        """See `KillSweeper`."""
+        return (self._play.series == AT_FILES or len(self._play.cuts) > 1) and self._play.targets_host(host.name)
 
-    def before_own_cut(self, host: HostFiles) -> None:
-        """See `Stopper`."""
-        if self._play.watches(host) or self._play.follows_up(host):
-            self._play.reach(host, OWN_CUT)
+    def before_explicit_crash(self, host: HostFiles) -> None:
+        """See `KillSweeper`."""
+        if self._play.has_points_now(host) or self._play.sweeps_later_crash(host):
+            self._play.offer_crash(host, OWN_CUT)
 
-    def kills(self, host: HostFiles, what: str) -> str:
-        """See `Stopper`."""
+    def offer_kill(self, host: HostFiles, what: str) -> str:
+        """See `KillSweeper`."""
         play, disk = self._play, host.disk
-        if disk is None or not play.selects(host.name):
+        if disk is None or not play.targets_host(host.name):
             return ""
         if play.left_unsynced is disk:
             if disk.is_synced():
                 play.left_unsynced = None
             elif what == AFTER_A_SEND:  # it may have confirmed what it found
                 play.gaps.add(ONLY_OWN_CUTS)
-        if what == AFTER_A_SEND or not play.counts(series=AT_FILES):  # the packet has points of its own
+        if what == AFTER_A_SEND or not play.is_counting_points(series=AT_FILES):  # the packet has points of its own
             return ""
-        if not self._can_kill(host) or not play.offer(host.name, where := with_line(what), ("kill",), series=AT_FILES):
+        if not self._can_kill(host) or not play.offer_fault(
+            host.name, where := format_with_line(what), ("kill",), series=AT_FILES
+        ):
             return ""
-        play.tell(f"{host.name} is killed and restarted{where}; its unsynced changes stay unsynced")
+        play.record_fault(f"{host.name} is killed and restarted{where}; its unsynced changes stay unsynced")
         play.watch_restart(disk)
         return where
 
@@ -65,7 +67,7 @@ class FilePoints:
             gap = NO_KILLS
         elif not starts_again:
             gap = IN_A_RUN
-        elif host.moments.callbacks or not tasks.runs_below(host.system.root):
+        elif host.moments.callbacks or not tasks.is_running_under(host.system.root):
             gap = IN_A_CALLBACK
         if gap in self._play.gaps or host.disk.is_synced():  # the second test walks through all files
             return False

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from shardkv.tools.testkit.world.base.current import HostDown
-from shardkv.tools.testkit.world.sweeps.sweep_run import Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 NETWORK_ERRORS = (ConnectionError, IncompleteReadError, socket.gaierror, ssl.SSLError)
 """Memory channels raise `BrokenResourceError` too, so it counts only through its cause."""
@@ -22,7 +22,7 @@ NETWORK_ERRNOS = (errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTUNREACH, errno.ENE
 STOPS = (trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
 
 
-async def run_excusing_late_errors(play: Play, host: str, program: Callable[[], Awaitable[object]]) -> None:
+async def run_excusing_late_errors(play: SweepRun, host: str, program: Callable[[], Awaitable[object]]) -> None:
     """Run a host's program, and turn an exception that the test's end may have caused into a remark."""
     __tracebackhide__ = True
     try:
@@ -30,7 +30,7 @@ async def run_excusing_late_errors(play: Play, host: str, program: Callable[[], 
     except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
         if not play.hosts_are_reacting:
             raise
-        members = _members(error)
+        members = _leaf_errors(error)
         if any(isinstance(member, STOPS) for member in members) or _is_from_network(error, set()):
             raise
         play.late_remark = play.late_remark or (
@@ -39,9 +39,9 @@ async def run_excusing_late_errors(play: Play, host: str, program: Callable[[], 
         )
 
 
-def _members(error: BaseException) -> list[BaseException]:
+def _leaf_errors(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
-        return [member for inner in error.exceptions for member in _members(inner)]
+        return [member for inner in error.exceptions for member in _leaf_errors(inner)]
     return [error]
 
 

@@ -14,9 +14,9 @@ import trio
 from shardkv.tools.testkit.world.net import connection_faults
 from shardkv.tools.testkit.world.net.links import Links
 from shardkv.tools.testkit.world.net.ports import Ports
-from shardkv.tools.testkit.world.net.tcp import End
+from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
-from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, ONLY_BY_NAME, PAUSE_S, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, ONLY_BY_NAME, PAUSE_S, SweepRun
 
 IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
 UNWRITTEN = "The sweep dropped data that the host had written. What the host did after that write is not undone."
@@ -24,7 +24,7 @@ READ_S = 0.001
 """By this time a program has seen a packet, even on an asyncio loop that wakes up late."""
 
 
-class Processes(Protocol):
+class ProcessControl(Protocol):
     """The methods of `Host` with which a sweep stops its programs."""
 
     _running: bool
@@ -44,23 +44,23 @@ class Processes(Protocol):
 class PacketPoints:
     """The packets and lookups of one run, as points for the kinds of fault that `play` asks for."""
 
-    def __init__(self, play: Play, net: Links, hosts: Mapping[str, Processes], marked: MarkedCalls) -> None:
+    def __init__(self, play: SweepRun, net: Links, hosts: Mapping[str, ProcessControl], marked: MarkedCalls) -> None:
         self._play, self._net, self._hosts, self._marked = play, net, hosts, marked
         self._breaks = tuple(kind for kind in connection_faults.EFFECTS if kind in play.kinds)
         self._stops = tuple(kind for kind in ONLY_BY_NAME if kind in play.kinds)
-        self._due_replies: dict[End, trio.Event] = {}
+        self._due_replies: dict[TcpEndpoint, trio.Event] = {}
         """The clients whose latest data has had no reply, oldest first. The reply's arrival sets the event."""
 
-    def latest_due_reply(self, host: str) -> trio.Event | None:
+    def latest_unanswered_request(self, host: str) -> trio.Event | None:
         """Return the event of the latest request that the host has not answered, if there is one."""
         due = reversed(self._due_replies.items())
-        return next((reply for client, reply in due if client.far_host.name == host), None)
+        return next((reply for client, reply in due if client.remote_host.name == host), None)
 
-    def _note_request_or_reply(self, sender: End) -> None:
+    def _note_request_or_reply(self, sender: TcpEndpoint) -> None:
         if sender.is_server:
             if sender.peer is not None and sender.peer in self._due_replies:
                 self._due_replies.pop(sender.peer).set()
-        elif sender.far_host is not sender.host and self._play.selects(sender.far_host.name):
+        elif sender.remote_host is not sender.host and self._play.targets_host(sender.remote_host.name):
             self._due_replies[sender] = self._due_replies.pop(sender, trio.Event())
 
     def watch(self) -> None:
@@ -68,77 +68,77 @@ class PacketPoints:
         if self._breaks or self._stops:
             self._net._packet_watchers.append(self._between_packets)
         if self._breaks or self._stops or "cancel" in self._play.kinds:
-            self._net._intercepts_data = self._at_data
+            self._net._intercepts_data = self._before_data_arrives
         if "reset" in self._breaks:
             self._net._before_accept = self._before_accept
         if "dns-error" in self._play.kinds:
-            self._net._fails_lookup = self._at_a_lookup
+            self._net._fails_lookup = self._offer_dns_error
 
     # --- where the points are ------------------------------------------------------------------------------------------
 
-    def _at_a_lookup(self, asker: Ports, target: Ports) -> bool:
-        host = self._swept_one(target, asker)
-        if fails := bool(host and self._play.offer(host, f" at a lookup of {target.name}", ("dns-error",))):
-            self._play.tell(f"a lookup of {target.name} by {asker.name} fails")
+    def _offer_dns_error(self, asker: Ports, target: Ports) -> bool:
+        host = self._first_swept_host(target, asker)
+        if fails := bool(host and self._play.offer_fault(host, f" at a lookup of {target.name}", ("dns-error",))):
+            self._play.record_fault(f"a lookup of {target.name} by {asker.name} fails")
         return fails
 
-    def _before_accept(self, end: End) -> None:
+    def _before_accept(self, end: TcpEndpoint) -> None:
         if kind := self._offer_break(end, ("reset",), "before it is accepted", series=FINE):
             connection_faults.break_connection(end, kind)
 
-    def _between_packets(self, end: End, when: str, is_arriving: bool) -> None:
+    def _between_packets(self, end: TcpEndpoint, when: str, is_arriving: bool) -> None:
         if self._play.struck:
             return
         if kind := self._offer_break(end, self._breaks, when):
             connection_faults.break_connection(end, kind)
         if is_arriving:  # a kill or a pause stops no packet, so the point after its arrival is enough
             return
-        for host in (end.host, end.far_host):
+        for host in (end.host, end.remote_host):
             if kind := self._offer_stop(host, end, when):
                 self._stop(host, kind)
 
-    def _at_data(self, sender: End) -> bool:
+    def _before_data_arrives(self, sender: TcpEndpoint) -> bool:
         """Offer the points of the data that is about to arrive. Return whether a fault has taken over its delivery."""
         if "pause" in self._stops:
             self._note_request_or_reply(sender)
         if self._play.struck:
             return False
         data = f"data from {sender.host.name}"
-        if self._stops_sender(sender, 0, f"when {data} is about to be written"):
+        if self._offer_sender_stop(sender, 0, f"when {data} is about to be written"):
             return True
-        for size, part in sender.first_parts():
+        for size, part in sender.packet_split_points():
             when = f"when {part} of {data} has arrived"
-            for strikes in (self._breaks_inside, self._stops_sender, self._cancels_reader):
+            for strikes in (self._offer_mid_packet_break, self._offer_sender_stop, self._offer_reader_cancel):
                 if strikes(sender, size, when):
                     self._play.advice.append(IN_PARTS)
                     return True
         return False
 
-    def _swept_one(self, *hosts: Ports) -> str:
+    def _first_swept_host(self, *hosts: Ports) -> str:
         names = [host.name for host in hosts if host.name in (self._play.hosts or self._play.made)]
         self._play.active.update(names)
         return names[0] if names else ""
 
     # --- broken connections and cancellations --------------------------------------------------------------------------
 
-    def _offer_break(self, end: End, kinds: tuple[str, ...], when: str, *, series: str = "") -> str:
+    def _offer_break(self, end: TcpEndpoint, kinds: tuple[str, ...], when: str, *, series: str = "") -> str:
         """Return how the caller must break the connection now, or ""."""
         kinds = tuple(kind for kind in kinds if connection_faults.can_break_at_a_packet(end, kind))
-        if not kinds or not (host := self._swept_one(end.host, end.far_host)):
+        if not kinds or not (host := self._first_swept_host(end.host, end.remote_host)):
             return ""
-        if kind := self._play.offer(host, f" {when}", kinds, series=series):
-            self._play.tell(f"{connection_faults.describe(end, kind)}, {when}")
+        if kind := self._play.offer_fault(host, f" {when}", kinds, series=series):
+            self._play.record_fault(f"{connection_faults.describe_break(end, kind)}, {when}")
         return kind
 
-    def _breaks_inside(self, sender: End, size: int, when: str) -> bool:
+    def _offer_mid_packet_break(self, sender: TcpEndpoint, size: int, when: str) -> bool:
         if kind := self._offer_break(sender, self._breaks, when, series=FINE):
             sender.stall_after(size)
             connection_faults.break_connection(sender, kind)
             sender.send_stalled()  # on a silent connection it gets lost, and TCP begins to wait
         return bool(kind)
 
-    def _cancels_reader(self, sender: End, size: int, when: str) -> bool:
-        for call in self._marked.on(sender.far_host.name):
+    def _offer_reader_cancel(self, sender: TcpEndpoint, size: int, when: str) -> bool:
+        for call in self._marked.open_on_host(sender.remote_host.name):
             if call._is_chosen(when, series=FINE):
                 sender.stall_after(size)
                 self._net._clock.later(READ_S, call._cancel_if_it_awaits)
@@ -148,20 +148,20 @@ class PacketPoints:
 
     # --- kills and pauses ----------------------------------------------------------------------------------------------
 
-    def _offer_stop(self, host: Ports, end: End, when: str, *, series: str = "") -> str:
+    def _offer_stop(self, host: Ports, end: TcpEndpoint, when: str, *, series: str = "") -> str:
         """Return how the caller must stop the programs of `host` now, or ""."""
-        if not self._stops or end.host is end.far_host or host.name not in self._play.made:
+        if not self._stops or end.host is end.remote_host or host.name not in self._play.made:
             return ""
         processes = self._hosts[host.name]
-        if not processes._running or processes.paused or not self._swept_one(host):
+        if not processes._running or processes.paused or not self._first_swept_host(host):
             return ""
-        if kind := self._play.offer(host.name, f" {when}", self._stops, series=series):
+        if kind := self._play.offer_fault(host.name, f" {when}", self._stops, series=series):
             effect = "is killed and restarted" if kind == "kill" else f"is paused for {PAUSE_S:g} s"
-            other = end.far_host if host is end.host else end.host
-            self._play.tell(f"{host.name} {effect}, at its connection with {other.name}, {when}")
+            other = end.remote_host if host is end.host else end.host
+            self._play.record_fault(f"{host.name} {effect}, at its connection with {other.name}, {when}")
         return kind
 
-    def _stops_sender(self, sender: End, size: int, when: str) -> bool:
+    def _offer_sender_stop(self, sender: TcpEndpoint, size: int, when: str) -> bool:
         """Offer to stop the sender as if it had written only `size` bytes of the data that is on its way."""
         if not (kind := self._offer_stop(sender.host, sender, when, series=FINE if size else "")):
             return False
@@ -181,7 +181,7 @@ class PacketPoints:
             processes.pause()
             self._net._clock.later(PAUSE_S, partial(self._end_pause, processes, afterwards))
 
-    def _end_pause(self, processes: Processes, afterwards: Callable[[], None]) -> None:
+    def _end_pause(self, processes: ProcessControl, afterwards: Callable[[], None]) -> None:
         self._play.outlasts_pause = not self._play.has_ended
         processes.resume()
         afterwards()

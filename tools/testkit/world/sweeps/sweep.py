@@ -16,7 +16,7 @@ from typing import NamedTuple
 from shardkv.tools.testkit.powercut.rules import TOO_MUCH
 from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
-from shardkv.tools.testkit.world.base.user_code import is_installed, is_tool
+from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
 from shardkv.tools.testkit.world.disk.model import LOSSES
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
     AT_FILES,
@@ -25,9 +25,9 @@ from shardkv.tools.testkit.world.sweeps.sweep_run import (
     ONLY_BY_NAME,
     OWN_CUT,
     PAUSE_S,
-    Cut,
-    Play,
-    Point,
+    FaultPoint,
+    PlannedFault,
+    SweepRun,
     swept_kinds,
 )
 
@@ -56,7 +56,7 @@ def is_timeout(error: BaseException) -> bool:
     return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in innermost)
 
 
-class Ending(NamedTuple):
+class RunOutcome(NamedTuple):
     """How a run has ended. Without an `error` and not `skipped`, it has passed."""
 
     error: str = ""
@@ -69,23 +69,23 @@ class Ending(NamedTuple):
     """The test has not expected the crash at all."""
 
     @classmethod
-    def of(cls, error: BaseException) -> Ending:
+    def of(cls, error: BaseException) -> RunOutcome:
         """A run has raised this."""
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         name, place = type(error).__name__, ""
         for frame, line in traceback.walk_tb(error.__traceback__):
             file = frame.f_code.co_filename
-            if not is_tool(frame.f_globals.get("__name__") or "", file) and not is_installed(file):
+            if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", file) and not is_installed(file):
                 place = f"{file}:{line}"
         text = ": ".join([name, *str(error).strip().splitlines()[:1]])
         return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed))
 
 
-class Cause(NamedTuple):
+class FailureCause(NamedTuple):
     """The smallest of the runs that fail in the same way."""
 
-    play: Play
+    play: SweepRun
     error: str
     others: int
     advice: str
@@ -95,17 +95,17 @@ class Cause(NamedTuple):
         yield self.error
         yield from (f"  {line}" for line in (*self.play.explanation(), self.advice) if line)
         if self.others:
-            yield f"  the same failure in {_some(self.others, 'more run')}"
+            yield f"  the same failure in {_pluralize(self.others, 'more run')}"
 
 
 @dataclass(eq=False)
-class _Point:
+class _PointProgress:
     """The point with this number in the run `before`, and how far its states are tried."""
 
-    before: Play
+    before: SweepRun
     number: int
-    next: Cut | None
-    states: Iterator[Cut] = field(default_factory=lambda: iter(()))
+    next: PlannedFault | None
+    states: Iterator[PlannedFault] = field(default_factory=lambda: iter(()))
     tried: list[str] = field(default_factory=list)
     repeats: bool = False
     """All its states are tried. What follows differs only in the test's own later power cuts."""
@@ -114,12 +114,12 @@ class _Point:
     skipped: bool = False
 
     @classmethod
-    def of(cls, before: Play, number: int, series: str) -> _Point:
+    def of(cls, before: SweepRun, number: int, series: str) -> _PointProgress:
         """Create the point numbered `number` of the run `before`, with the faults to try there. Neighbouring points begin
         with different kinds of fault, so that each kind is tried early."""
         kinds = deque(before.points(series)[number - 1].kinds)
         kinds.rotate(-number)
-        cuts = iter([Cut(number, kind, series=series) for kind in kinds or ["lost"]])
+        cuts = iter([PlannedFault(number, kind, series=series) for kind in kinds or ["lost"]])
         return cls(before, number, next(cuts), cuts)
 
 
@@ -129,17 +129,17 @@ class _Stage:
 
     title: str
     found: int = 0
-    chosen: list[_Point] = field(default_factory=list)
-    waiting: deque[_Point] = field(default_factory=deque)
+    chosen: list[_PointProgress] = field(default_factory=list)
+    waiting: deque[_PointProgress] = field(default_factory=deque)
 
-    def add(self, plays: Sequence[Play], most: int | None, *, series: str = "") -> None:
-        self.choose([(play, number) for play in plays for number in play.numbers(series=series)], most, series)
+    def add(self, plays: Sequence[SweepRun], most: int | None, *, series: str = "") -> None:
+        self.choose([(play, number) for play in plays for number in play.points_to_try(series=series)], most, series)
 
-    def choose(self, points: list[tuple[Play, int]], most: int | None, series: str = "") -> None:
+    def choose(self, points: list[tuple[SweepRun, int]], most: int | None, series: str = "") -> None:
         self.found += len(points)
         if most is not None and len(points) > (room := most - len(self.chosen)):
             points = _sample(points, room, series)
-        new = [_Point.of(play, number, series) for play, number in points]
+        new = [_PointProgress.of(play, number, series) for play, number in points]
         self.chosen += new
         self.waiting.extendleft(reversed(new))
 
@@ -152,7 +152,7 @@ class _Stage:
 @dataclass
 class Sweep:
     """All runs of one test. `most` counts for its points, and once more for each further `_Stage`; None is no limit.
-    `runs` bounds all runs with a crash; None leaves that to `_bound`."""
+    `runs` bounds all runs with a crash; None leaves that to `_run_budget`."""
 
     hosts: Sequence[str] = ()
     recovery: bool = False
@@ -163,16 +163,16 @@ class Sweep:
     injected; one that comes from a name like "connections" need not."""
     most_failures: int | None = MOST_FAILURES
     """It stops when so many points have failed."""
-    failures: list[tuple[Play, Ending]] = field(default_factory=list)
+    failures: list[tuple[SweepRun, RunOutcome]] = field(default_factory=list)
     problem: str = ""
     """Why the sweep is worth nothing, whatever the test says."""
-    first: Ending = field(default_factory=Ending)
+    first: RunOutcome = field(default_factory=RunOutcome)
     """How the run without a cut has ended."""
     remarks: list[str] = field(default_factory=list)
     """For the summary."""
     gaps: set[str] = field(default_factory=set)
     _stages: list[_Stage] = field(default_factory=list)
-    _later_cuts: list[tuple[Play, int]] = field(default_factory=list)
+    _later_cuts: list[tuple[SweepRun, int]] = field(default_factory=list)
     """The points for a power cut in the runs that have passed with a kill or a pause."""
     _least_bound: int = 0
     _runs: int = 0
@@ -184,16 +184,16 @@ class Sweep:
     _outlasts_a_pause: bool = False
     _has_late_remark: bool = False
 
-    def run(self, play: Callable[[Play], Ending]) -> None:
+    def run(self, play: Callable[[SweepRun], RunOutcome]) -> None:
         """`play` runs the test in a new world, to which it attaches its argument."""
         __tracebackhide__ = True
-        self.first = play(first := Play(self.hosts, kinds=swept_kinds(self.kinds)))
-        if self.first != Ending():
+        self.first = play(first := SweepRun(self.hosts, kinds=swept_kinds(self.kinds)))
+        if self.first != RunOutcome():
             return
         self.gaps |= first.gaps
         if any(reply is not None and not reply.is_set() for reply in first.replies.values()):
             self.gaps.add("pauses of a thread that syncs after a message that is never answered")
-        self.problem = _without_points(first) or self._kinds_without_points(first)
+        self.problem = _explain_no_points(first) or self._kinds_without_points(first)
         if self.problem:
             return
         names = dict.fromkeys(self.hosts or [point.host for point in _main_points(first)])
@@ -203,36 +203,36 @@ class Sweep:
         most = min(filter(None, (self.most, self.runs)), default=None)
         for series in ("", FINE):
             self._stages[0].add([first], most, series=series)
-            self._try_waiting(most, play)
+            self._try_pending_points(most, play)
         at_files = _Stage("kills or pauses at file calls")
         at_files.add([first], most, series=AT_FILES)
-        self._try_last(at_files, play)
+        self._try_final_stage(at_files, play)
         later_cuts = _Stage("power cuts after a kill or pause")
         later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first
-        self._try_last(later_cuts, play)
+        self._try_final_stage(later_cuts, play)
         if self._faults["pause"] and not self._outlasts_a_pause and not self.failures:
             self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
 
-    def _try_waiting(self, most: int | None, play: Callable[[Play], Ending]) -> None:
+    def _try_pending_points(self, most: int | None, play: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the test's waiting points, and those of their recoveries, until the runs are used up."""
         __tracebackhide__ = True
         own, *recoveries = self._stages
-        while own.waiting and not self._stopped and (left := self._bound() - self._runs) > 0:
-            passed = self._take_turns(own, -(-left // len(self._stages)), play)
+        while own.waiting and not self._stopped and (left := self._run_budget() - self._runs) > 0:
+            passed = self._run_round_robin(own, -(-left // len(self._stages)), play)
             for stage in recoveries:
                 stage.add(passed, most)
-                self._take_turns(stage, self._bound() - self._runs, play)
+                self._run_round_robin(stage, self._run_budget() - self._runs, play)
 
-    def _try_last(self, stage: _Stage, play: Callable[[Play], Ending]) -> None:
+    def _try_final_stage(self, stage: _Stage, play: Callable[[SweepRun], RunOutcome]) -> None:
         """Try a stage that comes after the test's points and their recoveries."""
         __tracebackhide__ = True
         if stage.found:
             self._stages.append(stage)
             # The states of one large write can use up all runs before this stage begins.
             self._least_bound = max(self._least_bound, self._runs + RUNS_PER_POINT * len(stage.chosen))
-            self._take_turns(stage, self._bound() - self._runs, play)
+            self._run_round_robin(stage, self._run_budget() - self._runs, play)
 
-    def _kinds_without_points(self, first: Play) -> str:
+    def _kinds_without_points(self, first: SweepRun) -> str:
         found = {kind for point in _main_points(first) for kind in point.kinds or ["crash"]}
         for kind in (kind for kind in first.kinds if kind not in found):
             why = NO_POINT.get(kind, "no connection between two hosts has a point for it")
@@ -241,7 +241,7 @@ class Sweep:
             self.gaps.add(f"{kind} ({why})")
         return ""
 
-    def _bound(self) -> int:
+    def _run_budget(self) -> int:
         # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most` asks
         # for a short sweep.
         least = RUNS if self.most is None else min(RUNS, RUNS_PER_POINT * self.most)
@@ -250,7 +250,7 @@ class Sweep:
         bound = max(shares * least, shares * RUNS_PER_POINT * points, self._least_bound)
         return self.runs or (bound if self.most is None else min(bound, shares * RUNS_PER_POINT * self.most))
 
-    def _take_turns(self, stage: _Stage, runs: int, play: Callable[[Play], Ending]) -> list[Play]:
+    def _run_round_robin(self, stage: _Stage, runs: int, play: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
         """Returns the runs that have passed, if their recoveries are to be swept."""
         __tracebackhide__ = True
         passed, until = [], self._runs + runs
@@ -259,33 +259,33 @@ class Sweep:
             before = point.before
             assert point.next is not None
             expected = (*before.expected, before.points(point.next.series))
-            this = Play(self.hosts, (*before.cuts, point.next), expected, before.kinds)
+            this = SweepRun(self.hosts, (*before.cuts, point.next), expected, before.kinds)
             ending = play(this)
             if ending.stops:
                 self.problem = f"The sweep was stopped at {this}: {ending.error}"
-            elif this.missed() and not ending.error and (this.series == AT_FILES or before.fault):
+            elif this.miss_reason() and not ending.error and (this.series == AT_FILES or before.fault):
                 # A test of kills and pauses has to be deterministic only in its packets, and only up to its fault.
                 self.gaps.add(DIFFERS)
                 self._runs += 1
                 continue
-            elif missed := this.missed():
+            elif missed := this.miss_reason():
                 self.problem = f"{missed}\nThat run has failed: {ending.error}" if ending.error else missed
             if self.problem:
                 self._stopped = True
                 return []
-            if self.recovery and not before.cuts and ending == Ending() and not point.repeats and not this.fault:
+            if self.recovery and not before.cuts and ending == RunOutcome() and not point.repeats and not this.fault:
                 passed.append(this)
-            if this.cuts[-1].loss in ONLY_BY_NAME and ending == Ending():
+            if this.cuts[-1].loss in ONLY_BY_NAME and ending == RunOutcome():
                 # Without `recovery`, a test need not survive a second fault that it does not cause itself.
                 found = enumerate(this.found, 1)
                 self._later_cuts += [(this, at) for at, later in found if self.recovery or later.where == OWN_CUT]
-            self._count(point, this, ending)
+            self._record_outcome(point, this, ending)
             if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
                 stage.waiting.append(point)
             self._stopped = self._failed_points == self.most_failures
         return passed
 
-    def _count(self, point: _Point, this: Play, ending: Ending) -> None:
+    def _record_outcome(self, point: _PointProgress, this: SweepRun, ending: RunOutcome) -> None:
         """Take the result of a run, and choose the point's next one."""
         self._runs += 1
         self._outlasts_a_pause |= this.outlasts_pause
@@ -310,28 +310,28 @@ class Sweep:
             self._failed_points += not point.failed_at
             point.failed_at = point.failed_at or len(point.tried)
         if len(point.tried) == 1 and this.cuts[-1].is_power_cut:
-            point.states = self._other_cuts(point, this)
+            point.states = self._other_disk_states(point, this)
         point.next = next(point.states, None)
 
-    def _other_cuts(self, point: _Point, first: Play) -> Iterator[Cut]:
+    def _other_disk_states(self, point: _PointProgress, first: SweepRun) -> Iterator[PlannedFault]:
         if (states := first.states) is None:
             self.gaps.add("the disk states of crashes that cannot be simulated")
             return
-        yield from (Cut(point.number, name, (states.shape, state)) for name, state in states if name != "lost")
+        yield from (PlannedFault(point.number, name, (states.shape, state)) for name, state in states if name != "lost")
         if not states.exact:
             self.gaps.add(TOO_MUCH)
         point.repeats = True
         for loss in LOSSES if point.loses_later else ():
             if loss not in point.tried and (loss == "kept" or len(point.tried) < len(LOSSES)):
-                yield Cut(point.number, loss)
+                yield PlannedFault(point.number, loss)
 
-    def causes(self) -> list[Cause]:
+    def causes(self) -> list[FailureCause]:
         """Each way in which the test fails, the smallest first."""
-        alike: dict[str, list[tuple[Play, Ending]]] = {}
+        alike: dict[str, list[tuple[SweepRun, RunOutcome]]] = {}
         for play, ending in sorted(self.failures, key=lambda failure: failure[0].size()):
             alike.setdefault(ending.cause or ending.error, []).append((play, ending))
         return [
-            Cause(play, ending.error, len(others), UNCAUGHT * ending.is_uncaught_crash)
+            FailureCause(play, ending.error, len(others), UNCAUGHT * ending.is_uncaught_crash)
             for (play, ending), *others in alike.values()
         ]
 
@@ -342,7 +342,7 @@ class Sweep:
         return is_lower_limit and any(len(stage.chosen) < stage.found for stage in self._stages)
 
     @property
-    def is_whole(self) -> bool:
+    def is_exhaustive(self) -> bool:
         """Whether each state of each point was tried, and nothing was hidden from the sweep."""
         done = sum(point.next is None and not point.skipped for stage in self._stages for point in stage.chosen)
         return not self.gaps and 0 < done == sum(stage.found for stage in self._stages)
@@ -359,15 +359,15 @@ class Sweep:
         points = ", and ".join(stage.text() for stage in self._stages)
         has_untried = any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
         # More runs help only if the bound was reached, and the last one did not happen to finish the sweep.
-        is_out_of_runs = self._runs == self._bound() and has_untried
-        extent = "all " if self.is_whole else ""
+        is_out_of_runs = self._runs == self._run_budget() and has_untried
+        extent = "all " if self.is_exhaustive else ""
         if is_out_of_runs:
             extent = "a sample of "
         parts = [f"{points}, {extent}{self._counts_text()}"]
         if is_out_of_runs:
             parts.append(f"for more, set `runs=` above {self._runs}")
         if self.failures:
-            parts.append(f"the test fails at {_some(self._failed_points, 'point')}")
+            parts.append(f"the test fails at {_pluralize(self._failed_points, 'point')}")
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
             parts.append(f"it skips itself at {skipped}")
         # A problem or too many failures stop a sweep. That is not early if nothing was left to try.
@@ -381,14 +381,14 @@ class Sweep:
         faults = self._faults.total()
         counts = []
         if self._states or not faults:  # "0 disk states" only if the text would be empty otherwise
-            counts.append(_some(self._states, "disk state"))
+            counts.append(_pluralize(self._states, "disk state"))
         if faults:
             by_kind = ", ".join(f"{self._faults[kind]} {kind}" for kind in KINDS if self._faults[kind])
-            counts.append(f"{_some(faults, 'fault')} ({by_kind})")
+            counts.append(f"{_pluralize(faults, 'fault')} ({by_kind})")
         text = " and ".join(counts)
         # Not every run counts: for example, it may skip itself or repeat a state.
         if self._runs != self._states + faults:
-            text += f", in {_some(self._runs, 'run')}"
+            text += f", in {_pluralize(self._runs, 'run')}"
         return text
 
     def _kinds_left_out(self) -> list[str]:
@@ -399,22 +399,22 @@ class Sweep:
         return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
 
 
-def _some(count: int, thing: str) -> str:
+def _pluralize(count: int, thing: str) -> str:
     return f"{count} {thing}{'' if count == 1 else 's'}"
 
 
-def _main_points(first: Play) -> list[Point]:
+def _main_points(first: SweepRun) -> list[FaultPoint]:
     """Return the points of the first run without the fine ones, which add no host and no kind of fault."""
     return [*first.found, *first.points(AT_FILES)]
 
 
-def _without_points(first: Play) -> str:
+def _explain_no_points(first: SweepRun) -> str:
     """What is wrong if a host that was named has no point, or none has."""
     for name in first.hosts:
         if name not in first.made and (name != "test" or "crash" in first.kinds):
             return f"The test makes no host {name!r} with `world.host`. It makes: {', '.join(first.made) or 'none'}."
     if tuple(first.kinds) != ("crash",):
-        return _without_traffic(first)
+        return _explain_no_traffic(first)
     busy = {point.host for point in first.found}
     idle = [name for name in first.hosts if name not in busy]
     if busy and not idle:
@@ -423,7 +423,7 @@ def _without_points(first: Play) -> str:
     return f"{who} point: while the test runs, no program on it sends anything, or changes a file in its folder."
 
 
-def _without_traffic(first: Play) -> str:
+def _explain_no_traffic(first: SweepRun) -> str:
     """Return a complaint if a host has no point for the faults of connections in the test's `first` run, and otherwise "".
     A call that is marked for cancellation counts on any host."""
     if set(first.kinds) == {"cancel"}:
@@ -437,7 +437,7 @@ def _without_traffic(first: Play) -> str:
     return f"{who} point for {kinds}. Only connections and lookups between two hosts count."
 
 
-def _sample(points: list[tuple[Play, int]], most: int, series: str) -> list[tuple[Play, int]]:
+def _sample(points: list[tuple[SweepRun, int]], most: int, series: str) -> list[tuple[SweepRun, int]]:
     """Some of them, in their order. The program's lines take turns, so one that is rarely reached is not left out."""
     order = list(range(len(points)))
     sub_rng(points[0][0].seed, "sweep").shuffle(order)

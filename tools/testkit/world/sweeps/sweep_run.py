@@ -1,7 +1,7 @@
 """One run of a test in a sweep: it counts the points, causes a fault at the chosen ones, and keeps what happened.
 
-A point is a moment of `moments`, the arrival of a packet, a lookup, or a step during a marked call.
-The same seed leads there again, so it needs no name but its number. `Play` checks that it is the same way.
+A point is a crash point (`crash_points`), the arrival of a packet, a lookup, or a step during a marked call.
+The same seed leads there again, so it needs no name but its number. `SweepRun` checks that it is the same way.
 The recovery from a crash has points of its own, which are numbered anew.
 
 *Fine* points lie between the others: inside a packet, before an accept, and between a task's wake-up and its step. They
@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.tools.common.fault_names import OF_CONNECTIONS, kinds_in
+from shardkv.tools.common.fault_names import OF_CONNECTIONS, resolve_fault_kinds
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED
 from shardkv.tools.testkit.world.base.current import HOST
 from shardkv.tools.testkit.world.base.system import Simulation
@@ -27,11 +27,11 @@ from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import LOSSES
 from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates
 from shardkv.tools.testkit.world.files.crash_points import AFTER_A_RUN, AFTER_A_SEND, AROUND_A_SYNC
-from shardkv.tools.testkit.world.files.folder import Folder
+from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import (
-    Disks,
     HostFiles,
     RelativePaths,
+    WorldDisks,
 )
 
 ALL = ("crash", *OF_CONNECTIONS, "cancel")
@@ -51,10 +51,10 @@ FINE, AT_FILES = "f", "k"
 
 def swept_kinds(named: Sequence[str]) -> tuple[str, ...]:
     """Expand the groups among the kinds that a test has named. Raises `ValueError` for an unknown name."""
-    return tuple(kind for name in named for kind in (ALL if name == "all" else kinds_in([name], KINDS)))
+    return tuple(kind for name in named for kind in (ALL if name == "all" else resolve_fault_kinds([name], KINDS)))
 
 
-class Point(NamedTuple):
+class FaultPoint(NamedTuple):
     """Where a program is, and all that tells how the world has come there."""
 
     host: str
@@ -68,7 +68,7 @@ class Point(NamedTuple):
         return f"{self.host}{self.where}, after {self.time_s:.6f} s, trace {self.trace[:8]}"
 
 
-class Cut(NamedTuple):
+class PlannedFault(NamedTuple):
     """A power cut at the point with this number, from 1. `loss` is one of `LOSSES`, or a name that `DiskStates` gives.
     For any other fault, it is the name of that kind."""
 
@@ -79,7 +79,7 @@ class Cut(NamedTuple):
     series: str = ""
 
     @classmethod
-    def parse(cls, text: str) -> Cut:
+    def parse(cls, text: str) -> PlannedFault:
         """Read what `str` has written, such as "13:kept" or "f2:reset"."""
         point, loss = text.split(":")
         number = point.lstrip(FINE + AT_FILES)
@@ -99,7 +99,7 @@ class Cut(NamedTuple):
         return f"{self.point}:{self.loss}"
 
 
-class Crash(NamedTuple):
+class CrashRecord(NamedTuple):
     """A power cut, for the report."""
 
     title: str
@@ -109,7 +109,7 @@ class Crash(NamedTuple):
     copy: Path | None
 
 
-class Play(trio.abc.Instrument):
+class SweepRun(trio.abc.Instrument):
     """A second one of its `cuts` is a power cut: in the recovery from the first, or the test's own after it.
 
     `hosts` are those whose points count; if empty, all that the test makes. For each cut, `expected` has the points that an
@@ -119,8 +119,8 @@ class Play(trio.abc.Instrument):
     def __init__(
         self,
         hosts: Sequence[str],
-        cuts: Sequence[Cut] = (),
-        expected: Sequence[Sequence[Point]] = (),
+        cuts: Sequence[PlannedFault] = (),
+        expected: Sequence[Sequence[FaultPoint]] = (),
         kinds: Sequence[str] = ("crash",),
     ) -> None:
         self.hosts, self.cuts, self.expected, self.kinds = hosts, cuts, expected, kinds
@@ -144,18 +144,18 @@ class Play(trio.abc.Instrument):
     def begin(self, seed: int, made: list[str]) -> None:
         """A world with this seed runs it. `made` gets the names of the hosts that the test makes."""
         self.seed, self.made = seed, made
-        self.found: list[Point] = []
+        self.found: list[FaultPoint] = []
         """The points since the last cut. After a cut, only those of that host up to its first send."""
-        self._in_series: dict[str, list[Point]] = {FINE: [], AT_FILES: []}
+        self._in_series: dict[str, list[FaultPoint]] = {FINE: [], AT_FILES: []}
         """The points of each series, in a run without a cut."""
         self.replies: dict[int, trio.Event | None] = {}
         """For each point of a thread: the reply that was due if the thread has synced. It is tried only if that has come."""
-        self.left_unsynced: Folder | None = None
+        self.left_unsynced: HostFolder | None = None
         """The disk on which its kill has left unsynced changes, until it is seen without any."""
-        self.struck: list[Point] = []
+        self.struck: list[FaultPoint] = []
         self.states: DiskStates | None = None
         """All that its last cut could have left, if that is the one that loses everything."""
-        self.crashes: list[Crash] = []
+        self.crashes: list[CrashRecord] = []
         self.active: set[str] = set()
         """The swept hosts that have had a packet or a lookup. The point itself belongs to only one of two such hosts."""
         self.fault = ""
@@ -177,7 +177,7 @@ class Play(trio.abc.Instrument):
         self.folder = ""
         """Where the folders of the hosts were."""
         self.relative_paths = RelativePaths()
-        self._due: Cut | None = None
+        self._due: PlannedFault | None = None
         self._difference = self._no_state = ""
         self._recovered = self.has_ended = False
         self.outlasts_pause = False
@@ -185,55 +185,55 @@ class Play(trio.abc.Instrument):
         self.marked_lines: dict[str, bool] = {}
         """For each line that has begun a marked block: whether such a block has ever waited."""
 
-    def points(self, series: str) -> list[Point]:
+    def points(self, series: str) -> list[FaultPoint]:
         """Return the points of a series that it has found."""
         return self._in_series[series] if series else self.found
 
-    def selects(self, host: str) -> bool:
+    def targets_host(self, host: str) -> bool:
         """Return whether the sweep is about this host."""
         return host in self.made and (not self.hosts or host in self.hosts)
 
-    def follows_up(self, host: HostFiles) -> bool:
+    def sweeps_later_crash(self, host: HostFiles) -> bool:
         """Return whether a kill or a pause has struck, so that the test's own power cut of this host is a point."""
         has_stopped = len(self.struck) == 1 and self.cuts[0].loss in ONLY_BY_NAME
-        return has_stopped and not self._difference and self.selects(host.name)
+        return has_stopped and not self._difference and self.targets_host(host.name)
 
     def decides_loss(self, host: HostFiles) -> bool:
         """Return whether a power cut of this host must go through `lose_files` now."""
         is_reported = len(self.struck) > 1 or (bool(self.struck) and self.series == AT_FILES)
-        return self.sweeps(host) or (is_reported and self.selects(host.name))
+        return self.crashes_host(host) or (is_reported and self.targets_host(host.name))
 
-    def sweeps(self, host: HostFiles) -> bool:
+    def crashes_host(self, host: HostFiles) -> bool:
         """Whether this host is one of those that the sweep crashes."""
-        return "crash" in self.kinds and self.selects(host.name)
+        return "crash" in self.kinds and self.targets_host(host.name)
 
-    def watches(self, host: HostFiles) -> bool:
+    def has_points_now(self, host: HostFiles) -> bool:
         """Whether what this host does now has points."""
         if self._difference or self._recovered or self.paused:
             return False
-        return self.sweeps(host) and (not self.struck or host.name == self.struck[0].host)
+        return self.crashes_host(host) and (not self.struck or host.name == self.struck[0].host)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
         if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
-            host.part(HostFiles).moments.after_a_turn(task)
+            host.part(HostFiles).moments.after_task_step(task)
             for watcher in () if host.on_asyncio else list(host.after_a_step):
                 watcher()
 
-    def reach(self, host: HostFiles, where: str, what: str = "") -> bool:
+    def offer_crash(self, host: HostFiles, where: str, what: str = "") -> bool:
         """A host that it watches is at a point: `what` is its name, and `where` describes it for people.
         Returns whether it is to crash there."""
         if what not in AROUND_A_SYNC:
             self._check_renames(host)
         if self.series and not self.struck:  # it still watches them, since that decides where an asyncio loop yields
             return False
-        if cut := self._count(host.name, where):
+        if cut := self._record_point(host.name, where):
             self._due = cut
         elif self.struck and what == AFTER_A_SEND:
             self._recovered = True
         return cut is not None
 
-    def _count(self, host: str, where: str, kinds: tuple[str, ...] = ()) -> Cut | None:
+    def _record_point(self, host: str, where: str, kinds: tuple[str, ...] = ()) -> PlannedFault | None:
         """Record that the run has reached a point on `host` at which these `kinds` of fault can be injected. Return the
         fault that this run is to inject there, or None."""
         stage = len(self.struck)
@@ -253,36 +253,36 @@ class Play(trio.abc.Instrument):
             return cut
         return None
 
-    def _point(self, host: str, where: str, kinds: tuple[str, ...]) -> Point:
-        return Point(host, where, self._world.clock.now, self._world.trace.hexdigest(), kinds)
+    def _point(self, host: str, where: str, kinds: tuple[str, ...]) -> FaultPoint:
+        return FaultPoint(host, where, self._world.clock.now, self._world.trace.hexdigest(), kinds)
 
     # --- other faults than power cuts ----------------------------------------------------------------------------------
 
-    def counts(self, *, series: str) -> bool:
+    def is_counting_points(self, *, series: str) -> bool:
         """Return whether this run still looks for such points."""
         if self.struck or self._difference or self.has_ended:
             return False
         return not self.cuts or series == self.series
 
-    def offer(self, host: str, where: str, kinds: tuple[str, ...], *, series: str = "") -> str:
+    def offer_fault(self, host: str, where: str, kinds: tuple[str, ...], *, series: str = "") -> str:
         """Tell the sweep that one of these `kinds` of fault could be injected now, on `host` at the place `where`. Return
         the kind that the caller must inject, or ""."""
-        if not self.counts(series=series):
+        if not self.is_counting_points(series=series):
             return ""
         if series and not self.cuts:
             self._in_series[series].append(self._point(host, where, kinds))
             return ""
-        if (cut := self._count(host, where, kinds)) is None:
+        if (cut := self._record_point(host, where, kinds)) is None:
             return ""
         self._recovered = True
         return cut.loss
 
-    def tell(self, fault: str) -> None:
+    def record_fault(self, fault: str) -> None:
         """Record the description of the fault that this run has injected, for the reports."""
         self.fault = fault
         self._world.note(fault)
 
-    def watch_restart(self, disk: Folder) -> None:
+    def watch_restart(self, disk: HostFolder) -> None:
         """Note that the kill leaves unsynced changes on this disk. The restart has crash points, as a recovery has."""
         self.left_unsynced, self._recovered = disk, False
         disk.log = disk.log or CallLog()
@@ -295,7 +295,7 @@ class Play(trio.abc.Instrument):
         if not self.cuts and host.disk is not None and host.disk.has_one_sided_rename:
             self.gaps.add(ONE_SIDED)
 
-    def numbers(self, *, series: str = "") -> list[int]:
+    def points_to_try(self, *, series: str = "") -> list[int]:
         """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
         if series:
             threads = self.replies if series == AT_FILES else {}
@@ -304,7 +304,7 @@ class Play(trio.abc.Instrument):
         last = {point.host: point for point in self.found if not point.kinds}
         return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
 
-    def lose_files(self, host: HostFiles, disk: Folder, life: int) -> list[str]:
+    def lose_files(self, host: HostFiles, disk: HostFolder, life: int) -> list[str]:
         """A host that it sweeps has lost power, at a cut or by the test's own doing. Returns what has changed, for people."""
         cut, self._due = self._due, None
         state, where, log = None, host.moments.where, disk.log or CallLog()
@@ -314,7 +314,7 @@ class Play(trio.abc.Instrument):
             state, where, self.loses_later = self._state_of(cut, host, disk), self.struck[-1].where, False
         elif not disk.is_synced():
             self.loses_later = True
-            is_point = not where and self.follows_up(host)  # other runs try its states
+            is_point = not where and self.sweeps_later_crash(host)  # other runs try its states
             if self.cuts and not is_point:
                 self.gaps.add(OTHER_CUTS)
         if cut is None and not where:
@@ -327,7 +327,7 @@ class Play(trio.abc.Instrument):
             copy = None
             if self.copies and (cut is not None or len(self.crashes) < MOST_COPIES):
                 disk.copy_to(copy := disk.path.with_name(f"{host.name}.crash-{len(self.crashes) + 1}"))
-            self.crashes.append(Crash(f"{host.name} crashes{where}", log.lines(), log.lost, result, copy))
+            self.crashes.append(CrashRecord(f"{host.name} crashes{where}", log.lines(), log.lost, result, copy))
         return result
 
     def _loss_of(self, host: HostFiles) -> str:
@@ -339,7 +339,7 @@ class Play(trio.abc.Instrument):
         loss = self.cuts[len(self.struck) - 1].loss
         return loss if loss == "lost" or host.name == self.struck[-1].host else ""
 
-    def _state_of(self, cut: Cut, host: HostFiles, disk: Folder) -> DiskState | None:
+    def _state_of(self, cut: PlannedFault, host: HostFiles, disk: HostFolder) -> DiskState | None:
         """None if the name of the loss says it all."""
         rng = host.system.simulation.rng("states", cut.number)
         if cut.loss in LOSSES:
@@ -355,7 +355,7 @@ class Play(trio.abc.Instrument):
             self._no_state = f"Point {cut.number} has no {cut.loss}."
         return found
 
-    def end(self, disks: Disks) -> None:
+    def end(self, disks: WorldDisks) -> None:
         """The test has ended."""
         self.folder, self.has_ended = str(disks.folder), True
         if self.left_unsynced is not None and not self.left_unsynced.is_synced():
@@ -364,7 +364,7 @@ class Play(trio.abc.Instrument):
             if not has_waited and not self.cuts:
                 self.gaps.add(f"cancelling the work of the marked block at {line} (the block awaits nothing)")
         last = {point.host: point.where for point in self.found if not point.kinds}
-        for host in filter(self.watches, () if self.cuts else disks.hosts.values()):
+        for host in filter(self.has_points_now, () if self.cuts else disks.hosts.values()):
             self._check_renames(host)
             if host.disk is not None and not host.disk.is_synced() and last.get(host.name) != AFTER_A_RUN:
                 self.gaps.add(
@@ -372,7 +372,7 @@ class Play(trio.abc.Instrument):
                     "add `host.crash()` before its checks)"
                 )
 
-    def missed(self) -> str:
+    def miss_reason(self) -> str:
         """Why it has not crashed where it was to. Empty if it has."""
         if (stage := len(self.struck)) == len(self.cuts) or self._no_state:
             return self._no_state

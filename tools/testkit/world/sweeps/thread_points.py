@@ -15,7 +15,7 @@ from shardkv.tools.testkit.world.base.system import System
 from shardkv.tools.testkit.world.base.user_code import calling_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
-from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, PAUSE_S, Play
+from shardkv.tools.testkit.world.sweeps.sweep_run import AT_FILES, PAUSE_S, SweepRun
 
 IN_A_THREAD = (
     "a retry between a change and its sync in one call of a thread (give the last sync a `to_thread` of its own)"
@@ -26,7 +26,7 @@ ABANDONED = "pauses of a thread that syncs with `abandon_on_cancel=True`"
 class ThreadPoints:
     """The calls of threads in one run, as points for `play`. It is the world's `ThreadWatcher`."""
 
-    def __init__(self, play: Play, packets: PacketPoints) -> None:
+    def __init__(self, play: SweepRun, packets: PacketPoints) -> None:
         self._play, self._packets = play, packets
         self._reply: trio.Event | None = None
         """In a run without a fault: the reply that was due when the running function began."""
@@ -36,7 +36,10 @@ class ThreadPoints:
     async def before_call(self, host: System, name: str, *, can_be_abandoned: bool) -> None:
         """See `ThreadWatcher`."""
         play, self._reply, self._point = self._play, None, 0
-        if not play.counts(series=AT_FILES) or (reply := self._packets.latest_due_reply(host.name)) is None:
+        if (
+            not play.is_counting_points(series=AT_FILES)
+            or (reply := self._packets.latest_unanswered_request(host.name)) is None
+        ):
             return
         if not play.cuts:
             self._reply, self._syncs, self._changes = reply, host.pace.syncs, host.part(HostFiles).moments.changes
@@ -44,8 +47,10 @@ class ThreadPoints:
             return
         line = None if host.on_asyncio else calling_line(sys._getframe(1))  # there a pool's task makes the call
         where = f" before it calls {name}{f', at {line}' if line else ''}"
-        if play.offer(host.name, where, ("pause",), series=AT_FILES):
-            play.tell(f"a thread of {host.name} is paused for up to {PAUSE_S:g} s{where}; its other tasks go on")
+        if play.offer_fault(host.name, where, ("pause",), series=AT_FILES):
+            play.record_fault(
+                f"a thread of {host.name} is paused for up to {PAUSE_S:g} s{where}; its other tasks go on"
+            )
             with trio.CancelScope(shield=True), trio.move_on_after(PAUSE_S):
                 await reply.wait()
                 await trio.sleep(HELD_UP_S[0])  # it may be the reply to a retry on the same connection

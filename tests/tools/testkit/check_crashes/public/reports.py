@@ -15,7 +15,7 @@ EVENT = "BEGIN:VCALENDAR\nVERSION:2.0\nBEGIN:VEVENT\n"
 EVENT += "UID:{0}\nDTSTART:20200101T100000Z\nSUMMARY:{0}\nEND:VEVENT\nEND:VCALENDAR\n"
 
 
-def old_or_new(save, load, folder, kind):
+def check_old_or_new(save, load, folder, kind):
     """Replace a value. The old one or the new one must be left, and the new one after a return."""
 
     def check(returned):
@@ -83,7 +83,7 @@ def test_pickledb(tmp_path):
         (db := load()).set("key", text)
         db.dump() if hasattr(db, "dump") else db.save()
 
-    old_or_new(save, lambda: load().get("key"), tmp_path, "interrupt")
+    check_old_or_new(save, lambda: load().get("key"), tmp_path, "interrupt")
 
 
 def test_click(tmp_path):
@@ -93,7 +93,7 @@ def test_click(tmp_path):
         with click.open_file("settings", "w", atomic=True) as file:
             json.dump({"key": text}, file)
 
-    old_or_new(save, lambda: json.loads(Path("settings").read_text())["key"], tmp_path, "interrupt")
+    check_old_or_new(save, lambda: json.loads(Path("settings").read_text())["key"], tmp_path, "interrupt")
 
 
 def test_pip(tmp_path):
@@ -152,7 +152,7 @@ def test_happi(tmp_path):
     def save(text):
         backend(str(path)).save("item", {"text": text}, insert=False)
 
-    old_or_new(save, lambda: backend(str(path)).load()["item"]["text"], tmp_path, "interrupt")
+    check_old_or_new(save, lambda: backend(str(path)).load()["item"]["text"], tmp_path, "interrupt")
 
 
 def test_tinydb(tmp_path):
@@ -166,7 +166,7 @@ def test_tinydb(tmp_path):
         with tinydb.TinyDB("db.json") as db:
             return db.all()[0]["text"]
 
-    old_or_new(save, load, tmp_path, "interrupt")
+    check_old_or_new(save, load, tmp_path, "interrupt")
 
 
 def test_dictdatabase(tmp_path):
@@ -177,7 +177,7 @@ def test_dictdatabase(tmp_path):
     def save(text):
         ddb.at("db").create({"key": text}, force_overwrite=True)
 
-    old_or_new(save, lambda: ddb.at("db").read()["key"], tmp_path, "kill")
+    check_old_or_new(save, lambda: ddb.at("db").read()["key"], tmp_path, "kill")
 
 
 def test_cpython(tmp_path):

@@ -14,7 +14,7 @@ ANSWER_S = 0.01
 
 
 @contextmanager
-def counted(handlers):
+def count_handler(handlers):
     handlers.add(token := object())
     try:
         yield
@@ -69,7 +69,7 @@ async def answer_redis(reader):
 def asgi_application(handlers):
     async def application(scope, receive, send):
         if scope["type"] == "http":
-            with counted(handlers):
+            with count_handler(handlers):
                 await asyncio.sleep(ANSWER_S)
                 await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"8")]})
                 await send({"type": "http.response.body", "body": scope["path"][1:].zfill(8).encode()})
@@ -151,7 +151,7 @@ def websockets():
 
     async def serve(handlers):
         async def echo(socket):
-            with counted(handlers), suppress(ConnectionClosed):
+            with count_handler(handlers), suppress(ConnectionClosed):
                 async for text in socket:
                     await socket.send(text)
 
@@ -221,7 +221,7 @@ def wyoming():
     async def serve(handlers):
         class Echo(AsyncEventHandler):
             async def handle_event(self, event):
-                with counted(handlers):
+                with count_handler(handlers):
                     await asyncio.sleep(ANSWER_S)
                     await self.write_event(event)
                 return True

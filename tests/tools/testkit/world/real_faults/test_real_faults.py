@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from shardkv.testing import HostCrashed
-from tests.support.inner_pytest import swept
+from tests.support.inner_pytest import run_sweep
 from tests.tools.testkit.world.real_faults import loopback
 from tests.tools.testkit.world.real_faults.programs import CLIENTS, HANDLERS, LINE, NETWORK, Setting, echo
 
@@ -56,8 +56,8 @@ async def simulate_handler(world, program):
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_sweep_finds_the_faults_that_break_a_program(name) -> None:
     simulate = simulate_client if name in CLIENTS else simulate_handler
-    sweep = swept(simulate, PROGRAMS[name], hosts=["peer"], kinds=kinds_for(name), most_failures=None)
-    assert sweep.is_whole, sweep.summary()
+    sweep = run_sweep(simulate, PROGRAMS[name], hosts=["peer"], kinds=kinds_for(name), most_failures=None)
+    assert sweep.is_exhaustive, sweep.summary()
     assert {play.cuts[0].loss for play, _ in sweep.failures} == PROGRAMS[name].broken_by
 
 
