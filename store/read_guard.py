@@ -15,10 +15,13 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, database_fingerprint, identity_at
 from shardkv.store.held_files import Identity, WriterFiles, writer_files
-from shardkv.store.lmdb_engine import LmdbEngine
+
+if TYPE_CHECKING:  # a command that leaves the reading to other processes starts faster without the engine
+    from shardkv.store.lmdb_engine import LmdbEngine
 
 _LAG_LOOKS, _LAG_PAUSE_S = 50, 0.01
 

@@ -69,6 +69,7 @@ VERBS = {
     "survey": Verb("disk.read_facts:read_facts"),
     "sketch": Verb("queries.event_trace:digest_rows"),
     "trace": Verb("queries.event_trace:read_event_trace"),
+    "traces": Verb("queries.event_trace:read_event_traces", over_network=False),
     "get": Verb("disk.stored_state:get"),
     "scan": Verb("disk.stored_state:scan", complete=True),
     "sessions": Verb("disk.stored_state:sessions", complete=True),

@@ -96,6 +96,13 @@ def test_a_controller_loads_what_an_emergency_needs_but_no_client_of_keys() -> N
 
 @pytest.mark.medium
 @pytest.mark.process
+@pytest.mark.parametrize("module", ["cli.inspect.group_commands", "inspect.verdict.run_checks"])
+def test_inspect_leaves_the_slow_imports_to_its_readers(module: str) -> None:
+    assert not loaded_by(f"shardkv.tools.{module}") & {"trio", "shardkv.store.lmdb_engine", "shardkv.peer.settings"}
+
+
+@pytest.mark.medium
+@pytest.mark.process
 def test_the_redis_port_loads_at_its_start_what_its_client_would_load_later() -> None:
     assert "shardkv.client.compare" in loaded_by("shardkv.redis.server")
 

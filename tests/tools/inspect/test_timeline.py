@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from shardkv import disks
 from shardkv.raftlog.journal_lines import CAUGHT_UP, DROPPED, LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import Failure
+from shardkv.tools.inspect.cluster import peer_traces
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
@@ -65,6 +67,18 @@ def told(*arguments: object, doubts: int = 0) -> list[dict[str, Any]]:
     code, out, err = run("timeline", "--json", *arguments)
     assert (code, err.count("\n"), err.count("not known: ")) == (0, doubts, doubts)
     return [json.loads(line) for line in out.splitlines()]
+
+
+def test_one_process_reads_traces_until_a_failure_or_unknown_compacted_entries(tmp_path: Path) -> None:
+    a, b, c = cluster(tmp_path)
+    gone = tmp_path / "gone"
+    compacted = PeerBuilder(0, LOG, 8, gid=2, compact=LogId(2, 4)).write(tmp_path)
+    alone = [peer_traces.read_trace(place) for place in (a, b, c, compacted)]
+    with mock.patch.object(peer_traces, "ask", wraps=peer_traces.ask) as ask:
+        traces, code = peer_traces.read_traces([a, b, gone, c, compacted])
+    assert [call.args[1] for call in ask.call_args_list] == [a, gone, c, compacted]
+    assert code == 3
+    assert [vars(one) | {"digests": None} for one in traces] == [vars(one) | {"digests": None} for one in alone]
 
 
 def test_events_are_in_the_order_of_time(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
@@ -12,7 +13,6 @@ from pathlib import Path
 import click
 
 from shardkv.places import peer_name
-from shardkv.tools.backup.file import is_backup
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import (
     REDACT,
@@ -52,7 +52,6 @@ from shardkv.tools.inspect.text.formatting import (
 from shardkv.tools.inspect.text.time_parser import FORMS
 from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
 from shardkv.tools.inspect.timeline.merge_events import configurations, timeline_events
-from shardkv.tools.inspect.verdict.run_checks import compare_group, judge
 from shardkv.tools.legacy.names import with_old_keys
 
 # --- diff ------------------------------------------------------------------------------------------------------------
@@ -87,11 +86,13 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
     expires_ms} or null; binary data is in key_base64 and value_base64); last: the count of each change, same not_compared
     limits [text].
     """
-    if any(map(is_backup, directories)):
+    from shardkv.tools.inspect.verdict.run_checks import compare_group  # the timeline starts faster without it
+
+    if any(map(_is_backup, directories)):
         from shardkv.tools.cli.inspect.backup_commands import diff_backups
 
         for path in directories:
-            if not is_backup(path):
+            if not _is_backup(path):
                 fail(f"{path} is no readable backup file, and a backup is compared only with another one", UNREACHABLE)
         if len(directories) != 2 or gid is not None or merge:
             fail("give exactly two backups, and neither --group nor --merge", USAGE)
@@ -110,6 +111,14 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
     print_rows([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_line)
     print_rows([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_diff_summary_lines(done, history)))
     sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
+
+
+def _is_backup(path: Path) -> bool:
+    if not os.path.isfile(path):  # noqa: PTH113  # `Path.is_file` may raise `PermissionError`
+        return False
+    from shardkv.tools.backup.file import is_backup  # which loads Trio
+
+    return is_backup(path)
 
 
 def _read_group_history(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, int]:
@@ -344,6 +353,7 @@ def timeline(
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
         from shardkv.tools.inspect.report.verdict_page import verdict_page
+        from shardkv.tools.inspect.verdict.run_checks import judge
 
         with progress_bar("checking, then the page") as progress:
             verdict = judge(directories, progress)

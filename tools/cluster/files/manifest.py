@@ -18,7 +18,6 @@ import secrets
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import NamedTuple
 
 from shardkv.peer.first_format import WORK, is_old_peer, upgrade_advice
 from shardkv.peer.settings import PeerSettings, Tuning
@@ -28,6 +27,7 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.files.claim import ignore_in_git, other_owner_hint, refuse_other_data
+from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.cluster.files.peer_file import FORMAT, read_file, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,
@@ -96,33 +96,6 @@ class GroupSpec:
         """A group that has not been created yet, with new incarnations."""
         # The rest of the range is for later disks, whose incarnations must be greater.
         return cls(addresses, tuple(1 + secrets.randbelow(MAX_JSON_INTEGER // 4) for _ in addresses))
-
-
-class Origin(NamedTuple):
-    """`Manifest.source` in parts: where the first keys of a cluster come from.
-
-    kind     name                            number
-    folder   the hash of its state
-    restore  the digest of the backup        the floor of versions
-    import   the id of the exported cluster  the last configuration that the exports know of
-
-    The kind is "" if the cluster waits for no keys.
-    """
-
-    kind: str
-    name: str
-    number: int = 0
-
-    @classmethod
-    def parse(cls, source: str) -> Origin:
-        """The inverse of `str`."""
-        match source.split(":"):
-            case ["restore" | "import" as kind, name, number] if number.isdecimal():
-                return cls(kind, name, int(number))
-        return cls("folder" if source else "", source)
-
-    def __str__(self) -> str:
-        return self.name if self.kind in ("", "folder") else f"{self.kind}:{self.name}:{self.number}"
 
 
 @dataclass(frozen=True)

@@ -36,7 +36,7 @@ from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import DEADLINE_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.files.manifest import Origin
+from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import KeySource, in_process_controller

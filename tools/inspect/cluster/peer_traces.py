@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import groupby, takewhile
 from pathlib import Path
 
 from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 from shardkv.tools.inspect.cluster.event_log import FatalExit, read_event_log
-from shardkv.tools.inspect.cluster.reader_client import ask, ask_or_empty, is_address, read_each
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_or_empty, is_address, read_each
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import (
     ConfigRecord,
@@ -74,15 +75,23 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
 
     With `compared`, the trace has only entries and their digests: those of the "log", or "all". Raises `Unreadable`.
     """
-    # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
-    # entries (`kept`), or begins at entry 1.
-    with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == other.origin + 1))
-    known = [(other.gid, other.first, other.durable_commit) for other in with_whole_past]
     # A running peer may be of an older release, which knows neither option.
     if is_address(place):
         answers = _read_digest_rows(place) if compared else ask("trace", place)
     else:
-        answers = ask("trace", place, known=known, compared=compared)
+        answers = ask("trace", place, known=_known_ranges(others), compared=compared)
+    return _parse_trace(place, answers, compared)
+
+
+def _known_ranges(others: Iterable[PeerTrace]) -> list[tuple[int, int, int]]:
+    """Return (group, first, last) of the entries that a further trace may leave out."""
+    # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
+    # entries (`kept`), or begins at entry 1.
+    with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == other.origin + 1))
+    return [(other.gid, other.first, other.durable_commit) for other in with_whole_past]
+
+
+def _parse_trace(place: Path, answers: Iterator[Row], compared: str = "") -> PeerTrace:
     head = PeerSummary.from_row(next(answers))
     trace = PeerTrace(head, place=place)
     # An empty log has no first entry, and begins after the last compacted one.
@@ -145,11 +154,29 @@ def _read_digest_rows(place: Path) -> Iterator[Row]:
     yield {"type": "past", **ask_or_empty("kept", place)}
 
 
+def _read_in_batches(
+    places: Sequence[Path], report: Callable[[Unreadable], None] | None = None
+) -> tuple[list[PeerTrace], int]:
+    """Do what `read_each` does with `read_trace`, but let one process read consecutive directories."""
+    traces: list[PeerTrace] = []
+    done = worst = 0
+    while rest := places[done:]:
+        if directories := list(takewhile(lambda place: not is_address(place), rest)):
+            with suppress(Unreadable):
+                for answer in ask("traces", *directories, known=_known_ranges(traces)):
+                    traces.append(_parse_trace(places[done], iter(answer["trace"])))
+                    done += 1
+                continue
+        # An address needs a process of its own. So does the place at which a batch has failed, to show if it is to blame.
+        found, code = read_each(lambda place: read_trace(place, traces), places[done : done + 1], report)
+        traces.extend(found)
+        done, worst = done + 1, max(worst, code)
+    return traces, worst
+
+
 def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
     """Return the traces of the places that can be read. The caller reports the others itself."""
-    found: list[PeerTrace] = []
-    read_each(lambda place: found.append(read_trace(place, found)), places, lambda error: None)
-    return found
+    return _read_in_batches(list(places), lambda error: None)[0]
 
 
 def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
@@ -157,8 +184,7 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
 
     Raises `Failure` if the places are of several clusters, or two of them are one peer.
     """
-    traces: list[PeerTrace] = []
-    _, worst = read_each(lambda place: traces.append(read_trace(place, traces)), places)
+    traces, worst = _read_in_batches(places)
     check_same_cluster([trace.head for trace in traces], USAGE)
     for trace in (trace for trace in traces if trace.gaps):
         more = f", and {len(trace.gaps) - 1} more gaps" if len(trace.gaps) > 1 else ""

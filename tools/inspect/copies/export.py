@@ -45,7 +45,7 @@ from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, Read
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new_error
-from shardkv.tools.cluster.files.manifest import Origin
+from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.copies.import_consistency import compare_imported_peers

@@ -18,8 +18,8 @@ Then come, for a peer with a log:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -83,7 +83,9 @@ def digest_rows(directory: Path) -> Iterator[Row]:
 # --- the trace -------------------------------------------------------------------------------------------------------
 
 
-def read_event_trace(directory: Path, known: Sequence[tuple[int, int, int]] = (), compared: str = "") -> Iterator[Row]:
+def read_event_trace(
+    directory: Path, known: Sequence[tuple[int, int, int]] = (), compared: str = ""
+) -> Generator[Row, None, None]:
     """Yield the trace that the module's docstring describes.
 
     Compacted entries that are `known`, as (group, first, last), may be left out. `compared` is as of
@@ -112,6 +114,17 @@ def read_event_trace(directory: Path, known: Sequence[tuple[int, int, int]] = ()
             yield from _entry_rows(peer, source, source.compacted(needed if reads_past else 0), "kept", bool(compared))
             yield from _entry_rows(peer, source, source.log_entries(), "run", bool(compared))
             yield {"type": "past", **source.available_range()}
+
+
+def read_event_traces(*directories: Path, known: Sequence[tuple[int, int, int]]) -> Iterator[Row]:
+    """Yield {trace: its objects} for the first directory, and for the next ones until one needs its recent past."""
+    for number, directory in enumerate(directories):
+        with closing(read_event_trace(directory, known)) as rows:
+            head = next(rows)
+            # The traces before it may have these entries. The caller knows that when it asks again.
+            if number and _last_index_caller_lacks(known, head["gid"], head["base"][1]):
+                return
+            yield {"trace": [head, *rows]}
 
 
 def _last_index_caller_lacks(known: Sequence[tuple[int, int, int]], gid: int, base: int) -> int:
