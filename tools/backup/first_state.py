@@ -84,7 +84,8 @@ class FirstState:
                 has = with_floor(self.keys.summary(shard), self.floor)
                 filled = record._replace(rows=has.rows, size=has.size, hash=int.from_bytes(has.hash), position=has.last)
                 machine.put_record(txn, shard, filled)
-                apply(txn, Install(shard, num, has), has.time_ms)  # so the shard's clock is exactly the group's
+                # The shard's clock becomes the group's. One that is ahead must stay ahead, or it would stand still.
+                apply(txn, Install(shard, num, has), min(has.time_ms, self.wall_ms()))
             write_slot_switch(txn, 0, RESTORED_AT, membership, machine.state_hash(txn), self.wall_ms())
 
     def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, Rows]]:

@@ -22,7 +22,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.storage import LOG_TABLES, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import RESTORED_AT
-from shardkv.store.directory import DATA_FILE, inheriting_owner, make_directory, sync_descriptor, sync_directory
+from shardkv.store.directory import DATA_FILE, InUse, inheriting_owner, make_directory, sync_descriptor, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
@@ -70,12 +70,15 @@ def _remove_unfinished(peer: PeerSettings) -> None:
 
 def _is_restored(peer: PeerSettings, state: FirstState) -> bool:
     """Verify the state/ of an earlier attempt. Return False if it is that of an empty peer."""
+    map_size(0, peer.map_bytes)  # raises for a wrong setting, which is no reason to give up the state
     try:
         with closing(LmdbEngine.open(peer.directory / "state", _TABLES, peer.stamp("state"))) as engine:
             with engine.read() as txn:
                 if read_applied(txn)[0] != RESTORED_AT:
                     return False
             state.verify(engine)
+    except InUse:
+        raise
     except StoreError as error:
         raise StoreError(f"{error}. Move log/ and state/ out of {peer.directory}") from error
     return True

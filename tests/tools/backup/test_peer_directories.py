@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from shardkv.config import shard_of
 from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.types import LEVEL, ZERO
 from shardkv.tools.backup import first_state, peer_directories
@@ -18,7 +19,11 @@ from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster import local
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy
+from shardkv.tools.cluster.procedures import backups
 from shardkv.tools.cluster.procedures.backups import Restore
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
+from tests.support import restores
 from tests.support.backups import ROWS, WALL_MS, backup_bytes, reader, rows_in_shard, write_shard
 from tests.support.restores import assert_is_restored, prepare, started
 
@@ -53,6 +58,23 @@ def test_each_peer_gets_the_keys_of_its_group_in_several_commits(tmp_path, monke
     )
     assert_is_restored(cluster, LARGE)
     assert done["writing"] // 600_000 == done["reading back"] // 600_000 == 6
+
+
+@pytest.mark.parametrize(("now_ms", "ahead_ms"), [(WALL_MS + 5000, 0), (WALL_MS - 5000, 5000)])
+def test_the_clock_of_a_shard_runs_on_although_that_of_the_machine_is_behind(tmp_path, monkeypatch, now_ms, ahead_ms):
+    for module in (backups, restores):
+        monkeypatch.setattr(module, "wall_ms", lambda: now_ms)
+    prepare(tmp_path, backup_of({b"expires": encode_row(1, b"", 2 * WALL_MS)}), replicas=1)
+    with open_peer(tmp_path / "server-1-0") as peer, peer.view() as view, open_overlay_replayer(view) as replayer:
+        assert view.machine.record(replayer.view, shard_of(b"expires", 3)).ahead_ms == ahead_ms
+
+
+def test_a_wrong_map_size_is_not_blamed_on_a_kept_state(tmp_path, monkeypatch):
+    interrupt(tmp_path, lambda path: path.match("server-1-0/state"))
+    monkeypatch.setenv("SHARDKV_MAP_BYTES", "much")
+    with pytest.raises(ClusterError, match="must be a number") as raised:
+        prepare(tmp_path)
+    assert "Move log/" not in str(raised.value)
 
 
 def test_a_thread_computes_the_same_digest():
