@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardkv.raftlog.net.access import without_tokens
 from shardkv.raftlog.net.address import address_list
@@ -175,3 +175,30 @@ def _listed_peers(groups: Mapping[Any, Any]) -> Iterator[tuple[int, str]]:
         with suppress(AttributeError, KeyError, ValueError):
             if group.get("active", True):
                 yield from [(int(gid), address) for address in address_list(group["addresses"])]
+
+
+class Origin(NamedTuple):
+    """The `source` of cluster.toml in parts: where the first keys of a cluster come from.
+
+    kind     name                            number
+    folder   the hash of its state
+    restore  the digest of the backup        the floor of versions
+    import   the id of the exported cluster  the last configuration that the exports know of
+
+    The kind is "" if the cluster waits for no keys.
+    """
+
+    kind: str
+    name: str
+    number: int = 0
+
+    @classmethod
+    def parse(cls, source: str) -> Origin:
+        """The inverse of `str`."""
+        match source.split(":"):
+            case ["restore" | "import" as kind, name, number] if number.isdecimal():
+                return cls(kind, name, int(number))
+        return cls("folder" if source else "", source)
+
+    def __str__(self) -> str:
+        return self.name if self.kind in ("", "folder") else f"{self.kind}:{self.name}:{self.number}"

@@ -21,13 +21,21 @@ from pathlib import Path
 
 from shardkv.peer.first_format import WORK, is_old_peer, upgrade_advice
 from shardkv.peer.settings import PeerSettings, Tuning
-from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file
+from shardkv.places import (
+    CA_FILE,
+    MANIFEST_FILE,
+    PEER_PATTERN,
+    SECRET_FILE,
+    TOKEN_FILE,
+    Origin,
+    peer_name,
+    settings_file,
+)
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.files.claim import ignore_in_git, other_owner_hint, refuse_other_data
-from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.cluster.files.peer_file import FORMAT, read_file, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,

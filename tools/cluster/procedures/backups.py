@@ -22,7 +22,7 @@ from shardkv.ctrler.upgrade import GROUP_S
 from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.settings import PeerSettings
-from shardkv.places import SECRET_FILE
+from shardkv.places import SECRET_FILE, Origin
 from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LEVEL
@@ -36,7 +36,6 @@ from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import DEADLINE_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import KeySource, in_process_controller

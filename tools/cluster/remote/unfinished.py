@@ -14,9 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.peer.rescue_marker import put_back_advice
-from shardkv.places import scan_advice, settings_file, split_name
+from shardkv.places import Origin, scan_advice, settings_file, split_name
 from shardkv.shell import Word, command
-from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.common.recovery_text import BegunRecovery
 
 NEW_ADDRESS = "HOST:PORT"

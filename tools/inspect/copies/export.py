@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
-from shardkv.places import peer_name
+from shardkv.places import Origin, peer_name
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, array, dumps, find_end, loads, unpack_membership
 from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
@@ -45,7 +45,6 @@ from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, Read
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new_error
-from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.copies.import_consistency import compare_imported_peers

@@ -11,9 +11,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import get_args
 
-from shardkv.places import split_name
+from shardkv.places import Origin, split_name
 from shardkv.raftlog.types import RESTORED_AT
-from shardkv.tools.cluster.files.origin import Origin
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, shard_check
 from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Result, Severity, Verdict
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
