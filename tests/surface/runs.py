@@ -418,7 +418,12 @@ def _pytest(run: Runner) -> None:
 
 # --- what no run shows -----------------------------------------------------------------------------------------------
 
-RARE_KEYS = {"shardkv watch": ["reset"], "shardkv inspect timeline": ["until_ms", "likely_until_ms", "last_index"]}
+RARE_KEYS = {
+    "shardkv watch": ["reset"],
+    "shardkv inspect timeline": ["until_ms", "likely_until_ms", "last_index"],
+    "shardkv inspect scan": ["key_is_text"],
+    "shardkv status": ["leftovers"],
+}
 
 
 def _help(run: Runner) -> None:
