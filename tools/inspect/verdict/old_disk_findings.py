@@ -80,6 +80,8 @@ def accepted_loss(deeds: Sequence[str], keys: LostKeys, *, over_network: bool) -
         text += f"the cluster lacks writes of {pluralize(keys.total, 'key')}, which disks of {holders} have"
     elif over_network:  # running peers cannot replay their logs for a caller
         text += "the lost keys cannot be counted over the network, only from the peers' directories"
+    elif keys.limits:  # for example, a log without its state has writes that cannot be replayed
+        text += "the number of lost keys is not known, because the search was incomplete"
     else:
         text += (
             "the directories at hand have 0 keys with writes that the cluster lacks, but lost ones may have had more"
