@@ -312,7 +312,9 @@ def test_a_killed_restore_is_finished(site: AdviceCluster) -> None:
     site.folder.rename("before")
     site.run_cli_until_killed("restore", "backup", program=killed_before("backup.first_state", "FirstState.verify"))
     site.verdict("unfinished")
-    site.run_cli_until_killed("restore", "backup", program=killed_before("cluster.procedures.backups", "publish"))
+    site.run_cli_until_killed(
+        "restore", "backup", program=killed_before("cluster.procedures.backups", "publish_config")
+    )
     site.verdict("unfinished")
     site.follow_advice("unfinished", BACKUP="backup")
     site.verdict(lost={})

@@ -31,13 +31,13 @@ def services():
 @pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=CAMPAIGN)])
 def test_no_confirmed_write_is_lost(services, name, seeds):
     for seed in range(2, 2 + seeds):
-        services.play(name, seed)
+        services.run_under_faults(name, seed)
 
 
 def test_a_seed_reproduces_in_another_process(services):
     env = {**os.environ, "PYTHONHASHSEED": "7", "PYTHONMALLOC": "malloc"}
     there = subprocess.check_output([sys.executable, "-P", services.__file__, *NAMES[::-1]], env=env, text=True)
-    assert [services.play(name, 1) for name in NAMES] == there.splitlines()[::-1]
+    assert [services.run_under_faults(name, 1) for name in NAMES] == there.splitlines()[::-1]
 
 
 def connected(cluster):
