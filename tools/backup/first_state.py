@@ -58,7 +58,7 @@ class FirstState:
         summaries = map(self.keys.summary, self.owned)
         return sum((4 if one.time_ms else 2) * (one.size + one.rows * ROW_BYTES) for one in summaries)
 
-    def write(self, engine: Engine, membership: Membership, check_space: Callable[[], None] = lambda: None) -> None:
+    def write(self, engine: Engine, membership: Membership, wait_for_space: Callable[[], None] = lambda: None) -> None:
         """Fill an empty state/. It counts only after `verify`. Raises `StoreError`.
 
         The commands of a move begin and install each shard. The rows between them are stored as by a chunk, but without
@@ -76,7 +76,7 @@ class FirstState:
             staged = {shard: machine.record(txn, shard) for shard in self.owned}
         pages, more = self._pages(staged), True
         while more:
-            check_space()
+            wait_for_space()
             with engine.write() as txn:
                 more = self._store_some(_AppendingTxn(txn, slot.names), pages)
         with slot.write() as txn:

@@ -10,6 +10,7 @@ that are missing. The caller must hold the cluster's lock, and no peer of the gr
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -31,17 +32,20 @@ from shardkv.store.space import DISK_RESERVE_BYTES, disk_free
 from shardkv.store.stamp import read_stamp, write_stamp
 from shardkv.tools.backup.file import drop_from_cache
 from shardkv.tools.backup.first_state import FirstState, fill_restored_log
+from shardkv.tools.common.failure import warn
 
 UNFINISHED = "state.restoring"
 BLOCK_BYTES = 4 << 20
 """Large, because the copying thread must wait for the interpreter after each call."""
+SPACE_POLL_S = 0.1
 _TABLES = state_tables(GroupMachine().tables)
 
 
-def create_restored_group(peers: Sequence[PeerSettings], state: FirstState) -> None:
+def create_restored_group(peers: Sequence[PeerSettings], state: FirstState, deadline_s: float) -> None:
     """Create what is missing of these directories, durably. Raises `StoreError` and `OSError`; then call it again.
 
-    Nothing is created if an earlier release has begun the group with empty peers. They get their keys through Raft."""
+    Each wait for disk space may take `deadline_s`. Nothing is created if an earlier release has begun the group with
+    empty peers. They get their keys through Raft."""
     for peer in peers:
         _remove_unfinished(peer)
     done = [peer for peer in peers if (peer.directory / "state").exists()]
@@ -49,7 +53,7 @@ def create_restored_group(peers: Sequence[PeerSettings], state: FirstState) -> N
         return
     if missing := [peer for peer in peers if peer not in done]:
         try:
-            _create_states(missing, done[0].directory / "state" if done else None, state)
+            _create_states(missing, done[0].directory / "state" if done else None, state, deadline_s)
         finally:
             for peer in missing:
                 _remove_unfinished(peer)  # it may have filled the disk
@@ -84,7 +88,7 @@ def _is_restored(peer: PeerSettings, state: FirstState) -> bool:
     return True
 
 
-def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: FirstState) -> None:
+def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: FirstState, deadline_s: float) -> None:
     copies = peers
     if source is None:
         first, *copies = peers
@@ -92,8 +96,8 @@ def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: Fi
         map_bytes = map_size(state.estimated_bytes(), first.map_bytes)
         LmdbEngine.create(source, _TABLES, stamp, fill_state, map_size_bytes=map_bytes)
         with closing(LmdbEngine.open(source, _TABLES, stamp, map_size_bytes=map_bytes)) as engine:
-            state.write(engine, first.membership, partial(_check_space, source))
-    _copy_and_verify(source, [peer.directory / UNFINISHED for peer in copies], state)
+            state.write(engine, first.membership, partial(_wait_for_space, source, deadline_s, Event()))
+    _copy_and_verify(source, [peer.directory / UNFINISHED for peer in copies], state, deadline_s)
     for peer in copies:
         with closing(LmdbEngine.open(peer.directory / UNFINISHED, _TABLES, None)) as engine, engine.write() as txn:
             write_stamp(txn, replace(peer.stamp("state"), version=read_stamp(txn, peer.name).version))
@@ -101,13 +105,18 @@ def _create_states(peers: Sequence[PeerSettings], source: Path | None, state: Fi
         (peer.directory / UNFINISHED).rename(peer.directory / "state")
 
 
-def _check_space(path: Path) -> None:
-    """Stop where a peer would refuse puts, because other programs may need the rest of the disk."""
-    if (free := disk_free(path)) < DISK_RESERVE_BYTES:
-        raise StoreError(f"{path.parent} is short of disk space, with {free >> 20} MiB left: make room")
+def _wait_for_space(path: Path, deadline_s: float, cancelled: Event) -> None:
+    """Wait while a peer would refuse puts, because other programs may need the rest of the disk. Raises `StoreError`."""
+    if disk_free(path) >= DISK_RESERVE_BYTES:
+        return
+    warn(f"{path.parent} is short of disk space: the restore waits up to {deadline_s:g} s for more")
+    until = time.monotonic() + deadline_s
+    while (free := disk_free(path)) < DISK_RESERVE_BYTES:
+        if time.monotonic() >= until or cancelled.wait(SPACE_POLL_S):
+            raise StoreError(f"{path.parent} is short of disk space, with {free >> 20} MiB left: make room")
 
 
-def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState) -> None:
+def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState, deadline_s: float) -> None:
     """Compare the source with the backup's hashes, while a thread makes the copies and compares them with the source."""
     with (source / DATA_FILE).open("rb") as file:
         drop_from_cache(file.fileno())  # read it from the disk
@@ -116,20 +125,21 @@ def _copy_and_verify(source: Path, targets: Sequence[Path], state: FirstState) -
     cancelled = Event()
     with closing(LmdbEngine.open_readonly(source, _TABLES)) as engine, ThreadPoolExecutor(1) as pool:
         try:
-            copying = pool.submit(_copy, source / DATA_FILE, [target / DATA_FILE for target in targets], cancelled)
+            files = [target / DATA_FILE for target in targets]
+            copying = pool.submit(_copy, source / DATA_FILE, files, deadline_s, cancelled)
             state.verify(engine)
             copying.result()
         finally:
             cancelled.set()  # Ctrl-C must not wait for gigabytes
 
 
-def _copy(source: Path, targets: Sequence[Path], cancelled: Event) -> None:
+def _copy(source: Path, targets: Sequence[Path], deadline_s: float, cancelled: Event) -> None:
     with ExitStack() as stack, source.open("rb") as original:
         with inheriting_owner(*targets):
             copies = [stack.enter_context(target.open("x+b")) for target in targets]
         while not cancelled.is_set() and (block := original.read(BLOCK_BYTES)):
             for copy in copies:
-                _check_space(Path(copy.name).parent)
+                _wait_for_space(Path(copy.name).parent, deadline_s, cancelled)
                 copy.write(block)
                 drop_from_cache(copy.fileno())  # which starts the writing, so the sync has little to do
         for copy in copies:

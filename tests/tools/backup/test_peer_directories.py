@@ -6,6 +6,7 @@ import shutil
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Event
 
 import pytest
 from click.testing import CliRunner
@@ -144,7 +145,36 @@ def test_a_kept_state_is_verified_again_and_the_advice_for_a_corrupt_one_works(t
 def test_a_restore_stops_at_the_reserve_of_a_disk_and_frees_what_it_took(tmp_path, monkeypatch, peer):
     monkeypatch.setattr(peer_directories, "disk_free", lambda path: 5 << (20 if peer in path.parts else 30))
     with pytest.raises(ClusterError, match=f"{peer} is short of disk space, with 5 MiB left"):
-        prepare(tmp_path)
+        prepare(tmp_path, deadline_s=0.01)
+    assert not list(tmp_path.glob("server-1-*/*"))
+
+
+@pytest.mark.parametrize("peer", ["server-1-0", "server-1-1"])
+def test_a_restore_goes_on_if_room_is_made_before_its_deadline(tmp_path, monkeypatch, capsys, peer):
+    short = iter([5 << 20] * 3)
+    monkeypatch.setattr(
+        peer_directories, "disk_free", lambda path: next(short, 5 << 30) if peer in path.parts else 5 << 30
+    )
+    assert_is_restored(prepare(tmp_path))
+    assert capsys.readouterr().err.count(f"{peer} is short of disk space") == 1
+
+
+def test_ctrl_c_does_not_wait_for_a_copy_that_waits_for_space(tmp_path, monkeypatch):
+    waits = Event()
+
+    def disk_free(path):
+        if "server-1-1" in path.parts:
+            waits.set()
+            return 0
+        return 5 << 30
+
+    def progress(step, size):
+        if step == "reading back" and waits.wait(60):
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(peer_directories, "disk_free", disk_free)
+    with pytest.raises(KeyboardInterrupt):
+        prepare(tmp_path, deadline_s=1e6, progress=progress)
     assert not list(tmp_path.glob("server-1-*/*"))
 
 

@@ -86,10 +86,9 @@ class Restore(KeySource):
             return
         gid = peers[0].gid
         owned = first_config(self.shards, groups, min_config_number(self.floor)).shards_of(gid)
+        state = FirstState(self._keys, self.shards, owned, self.floor, wall_ms, self._progress)
         try:
-            create_restored_group(
-                peers, FirstState(self._keys, self.shards, owned, self.floor, wall_ms, self._progress)
-            )
+            create_restored_group(peers, state, self._deadline_s)
         except (StoreError, OSError) as error:
             raise ClusterError(
                 f"group {gid} is not restored: {error}. A rerun with the same backup finishes it"
