@@ -49,7 +49,7 @@ BATCH = 512
 
 
 def trace_header(peer: OpenPeer) -> Row:
-    """Return what `info.peer_summary` says of the peer, and `voters`: those as of the log's base, none of a kvsrv."""
+    """Return what `peer_info.peer_summary` says of the peer, and `voters`: those as of the log's base, none of a kvsrv."""
     voters: list[list[int]] = []
     if "log" in peer.engines:
         with peer.log.read() as log:
@@ -89,7 +89,7 @@ def read_event_trace(
     """Yield the trace that the module's docstring describes.
 
     Compacted entries that are `known`, as (group, first, last), may be left out. `compared` is as of
-    `ask.traces.read_trace`. Raises `StoreError` and `CodecError`.
+    `peer_traces.read_trace`. Raises `StoreError` and `CodecError`.
     """
     with open_log(directory) as peer:
         head = trace_header(peer)
@@ -186,7 +186,7 @@ def _entry_rows(
 def _current_config_number(peer: OpenPeer) -> int:
     """Return the number of the configuration in force, or 0 if it cannot be read.
 
-    `info.committed_configuration` has it too, but loads all modules of a peer.
+    `peer_info.committed_configuration` has it too, but loads all modules of a peer.
     """
     # Committed entries may have a newer one than the stored state. If they cannot be applied, the stored one counts.
     for through_log in ("log" in peer.engines, False):

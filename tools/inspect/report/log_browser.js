@@ -62,7 +62,7 @@ function wantedKeys(one) {
   return places.filter((at) => hits[at] === most);
 }
 
-/* Undoes the shell's quotes of `words.quoted`. */
+/* Undoes the shell's quotes of `formatting.quote_bytes`. */
 function unquoted(text) {
   if (/^\$'.*'$/.test(text)) return text.slice(2, -1).replace(/\\(.)/g, (_, one) => ({ n: "\n", r: "\r", t: "\t" })[one] ?? one);
   return /^'.*'$/.test(text) ? text.slice(1, -1).replaceAll("'\\''", "'") : text;
