@@ -91,8 +91,9 @@ def measure_all(old: Path, new: Path, place: Path, writes: int, rounds: int) -> 
     with ExitStack() as clusters:
         for python in (old, new):
             clusters.enter_context(running(python, cluster_of(python), "--groups", 1))
-        for call, count in (("put", 1000), ("get", 3000)):
-            pairs[f"{count:,} {call}s"] = compare(partial(call_seconds, call, count))
+        # Two clusters of the same version can differ by a third in one round, so the median needs many short ones.
+        for call, count in (("put", 300), ("get", 1000)):
+            pairs[f"{count:,} {call}s"] = compare(partial(call_seconds, call, count), rounds=4 * rounds)
     return pairs
 
 
@@ -112,7 +113,7 @@ def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.measure.slowdown", description=__doc__)
     parser.add_argument("--release", default=LAST_RELEASE, help="a commit (default: %(default)s)")
     parser.add_argument("--writes", type=int, default=20_000, help="in the log for `inspect` (default: %(default)s)")
-    parser.add_argument("--rounds", type=int, default=5, help="default: %(default)s")
+    parser.add_argument("--rounds", type=int, default=5, help="calls get four times as many (default: %(default)s)")
     parser.add_argument("--limit", type=float, default=1.1, help="the highest ratio (default: %(default)s)")
     options = parser.parse_args()
     if not has_commit(options.release):
