@@ -45,12 +45,13 @@ class Verb(NamedTuple):
     """A question. `function` answers it, as "module:function" of this folder. With `complete`, nothing is written
     before the whole answer is there: a view pins pages of a running peer, and the reader of the answer may be slow.
     `over_network`: running peers answer it too. `watches`: the function itself sees to it that it yields nothing
-    wrong if a stopped peer starts (see `stopped_peer_guard`)."""
+    wrong if a stopped peer starts (see `stopped_peer_guard`). `writes`: it creates or changes files of the user."""
 
     function: str
     complete: bool = False
     over_network: bool = True
     watches: bool = False
+    writes: bool = False
 
 
 VERBS = {
@@ -87,11 +88,11 @@ VERBS = {
     "controllers": Verb("queries.state_at_time:controllers_at", over_network=False),
     "handovers": Verb("queries.state_at_time:shard_handovers", over_network=False),
     "group_at": Verb("queries.state_at_time:group_at", over_network=False),
-    "export": Verb("copies.export:export_peer", over_network=False),
-    "import": Verb("copies.export:restore_peer", over_network=False),
-    "move": Verb("copies.export:import_peer", over_network=False),
-    "copy": Verb("copies.export:copy_peer", over_network=False),
-    "repair": Verb("copies.repair:repair_peer", over_network=False),
+    "export": Verb("copies.export:export_peer", over_network=False, writes=True),
+    "import": Verb("copies.export:restore_peer", over_network=False, writes=True),
+    "move": Verb("copies.export:import_peer", over_network=False, writes=True),
+    "copy": Verb("copies.export:copy_peer", over_network=False, writes=True),
+    "repair": Verb("copies.repair:repair_peer", over_network=False, writes=True),
     "probe": Verb("disk.peer_directory:probe_records", over_network=False),
 }
 
@@ -135,7 +136,7 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
     except PeerStarted as started:
         return write_error(started.message, NOTHING)
     except (StoreError, CodecError) as error:
-        is_own = VERBS[verb].function.startswith("read.") and is_resource_error(error)
+        is_own = not VERBS[verb].writes and is_resource_error(error)
         return write_error(
             str(error), NOTHING if is_own or isinstance(error, NothingToRead | FormatMismatch) else WRONG
         )

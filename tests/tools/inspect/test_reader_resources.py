@@ -1,11 +1,14 @@
 """A reader's own trouble is not damage."""
 
+import errno
 import tempfile
 
 import pytest
 
 from shardkv import disks
+from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.fork_server import StartRequest
+from shardkv.tools.inspect import verbs
 from tests.measure.long_log import make_long_log
 
 
@@ -26,6 +29,17 @@ def test_a_peer_is_not_checked_and_the_cause_is_named(peer, monkeypatch, lacks):
     verdict = opened.verdict()
     assert any(lacks in finding.text for finding in verdict.findings)
     assert bool(verdict.suspects) == (lacks == "EIO")  # that one is of the disk
+
+
+@pytest.mark.parametrize("cause", ["ENOMEM", "EIO"])
+def test_a_question_exits_with_3_for_its_own_shortage_and_with_1_for_a_bad_disk(monkeypatch, cause):
+    def fail():
+        raise CannotOpen("log/ cannot be opened") from OSError(getattr(errno, cause), cause)
+
+    monkeypatch.setattr(verbs, "_function_of", lambda verb: fail)
+    codes = {verb: verbs.answer(verb, {}, []) for verb in verbs.VERBS}
+    assert {codes.pop(verb) for verb in ("export", "import", "move", "copy", "repair")} == {1}
+    assert set(codes.values()) == {3 if cause == "ENOMEM" else 1}
 
 
 def test_a_stopped_peer_is_read_without_a_folder_for_temporary_files(peer, monkeypatch):
