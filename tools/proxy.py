@@ -36,7 +36,7 @@ from typing import Final, NamedTuple
 import trio
 
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Deframer, FrameError, decode_welcome
+from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Deframer, FrameError, HandshakeStatus, decode_welcome
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.common.cuts import Link
@@ -145,7 +145,7 @@ class Handshake:
     def observe_server_frame(self, answer: bytes) -> None:
         """The server has sent this frame."""
         with suppress(FrameError):
-            self.frames += decode_welcome(answer).answer is Answer.PROVE
+            self.frames += decode_welcome(answer).answer is HandshakeStatus.PROVE
 
 
 class Flow:

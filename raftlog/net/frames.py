@@ -85,11 +85,11 @@ class FrameError(CodecError):
     """The other side does not follow the protocol. Close the connection."""
 
 
-class WrongProtocol(FrameError):
+class NoCommonVersion(FrameError):
     """The two sides have no version of the protocol in common. The caller gets an answer that says so."""
 
 
-class Answer(IntEnum):
+class HandshakeStatus(IntEnum):
     """The server's answer to a handshake."""
 
     WELCOME = 0
@@ -104,7 +104,7 @@ class Answer(IntEnum):
     """The caller has no token that this cluster knows."""
 
 
-class Kind(IntEnum):
+class ConnectionKind(IntEnum):
     """What a connection is for."""
 
     PEER = 1
@@ -116,7 +116,7 @@ class Hello:
     """A caller's handshake: who it is, and whom it wants to reach. Clients may leave out the cluster id, to accept
     any cluster, and the `gid`, to ask only about the server itself."""
 
-    kind: Kind
+    kind: ConnectionKind
     cluster: bytes = b""
     gid: int | None = None
     sender: int = 0
@@ -150,7 +150,7 @@ class Hello:
 
 
 def decode_hello(body: bytes) -> Hello:
-    """Decode a caller's handshake. Raises `FrameError`, or `WrongProtocol` if only the version is not ours."""
+    """Decode a caller's handshake. Raises `FrameError`, or `NoCommonVersion` if only the version is not ours."""
     row = _decode_handshake(body)
     # The version comes first: a caller of another one may send fewer fields, and must still be told why it is refused.
     protocol = common_version(row[1] if row[1:] else None)
@@ -161,16 +161,28 @@ def decode_hello(body: bytes) -> Hello:
     are_bytes_valid = all(type(value) is bytes for value in (cluster, token, nonce))
     if not (are_numbers_valid and are_bytes_valid):
         raise FrameError("no handshake: a field has the wrong type or range")
-    if kind not in (Kind.PEER, Kind.CLIENT):
+    if kind not in (ConnectionKind.PEER, ConnectionKind.CLIENT):
         raise FrameError(f"no handshake: unknown kind of connection {kind}")
-    if gid is None and kind == Kind.PEER:
+    if gid is None and kind == ConnectionKind.PEER:
         raise FrameError("no handshake: a peer names its group")
     # These fields were added later. One that is missing, or has another type, is ignored like an unknown field.
     address = row[11] if row[11:] and type(row[11]) is str else ""
     signs = _is_flag_set(row, 12)
     client = row[13] if row[13:] and type(row[13]) is bytes else b""
     return Hello(
-        Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address, signs, client
+        ConnectionKind(kind),
+        cluster,
+        gid,
+        sender,
+        incarnation,
+        to,
+        token,
+        nonce,
+        level,
+        protocol,
+        address,
+        signs,
+        client,
     )
 
 
@@ -179,18 +191,18 @@ def _is_flag_set(row: list[Any], place: int) -> bool:
 
 
 def common_version(offered: Any, own: tuple[int, int] = PROTOCOLS) -> int:
-    """Return the highest version that both sides support. Raises `WrongProtocol` if there is none."""
+    """Return the highest version that both sides support. Raises `NoCommonVersion` if there is none."""
     match offered:
         case [int(lowest), int(highest)] if max(lowest, own[0]) <= min(highest, own[1]):
             return min(highest, own[1])
-    raise WrongProtocol(f"the caller speaks protocol {shown(offered)}, this server {own[0]} to {own[1]}")
+    raise NoCommonVersion(f"the caller speaks protocol {shown(offered)}, this server {own[0]} to {own[1]}")
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
     """The server's answer to a handshake. `cluster` is the server's."""
 
-    answer: Answer = Answer.WELCOME
+    answer: HandshakeStatus = HandshakeStatus.WELCOME
     reason: str = ""
     cluster: bytes = b""
     nonce: bytes = b""
@@ -201,7 +213,7 @@ class Welcome:
 
     def encode(self, protocol: int = PROTOCOLS[1]) -> bytes:
         """Encode the answer as a frame. `protocol` is the version that was chosen."""
-        version = 0 if self.answer is Answer.WRONG_PROTOCOL else protocol
+        version = 0 if self.answer is HandshakeStatus.WRONG_PROTOCOL else protocol
         row = [MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]
         if self.signs:
             return frame(dumps([*row, list(self.limits), True]))
@@ -220,9 +232,9 @@ def decode_welcome(body: bytes) -> Welcome:
     answer, reason, cluster, nonce, proof = _known_fields(row, 7)
     if type(answer) is not int or type(reason) is not str or any(type(t) is not bytes for t in (cluster, nonce, proof)):
         raise FrameError("no answer to a handshake")
-    if answer == Answer.WELCOME and row[1] not in range(PROTOCOLS[0], PROTOCOLS[1] + 1):
+    if answer == HandshakeStatus.WELCOME and row[1] not in range(PROTOCOLS[0], PROTOCOLS[1] + 1):
         raise FrameError(f"the server chose protocol {shown(row[1])}, which was not offered")
-    known = Answer(answer) if answer in tuple(Answer) else Answer.REFUSED
+    known = HandshakeStatus(answer) if answer in tuple(HandshakeStatus) else HandshakeStatus.REFUSED
     return Welcome(known, reason, cluster, nonce, proof, _decode_limits(row[7:]), _is_flag_set(row, 8))
 
 
@@ -410,7 +422,7 @@ def _check_item_size(encoded: bytes) -> bytes:
     return encoded
 
 
-def split_request_frame(
+def split_into_smaller_frames(
     body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS, most: int = BATCH_ITEMS
 ) -> Iterator[bytes]:
     """Divide a longer frame of requests into frames of about this size, or of one longer request. To decode 16 KiB of

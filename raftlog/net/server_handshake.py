@@ -16,12 +16,12 @@ from shardkv.raftlog.net.client_connection import (
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
     PROTOCOLS,
-    Answer,
     Deframer,
     FrameError,
+    HandshakeStatus,
     Hello,
+    NoCommonVersion,
     Welcome,
-    WrongProtocol,
     decode_hello,
 )
 from shardkv.raftlog.net.pending_connections import STRANGER, PendingConnection
@@ -45,7 +45,7 @@ async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, ve
     """Challenge the caller, and return whether it proves the token with this verifier, see `access`."""
     nonce = os.urandom(NONCE_BYTES)
     said = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
-    challenge = Welcome(Answer.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
+    challenge = Welcome(HandshakeStatus.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
     await stream.send_all(challenge.encode())
     proof = await _next_frame(stream, deframer)
     return proof is not None and is_proven(verifier, said, nonce, proof)
@@ -74,7 +74,7 @@ class ServerHandshake:
     limits: ServerLimits
     counts: PortCounts
     troubles: ProblemRateLimiter
-    answer: Callable[[Hello, Role], tuple[Answer, str]]
+    answer: Callable[[Hello, Role], tuple[HandshakeStatus, str]]
 
     async def negotiate_tls(self, raw: trio.SocketStream, newcomer: PendingConnection) -> Stream:
         """Return the connection, encrypted if the caller wants that. Its first byte says so."""
@@ -82,10 +82,12 @@ class ServerHandshake:
         if first_bytes.startswith(FIRST_BYTE):
             return await self._begin_tls(raw, newcomer, token_id_from_sni(first_bytes))
         if self.encrypt:
-            await raw.send_all(Welcome(Answer.DENIED, "this cluster wants TLS: put `tls:` before the token").encode())
+            await raw.send_all(
+                Welcome(HandshakeStatus.DENIED, "this cluster wants TLS: put `tls:` before the token").encode()
+            )
             raise FrameError("it does not use TLS")
         if self.encrypt is None and not is_same_machine(raw):
-            await raw.send_all(Welcome(Answer.REFUSED, "this cluster wants TLS from other machines").encode())
+            await raw.send_all(Welcome(HandshakeStatus.REFUSED, "this cluster wants TLS from other machines").encode())
             raise FrameError("it is on another machine and does not use TLS")
         return raw
 
@@ -123,11 +125,11 @@ class ServerHandshake:
                 newcomer.set_token(hello.token)
                 role = found[1] if await _challenge_caller(stream, deframer, body, found[0]) else Role.NOBODY
             answer, reason = self.answer(hello, role)
-        except WrongProtocol as error:
-            answer, reason = Answer.WRONG_PROTOCOL, str(error)
+        except NoCommonVersion as error:
+            answer, reason = HandshakeStatus.WRONG_PROTOCOL, str(error)
         told = Welcome(answer, reason, self.cluster, limits=self.limits.frames_of(role), signs=signs)
         await stream.send_all((told if role else Welcome(answer, reason)).encode(protocol))
-        if answer is Answer.WELCOME:
+        if answer is HandshakeStatus.WELCOME:
             return hello, role
         self.counts.refused += 1
         self.troubles(f"refused a connection of {who}: {reason}", reason)

@@ -46,10 +46,10 @@ from shardkv.raftlog.net.frames import (
     MAX_ITEM_BYTES,
     PROTOCOL_LIMITS,
     SENT_BYTES,
-    Answer,
+    ConnectionKind,
     Deframer,
+    HandshakeStatus,
     Hello,
-    Kind,
     decode_replies,
     encode_batch,
     encode_message_bytes,
@@ -247,13 +247,15 @@ class TcpTransport:
         where = address_text(link.address)
         outbox = link.outbox = Outbox(EARLY_BYTES_MAX)
         try:
-            hello = Hello(Kind.PEER, self._cluster, self._gid, self._me, self._incarnation, peer, address=self.address)
+            hello = Hello(
+                ConnectionKind.PEER, self._cluster, self._gid, self._me, self._incarnation, peer, address=self.address
+            )
             ips = await self._resolver.resolve(link.address[0])
             stream, welcome = await dial(link.address, replace(hello, signs=True), self._token, ips)
         except HandshakeRefused as refused:
             text = f"peer {peer} at {where} refused this one: {refused}"
             self._troubles(text)
-            link.refusal = text if refused.answer is Answer.DENIED else ""
+            link.refusal = text if refused.answer is HandshakeStatus.DENIED else ""
             link.redials = 0
             return False
         except OSError as error:
@@ -316,7 +318,10 @@ MOVING_S = 0.5
 """For so long after that, or after the server has said that it is at work, no call is late."""
 UNSEEN_BYTES_PER_S = 2 << 20
 """A server without signs of life does not say that a request is arriving. Its calls have time for this speed."""
-_REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: WrongServer, Answer.DENIED: Denied}
+_REFUSALS: dict[HandshakeStatus, Callable[[str], CallFailed]] = {
+    HandshakeStatus.WRONG_SERVER: WrongServer,
+    HandshakeStatus.DENIED: Denied,
+}
 
 
 class _Call:
@@ -732,7 +737,11 @@ class TcpRpcClient:
                 ips = await self._resolve_for(connection, address[0])
                 dns_note = self._resolver.stale_address_note(address[0])
                 hello = Hello(
-                    Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._client_id_for(connection)
+                    ConnectionKind.CLIENT,
+                    self._cluster,
+                    connection.gid,
+                    signs=True,
+                    client=self._client_id_for(connection),
                 )
                 async with _dial_slot(address):
                     stream, welcome = await dial(address, hello, self._token, ips)
@@ -747,7 +756,7 @@ class TcpRpcClient:
                 if cluster != self._cluster:  # of two servers dialled at once the first has decided
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"
-                    raise HandshakeRefused(why, Answer.WRONG_SERVER)
+                    raise HandshakeRefused(why, HandshakeStatus.WRONG_SERVER)
                 await self._send_and_receive(connection, stream)
         except HandshakeRefused as refused:
             why = f"refused: {refused}"

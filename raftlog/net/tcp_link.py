@@ -18,9 +18,9 @@ from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
     SENT_BYTES,
-    Answer,
     Deframer,
     FrameError,
+    HandshakeStatus,
     Hello,
     Welcome,
     decode_welcome,
@@ -51,7 +51,7 @@ TROUBLE_CHARS = 1000
 class HandshakeRefused(OSError):
     """The server refused the handshake. The text is its reason, and `answer` the kind of refusal."""
 
-    def __init__(self, reason: str, answer: Answer) -> None:
+    def __init__(self, reason: str, answer: HandshakeStatus) -> None:
         super().__init__(reason)
         self.answer = answer
 
@@ -131,7 +131,7 @@ async def dial(
             return await dial(address, hello, replace(token, second=b""), ips)
         except HandshakeRefused as refused:
             # Only DENIED is about the secret. Any other refusal would come again.
-            if refused.answer is not Answer.DENIED:
+            if refused.answer is not HandshakeStatus.DENIED:
                 raise
         token = replace(token, secret=token.second, second=b"")
     with trio.move_on_after(CONNECT_S):
@@ -144,7 +144,7 @@ async def dial(
             tune(raw, SILENCE_S)
             stream = await encrypt_if_wanted(raw, token)
             welcome = await _shake_hands(stream, hello, token)
-            if welcome.answer is not Answer.WELCOME:
+            if welcome.answer is not HandshakeStatus.WELCOME:
                 raise HandshakeRefused(welcome.reason or "refused", welcome.answer)
             is_welcome = True
         except (trio.BrokenResourceError, FrameError) as error:
@@ -154,7 +154,7 @@ async def dial(
             # A server without a certificate sends this alert (`NO_TLS`).
             if isinstance(error.__cause__, ssl.SSLError) and "ALERT_HANDSHAKE_FAILURE" in str(error.__cause__):
                 way = "begin the token as `shardkv token add` has printed it, without `tls:`"
-                raise HandshakeRefused(f"this server has no TLS: {way}", Answer.DENIED) from error
+                raise HandshakeRefused(f"this server has no TLS: {way}", HandshakeStatus.DENIED) from error
             raise
         finally:
             if not is_welcome:  # also after a timeout or a cancellation
@@ -189,13 +189,15 @@ class ClientHandshake:
     def answer_to(self, welcome: Welcome) -> bytes | None:
         """Return the frame with the proof that the server asks for, or None if this was its last answer. Raises
         `HandshakeRefused` if the server does not know the token."""
-        if welcome.answer is Answer.PROVE and self._token is not None and len(welcome.nonce) == NONCE_BYTES:
+        if welcome.answer is HandshakeStatus.PROVE and self._token is not None and len(welcome.nonce) == NONCE_BYTES:
             wanted = server_proof(self._token.verifier, self._said, welcome.nonce)
             if hmac.compare_digest(wanted, welcome.proof):
                 return frame(caller_proof(self._token, self._said, welcome.nonce))
-        elif welcome.answer is not Answer.PROVE and (self._token is None or welcome.answer is not Answer.WELCOME):
+        elif welcome.answer is not HandshakeStatus.PROVE and (
+            self._token is None or welcome.answer is not HandshakeStatus.WELCOME
+        ):
             return None
-        raise HandshakeRefused("the server does not prove that it belongs to the cluster", Answer.DENIED)
+        raise HandshakeRefused("the server does not prove that it belongs to the cluster", HandshakeStatus.DENIED)
 
 
 async def _read_one_frame(stream: Stream) -> bytes:

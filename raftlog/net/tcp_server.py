@@ -37,15 +37,15 @@ from shardkv.raftlog.net.client_connection import (
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
     YIELDING_PROTOCOL,
-    Answer,
+    ConnectionKind,
     Deframer,
     FrameError,
+    HandshakeStatus,
     Hello,
-    Kind,
     decode_messages,
     decode_requests,
     encode_batch,
-    split_request_frame,
+    split_into_smaller_frames,
 )
 from shardkv.raftlog.net.keepalive import ALIVE, MOVING, SIGN_S, WORKING, SlowArrivalTimer
 from shardkv.raftlog.net.pending_connections import PendingConnection, PendingConnections
@@ -99,7 +99,7 @@ class _LoopPassBudget:
             self.spent_s, self._next = 0.0, None
 
 
-def _sender(hello: Hello) -> Sender:
+def _sender_from_hello(hello: Hello) -> Sender:
     return Sender(hello.sender, hello.incarnation, yields=hello.protocol >= YIELDING_PROTOCOL)
 
 
@@ -344,7 +344,7 @@ class TcpServer:
         deframer.limit_bytes = self._limits.frames_of(role).size_bytes
         if isinstance(stream, TlsStream):
             stream.allowed_bytes, stream.read_raw = math.inf, partial(receive, raw)
-        if hello.kind is Kind.PEER:
+        if hello.kind is ConnectionKind.PEER:
             self._peers.append(hello)
             self.on_peer(hello.sender, hello.address)
             try:
@@ -355,25 +355,25 @@ class TcpServer:
             sink = self._about_peer if hello.gid is None else self._requests
             await self._serve_client(stream, deframer, who, hello, role, sink)
 
-    def _answer_handshake(self, hello: Hello, role: Role) -> tuple[Answer, str]:
+    def _answer_handshake(self, hello: Hello, role: Role) -> tuple[HandshakeStatus, str]:
         """Return the answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns nothing
         about this server."""
         if role is Role.NOBODY:
-            return Answer.DENIED, UNKNOWN_TOKEN if hello.token else NO_TOKEN
-        is_peer = hello.kind is Kind.PEER
+            return HandshakeStatus.DENIED, UNKNOWN_TOKEN if hello.token else NO_TOKEN
+        is_peer = hello.kind is ConnectionKind.PEER
         if is_peer and role is not Role.PEER:
-            return Answer.DENIED, "only a peer of the cluster may send messages of peers"
+            return HandshakeStatus.DENIED, "only a peer of the cluster may send messages of peers"
         accepts_any_cluster = not is_peer and not hello.cluster  # a client may learn the id from its first server
         if hello.cluster != self._cluster and not accepts_any_cluster:
-            return Answer.WRONG_SERVER, f"this is cluster {self._cluster.hex()}, not {hello.cluster.hex()}"
+            return HandshakeStatus.WRONG_SERVER, f"this is cluster {self._cluster.hex()}, not {hello.cluster.hex()}"
         # A client that asks only about the server itself names no group.
         if hello.gid is not None and hello.gid != self._gid:
-            return Answer.WRONG_SERVER, f"this is a server of group {self._gid}, not of group {hello.gid}"
+            return HandshakeStatus.WRONG_SERVER, f"this is a server of group {self._gid}, not of group {hello.gid}"
         # Raft's messages are for one member, whereas a client may call any peer of the group.
         if is_peer and hello.to != self._me:
-            return Answer.WRONG_SERVER, f"this is peer {self._me} of group {self._gid}, not peer {hello.to}"
+            return HandshakeStatus.WRONG_SERVER, f"this is peer {self._me} of group {self._gid}, not peer {hello.to}"
         reason = self._member_refusal(hello) if is_peer else self._client_refusal(hello, role)
-        return (Answer.REFUSED, reason) if reason else (Answer.WELCOME, "")
+        return (HandshakeStatus.REFUSED, reason) if reason else (HandshakeStatus.WELCOME, "")
 
     def _client_refusal(self, hello: Hello, role: Role) -> str:
         if hello.gid is None and self._about_peer is None:
@@ -384,7 +384,7 @@ class TcpServer:
         if self._envelopes is None:
             return "this server takes no peers: it has no disk yet, or no log"
         # True asks about its requests. If only its replies are refused, it may connect, and `_serve_peer` drops those.
-        if reason := self._refusal(_sender(hello), True):
+        if reason := self._refusal(_sender_from_hello(hello), True):
             return reason
         if self.is_stranger(hello.sender, hello.incarnation):
             return f"peer {hello.sender} with incarnation {hello.incarnation} is no member of this group {self._gid}"
@@ -418,7 +418,7 @@ class TcpServer:
                 checked_members = members
                 if reason := self._member_refusal(hello):
                     raise FrameError(reason)
-                takes_replies = not self._refusal(_sender(hello), False)
+                takes_replies = not self._refusal(_sender_from_hello(hello), False)
             if not takes_replies:
                 # An uncommitted entry replaces the sender's disk. Its votes and acknowledgements no longer count, but that
                 # entry may still be overwritten, so its requests pass (`shardkv.raftlog.incarnations`).
@@ -570,7 +570,7 @@ class TcpServer:
         requests: list[TcpRequest] = []
         taken_bytes = 0
         for body in bodies:
-            for part in split_request_frame(body, most_bytes, most, client.frame_requests_max):
+            for part in split_into_smaller_frames(body, most_bytes, most, client.frame_requests_max):
                 # A part is an array, whose head gives the number of its requests before they are decoded.
                 # An empty frame has no head, and `_parse_requests` refuses it.
                 if requests and (taken_bytes > most_bytes or len(requests) + read_head(part or b"\0", 0)[1] > most):

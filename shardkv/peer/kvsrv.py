@@ -109,7 +109,7 @@ class KvServer:
     @property
     def view(self) -> ReadTxn:
         """The state as of the last commit. Each call reads it anew."""
-        return _LatestCommit(self.writer)
+        return _LatestCommitView(self.writer)
 
     def is_leader(self) -> bool:
         """Return True, since there is no other server."""
@@ -271,7 +271,7 @@ class KvServer:
             done(NotTaken("the server is stopping"))
 
 
-class _LatestCommit:
+class _LatestCommitView:
     """A view that reads from the last commit in each call."""
 
     def __init__(self, writer: Writer) -> None:

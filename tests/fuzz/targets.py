@@ -147,7 +147,7 @@ def _frames(data: bytes) -> None:
         frames.decode_messages,
         lambda body: [
             frames.encode_reply(call, reply)
-            for part in frames.split_request_frame(body, 32)
+            for part in frames.split_into_smaller_frames(body, 32)
             for call, _, _ in frames.decode_requests(part)
             for reply in (b"", [0, b"", 1], None)
         ],
@@ -393,7 +393,7 @@ def _backup_example(expires_ms: int = 1 << 41) -> bytes:
 
 def _frame_examples() -> list[bytes]:
     hello, welcome = (
-        frames.Hello(frames.Kind.CLIENT, bytes(16), 1),
+        frames.Hello(frames.ConnectionKind.CLIENT, bytes(16), 1),
         frames.Welcome(limits=frames.FrameLimits(1 << 16, 9)),
     )
     messages = (Heartbeat(1, 1), RequestVote(3, LogId(2, 7), True, False), AppendEntries(2, LogId(2, 6), (ENTRY,), 5))

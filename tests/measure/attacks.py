@@ -42,7 +42,15 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.net.address import Address, address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Hello, Kind, encode_batch, encode_request, frame
+from shardkv.raftlog.net.frames import (
+    MAX_FRAME_BYTES,
+    ConnectionKind,
+    HandshakeStatus,
+    Hello,
+    encode_batch,
+    encode_request,
+    frame,
+)
 from shardkv.raftlog.net.tcp_link import CONNECT_S, HandshakeRefused, dial
 from shardkv.raftlog.net.tls import server_name
 from shardkv.redis.protocol import encode
@@ -71,7 +79,7 @@ class Attacker:
 
     async def user(self) -> trio.abc.Stream:
         """A connection that has proven its token."""
-        stream, _ = await dial(self.address, Hello(Kind.CLIENT, gid=1), self.token)
+        stream, _ = await dial(self.address, Hello(ConnectionKind.CLIENT, gid=1), self.token)
         assert isinstance(stream, trio.SocketStream)
         return stream
 
@@ -315,7 +323,7 @@ async def peer_connects(address: str, secret: Token, times_ms: list[float]) -> N
             while stream is None:
                 with suppress(OSError):
                     stream, _ = await dial(
-                        parse_address(address), Hello(Kind.CLIENT, gid=1), replace(secret, encrypt=True)
+                        parse_address(address), Hello(ConnectionKind.CLIENT, gid=1), replace(secret, encrypt=True)
                     )
         finally:
             times_ms.append(1e3 * (perf_counter() - began))
@@ -329,10 +337,10 @@ async def remove_token(rpc: RpcClient, controllers: tuple[str, ...], address: st
     await controller_client(rpc, controllers).withdraw("attacker")
     while True:
         try:
-            stream, _ = await dial(parse_address(address), Hello(Kind.CLIENT, gid=1), token)
+            stream, _ = await dial(parse_address(address), Hello(ConnectionKind.CLIENT, gid=1), token)
             await stream.aclose()
         except OSError as error:
-            if isinstance(error, HandshakeRefused) and error.answer is Answer.DENIED:
+            if isinstance(error, HandshakeRefused) and error.answer is HandshakeStatus.DENIED:
                 return perf_counter() - began
         await trio.sleep(SLOW_S)
 
@@ -343,7 +351,9 @@ async def one_round(cluster: LocalCluster, rpc: RpcClient, name: str, tokens: To
     pid, address = cluster.process(leader).pid(), cluster.address(leader)
     redis = read_settings(cluster.folder / f"{leader}.toml").redis
     assert pid is not None and redis is not None and manifest.secret is not None
-    stream, _ = await dial(parse_address(address), Hello(Kind.CLIENT, gid=1), replace(manifest.secret, encrypt=True))
+    stream, _ = await dial(
+        parse_address(address), Hello(ConnectionKind.CLIENT, gid=1), replace(manifest.secret, encrypt=True)
+    )
     await stream.aclose()  # TLS works, so handshakes are not simply refused
     memory, connects = [memory_mib(pid)], [0.0]
 

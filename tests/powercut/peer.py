@@ -62,9 +62,9 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.frames import (
+    ConnectionKind,
     Deframer,
     Hello,
-    Kind,
     decode_hello,
     decode_messages,
     decode_replies,
@@ -166,7 +166,7 @@ class PeerWitness:
                 connection.hello = decode_hello(body)
             elif not connection.welcomed and out != connection.called:
                 connection.welcomed = True
-            elif connection.hello.kind is Kind.PEER:
+            elif connection.hello.kind is ConnectionKind.PEER:
                 to = connection.hello.to
                 for message in decode_messages(body) if out == connection.called else ():  # else signs of life
                     self._sent(to, message) if out else self._received(message)

@@ -20,8 +20,8 @@ from shardkv.raftlog.messages import (
     VoteReply,
 )
 from shardkv.raftlog.net.frames import (
+    ConnectionKind,
     Hello,
-    Kind,
     Welcome,
     encode_batch,
     encode_message_bytes,
@@ -50,9 +50,9 @@ class Talks:
         self.tape = ManualRecording()
         self.witness = PeerWitness(ME)
         for socket, caller, hello in (
-            (1, True, Hello(Kind.PEER, CLUSTER, GID, ME, 1000, OTHER)),
-            (2, False, Hello(Kind.PEER, CLUSTER, GID, OTHER, 1001, ME)),
-            (CLIENT, False, Hello(Kind.CLIENT, CLUSTER)),
+            (1, True, Hello(ConnectionKind.PEER, CLUSTER, GID, ME, 1000, OTHER)),
+            (2, False, Hello(ConnectionKind.PEER, CLUSTER, GID, OTHER, 1001, ME)),
+            (CLIENT, False, Hello(ConnectionKind.CLIENT, CLUSTER)),
         ):
             self.tape.socket_data(socket, b"")
             self.tape.socket_data(socket, hello.encode(), out=caller)

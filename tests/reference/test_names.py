@@ -10,7 +10,7 @@ import click
 import pytest
 
 from shardkv.ctrler import api
-from shardkv.raftlog.net.frames import PROTOCOLS, Answer
+from shardkv.raftlog.net.frames import PROTOCOLS, HandshakeStatus
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
@@ -177,7 +177,7 @@ def test_the_pages_describe_the_formats_of_today() -> None:
 
 
 def test_the_protocol_has_each_answer_code_command_and_method() -> None:
-    assert numbered("The handshake") == Answer.__members__
+    assert numbered("The handshake") == HandshakeStatus.__members__
     assert numbered("Calls") == Code.__members__
     assert numbered("Commands") == Tag.__members__
     assert numbered("Calls of a shard group") | numbered("Calls about a peer") == Method.__members__

@@ -20,10 +20,10 @@ from shardkv.client.session import ShardSession
 from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import (
-    Answer,
+    ConnectionKind,
     Deframer,
+    HandshakeStatus,
     Hello,
-    Kind,
     Welcome,
     decode_replies,
     decode_welcome,
@@ -77,7 +77,7 @@ class _Connection:
         self._selector = selector
         try:
             self.socket = socket.create_connection(parse_address(address), timeout=CONNECT_S)
-            meeting = ClientHandshake(Hello(Kind.CLIENT, gid=gid), find_token())
+            meeting = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=gid), find_token())
             self.socket.sendall(meeting.hello)
             welcome = self._read_handshake_reply()
             if (proof := meeting.answer_to(welcome)) is not None:
@@ -85,7 +85,7 @@ class _Connection:
                 welcome = self._read_handshake_reply()
         except OSError as error:
             raise LoadError(f"{address}: {error}") from error
-        if welcome.answer is not Answer.WELCOME:
+        if welcome.answer is not HandshakeStatus.WELCOME:
             raise LoadError(f"{address} refused: {welcome.reason}")
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket.setblocking(False)

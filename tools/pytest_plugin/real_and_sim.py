@@ -96,7 +96,9 @@ def _run_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> Non
     try:
         with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
             _order_fixtures(patch)
-            patch.setattr(warnings, "showwarning", partial(_show_warning, factory._faults.missed, warnings.showwarning))
+            patch.setattr(
+                warnings, "showwarning", partial(_record_missing_await, factory._faults.missed, warnings.showwarning)
+            )
             (trio.run if factory._world is None else factory._world.run)(main)
     except BaseExceptionGroup as group:
         error = unwrap_single(group)
@@ -108,7 +110,7 @@ def _run_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> Non
     _ = factory._faults_on_disks
 
 
-def _show_warning(missed: list[str], show: Any, text: Any, kind: Any, file: str, line: int, *more: Any) -> None:
+def _record_missing_await(missed: list[str], show: Any, text: Any, kind: Any, file: str, line: int, *more: Any) -> None:
     """Note a coroutine that is dropped in the line of its call. Elsewhere, it may be garbage of another test."""
     call = re.match(r"coroutine '.*?(\w+)' was never awaited", str(text))  # tidy: Python's words
     if call and f"{call[1]}(" in linecache.getline(file, line):

@@ -24,10 +24,10 @@ from shardkv.raftlog.net.access import (
 from shardkv.raftlog.net.base import CallFailed, Denied, Request
 from shardkv.raftlog.net.frames import (
     MAGIC,
-    Answer,
+    ConnectionKind,
     Deframer,
+    HandshakeStatus,
     Hello,
-    Kind,
     Welcome,
     decode_hello,
     decode_welcome,
@@ -84,13 +84,13 @@ def test_a_caller_finds_out_a_server_that_does_not_know_its_token() -> None:
     """A wrong server could take what is written, and answer anything."""
     for answer in (
         Welcome(),
-        Welcome(Answer.PROVE, nonce=b"n" * 16, proof=b"p" * 32),
-        Welcome(Answer.PROVE, nonce=b"n", proof=server_proof(STRANGER.verifier, b"", b"n")),
+        Welcome(HandshakeStatus.PROVE, nonce=b"n" * 16, proof=b"p" * 32),
+        Welcome(HandshakeStatus.PROVE, nonce=b"n", proof=server_proof(STRANGER.verifier, b"", b"n")),
     ):
         with pytest.raises(OSError, match="does not prove"):
-            ClientHandshake(Hello(Kind.CLIENT), USER).answer_to(answer)
+            ClientHandshake(Hello(ConnectionKind.CLIENT), USER).answer_to(answer)
     with pytest.raises(OSError, match="does not prove"):
-        ClientHandshake(Hello(Kind.CLIENT), None).answer_to(Welcome(Answer.PROVE))
+        ClientHandshake(Hello(ConnectionKind.CLIENT), None).answer_to(Welcome(HandshakeStatus.PROVE))
 
 
 class Door:
@@ -147,7 +147,7 @@ async def test_a_recorded_proof_opens_no_second_connection_and_a_stranger_learns
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             _, address = await opened(nursery)
-            meeting = ClientHandshake(Hello(Kind.CLIENT, gid=1), USER)
+            meeting = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=1), USER)
             async with await trio.open_tcp_stream(*address) as stream:
                 await stream.send_all(meeting.hello)
                 (challenge,) = Deframer().feed(bytes(await stream.receive_some()))
@@ -157,10 +157,13 @@ async def test_a_recorded_proof_opens_no_second_connection_and_a_stranger_learns
                 (welcome,) = Deframer().feed(bytes(await stream.receive_some()))
                 assert decode_welcome(welcome) == Welcome(cluster=CLUSTER)
             _, again = await exchange(address, meeting.hello, proof)
-            assert decode_welcome(again).answer is Answer.DENIED
-            for hello in (Hello(Kind.CLIENT, b"another", 9), Hello(Kind.PEER, b"another", 9, 1, 1, 2)):
+            assert decode_welcome(again).answer is HandshakeStatus.DENIED
+            for hello in (
+                Hello(ConnectionKind.CLIENT, b"another", 9),
+                Hello(ConnectionKind.PEER, b"another", 9, 1, 1, 2),
+            ):
                 (told,) = await exchange(address, hello.encode())
-                assert decode_welcome(told) == Welcome(Answer.DENIED, NO_TOKEN)
+                assert decode_welcome(told) == Welcome(HandshakeStatus.DENIED, NO_TOKEN)
             nursery.cancel_scope.cancel()
 
 
@@ -169,9 +172,9 @@ async def test_a_client_can_be_no_peer() -> None:
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             _, address = await opened(nursery)
-            meeting = ClientHandshake(Hello(Kind.PEER, CLUSTER, 1, sender=1, incarnation=1), USER)
+            meeting = ClientHandshake(Hello(ConnectionKind.PEER, CLUSTER, 1, sender=1, incarnation=1), USER)
             challenge, *_ = await exchange(address, meeting.hello, frame(b"x" * 32))
-            assert decode_welcome(challenge).answer is Answer.PROVE
+            assert decode_welcome(challenge).answer is HandshakeStatus.PROVE
             transport = TcpTransport(CLUSTER, 1, 1, 1, {0: address, 1: address}, Random(1), USER)
             refused: list[str] = []
             transport.on_trouble = refused.append
@@ -184,11 +187,11 @@ async def test_a_client_can_be_no_peer() -> None:
 
 def test_the_whole_handshake_is_covered_by_the_proof() -> None:
     """Who changes the group in it on the way is found out."""
-    meeting = ClientHandshake(Hello(Kind.CLIENT, CLUSTER, 1), USER)
+    meeting = ClientHandshake(Hello(ConnectionKind.CLIENT, CLUSTER, 1), USER)
     said = decode_hello(meeting.hello[4:])
     changed = Hello(said.kind, said.cluster, 2, token=said.token, nonce=said.nonce).encode()[4:]
     answer = Welcome(
-        Answer.PROVE, nonce=b"n" * 16, proof=server_proof(USER.verifier, transcript(changed, b""), b"n" * 16)
+        HandshakeStatus.PROVE, nonce=b"n" * 16, proof=server_proof(USER.verifier, transcript(changed, b""), b"n" * 16)
     )
     with pytest.raises(OSError, match="does not prove"):
         meeting.answer_to(answer)
@@ -196,12 +199,14 @@ def test_the_whole_handshake_is_covered_by_the_proof() -> None:
 
 def test_a_nonce_has_one_length_and_the_parts_of_a_transcript_too() -> None:
     """Else somebody in between could hide one connection's handshake in another one's nonce, and relay both proofs."""
-    meeting = ClientHandshake(Hello(Kind.CLIENT, CLUSTER, 1), USER, b"c" * 32)
+    meeting = ClientHandshake(Hello(ConnectionKind.CLIENT, CLUSTER, 1), USER, b"c" * 32)
     said = transcript(meeting.hello[4:], b"c" * 32)
     for nonce in (b"", b"n" * 15, b"n" * 17, b"n" * 200):
         with pytest.raises(OSError, match="does not prove"):
-            meeting.answer_to(Welcome(Answer.PROVE, nonce=nonce, proof=server_proof(USER.verifier, said, nonce)))
-    good = Welcome(Answer.PROVE, nonce=b"n" * 16, proof=server_proof(USER.verifier, said, b"n" * 16))
+            meeting.answer_to(
+                Welcome(HandshakeStatus.PROVE, nonce=nonce, proof=server_proof(USER.verifier, said, nonce))
+            )
+    good = Welcome(HandshakeStatus.PROVE, nonce=b"n" * 16, proof=server_proof(USER.verifier, said, b"n" * 16))
     assert meeting.answer_to(good) is not None
     assert transcript(b"ab", b"c") != transcript(b"a", b"bc") and len(transcript(b"", b"")) == len(said)
 
@@ -212,7 +217,7 @@ async def test_a_stranger_does_not_learn_the_cluster_by_another_protocol() -> No
             _, address = await opened(nursery)
             strange = frame(dumps([MAGIC, [9, 9], 2, b"", 1, 0, 0, 0, b"", b""]))
             (told,) = await exchange(address, strange)
-            assert decode_welcome(told).answer is Answer.WRONG_PROTOCOL and CLUSTER not in told
+            assert decode_welcome(told).answer is HandshakeStatus.WRONG_PROTOCOL and CLUSTER not in told
             nursery.cancel_scope.cancel()
 
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
+from shardkv.raftlog.net.frames import ConnectionKind, Hello, encode_batch, encode_request
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import HandshakeRefused, dial
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -26,7 +26,9 @@ def server(world, request):
 
 async def connect(client):
     await trio.sleep(0.1)
-    stream, _ = await dial(("server", 7000), Hello(Kind.CLIENT, CLUSTER, GID, client=client), TOKENS[Role.WRITE])
+    stream, _ = await dial(
+        ("server", 7000), Hello(ConnectionKind.CLIENT, CLUSTER, GID, client=client), TOKENS[Role.WRITE]
+    )
     return stream
 
 

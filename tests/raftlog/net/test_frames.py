@@ -17,13 +17,13 @@ from shardkv.raftlog.net.frames import (
     MAX_ITEM_BYTES,
     MAX_TERM,
     PROTOCOLS,
-    Answer,
+    ConnectionKind,
     Deframer,
     FrameError,
+    HandshakeStatus,
     Hello,
-    Kind,
+    NoCommonVersion,
     Welcome,
-    WrongProtocol,
     common_version,
     decode_hello,
     decode_messages,
@@ -35,12 +35,12 @@ from shardkv.raftlog.net.frames import (
     encode_reply,
     encode_request,
     frame,
-    split_request_frame,
+    split_into_smaller_frames,
 )
 
 NUMBERS = st.integers(0, (1 << 63) - 1)
-HELLOS = st.builds(Hello, st.sampled_from(Kind), st.binary(max_size=16), NUMBERS, NUMBERS, NUMBERS, NUMBERS)
-VISITORS = st.builds(Hello, st.just(Kind.CLIENT), st.binary(max_size=16))
+HELLOS = st.builds(Hello, st.sampled_from(ConnectionKind), st.binary(max_size=16), NUMBERS, NUMBERS, NUMBERS, NUMBERS)
+VISITORS = st.builds(Hello, st.just(ConnectionKind.CLIENT), st.binary(max_size=16))
 
 
 def only(frames: list[bytes]) -> bytes:
@@ -93,8 +93,8 @@ def test_a_handshake_comes_back_equal(hello: Hello) -> None:
     assert decode_hello(only([hello.encode()])) == hello
 
 
-@pytest.mark.parametrize("answer", Answer)
-def test_the_answer_to_a_handshake_comes_back(answer: Answer) -> None:
+@pytest.mark.parametrize("answer", HandshakeStatus)
+def test_the_answer_to_a_handshake_comes_back(answer: HandshakeStatus) -> None:
     welcome = Welcome(answer, "why", b"cluster", b"nonce", b"proof")
     assert decode_welcome(only([welcome.encode()])) == welcome
 
@@ -108,22 +108,24 @@ def test_the_highest_version_that_both_speak_is_used(offered: list[int], own: tu
 
 @pytest.mark.parametrize("offered", [[1, 2], [6, 9], [5, 3], 4, [4], ["3", "5"], None])
 def test_without_a_common_version_the_refusal_names_both_ranges(offered: Any) -> None:
-    with pytest.raises(WrongProtocol, match="this server 3 to 5"):
+    with pytest.raises(NoCommonVersion, match="this server 3 to 5"):
         common_version(offered, (3, 5))
 
 
 def test_fields_of_later_versions_are_ignored() -> None:
     lowest, highest = PROTOCOLS
     row = [b"SKVR", [lowest, highest + 7], 2, b"cluster", 4, 0, 0, 0, b"token", b"nonce", 9, "h:1", "a later field"]
-    known = Hello(Kind.CLIENT, b"cluster", 4, token=b"token", nonce=b"nonce", level=9, address="h:1")
+    known = Hello(ConnectionKind.CLIENT, b"cluster", 4, token=b"token", nonce=b"nonce", level=9, address="h:1")
     assert decode_hello(dumps(row)) == known
     assert decode_hello(dumps(row[:10])).level == 1
     assert decode_welcome(dumps([b"SKVR", highest, 0, "", b"cluster", b"", b"", 1])) == Welcome(cluster=b"cluster")
-    assert decode_welcome(dumps([b"SKVR", highest, 99, "why", b"", b"", b""])) == Welcome(Answer.REFUSED, "why")
+    assert decode_welcome(dumps([b"SKVR", highest, 99, "why", b"", b"", b""])) == Welcome(
+        HandshakeStatus.REFUSED, "why"
+    )
 
 
 def test_another_version_of_the_protocol_is_told_apart_from_nonsense() -> None:
-    with pytest.raises(WrongProtocol, match="the caller speaks protocol 2"):
+    with pytest.raises(NoCommonVersion, match="the caller speaks protocol 2"):
         decode_hello(dumps([b"SKVR", 2, "and", "more"]))
     with pytest.raises(FrameError, match="no handshake of shardkv"):
         decode_hello(dumps([b"HTTP", 1]))
@@ -187,15 +189,15 @@ def test_requests_and_replies_come_back_in_order() -> None:
 )
 def test_a_long_frame_is_decoded_in_parts(requests: list[tuple[int, int, list[Any]]], part_bytes: int) -> None:
     body = dumps(requests)
-    parts = [decode_requests(part) for part in split_request_frame(body, part_bytes)]
+    parts = [decode_requests(part) for part in split_into_smaller_frames(body, part_bytes)]
     assert [request for part in parts for request in part] == requests
     if len(body) > part_bytes:
-        assert [decode_requests(part) for part in split_request_frame(body, part_bytes, 1)] == [
+        assert [decode_requests(part) for part in split_into_smaller_frames(body, part_bytes, 1)] == [
             [request] for request in requests
         ]
         for damaged in (body + b"\0", body[:-1]):
             with pytest.raises(CodecError):
-                for part in split_request_frame(damaged, part_bytes):
+                for part in split_into_smaller_frames(damaged, part_bytes):
                     decode_requests(part)
 
 
@@ -214,7 +216,7 @@ def test_a_long_frame_is_decoded_in_parts(requests: list[tuple[int, int, list[An
 def test_of_a_frame_of_empty_arrays_hardly_anything_is_decoded(attack: bytes) -> None:
     """8 MiB of them would take a second."""
     with pytest.raises(CodecError) as caught:
-        next(split_request_frame(attack, 1 << 16))
+        next(split_into_smaller_frames(attack, 1 << 16))
     assert len(str(caught.value)) < 100
 
 

@@ -18,8 +18,8 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.frames import (
     PROTOCOL_LIMITS,
+    ConnectionKind,
     Hello,
-    Kind,
     Welcome,
     decode_hello,
     decode_welcome,
@@ -72,21 +72,23 @@ async def sending(told: list[Any]) -> AsyncIterator[TcpTransport]:
 def test_signs_are_agreed_in_the_handshake() -> None:
     for signs in (False, True):
         for address in ("", "host:1"):
-            hello = Hello(Kind.PEER, CLUSTER, GID, address=address, signs=signs)
+            hello = Hello(ConnectionKind.PEER, CLUSTER, GID, address=address, signs=signs)
             assert decode_hello(hello.encode()[4:]) == hello
         welcome = decode_welcome(Welcome(signs=signs).encode()[4:])
         assert welcome.signs == signs and welcome.limits is PROTOCOL_LIMITS
 
 
-@pytest.mark.parametrize("kind", Kind)
+@pytest.mark.parametrize("kind", ConnectionKind)
 @pytest.mark.parametrize("signs", [False, True])
 async def test_only_a_caller_that_has_asked_gets_signs(
-    world: World, server: TcpServer, kind: Kind, signs: bool
+    world: World, server: TcpServer, kind: ConnectionKind, signs: bool
 ) -> None:
     await trio.sleep(1)
     world.net.conditions = LinkConditions(bytes_per_s=10_000)
     stream, welcome = await dial(ADDRESS, Hello(kind, CLUSTER, GID, 0, 1, 1, signs=signs), TOKEN)
-    items = [encode_message_bytes(BEAT)] * 2000 if kind is Kind.PEER else [encode_request(1, 1, [bytes(20_000)])]
+    items = (
+        [encode_message_bytes(BEAT)] * 2000 if kind is ConnectionKind.PEER else [encode_request(1, 1, [bytes(20_000)])]
+    )
     got = b""
     async with stream:
         await stream.send_all(encode_batch(items)[0])

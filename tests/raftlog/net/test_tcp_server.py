@@ -28,10 +28,10 @@ from shardkv.raftlog.net.client_connection import PAUSE_S, Quota
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_FRAME_BYTES,
-    Answer,
+    ConnectionKind,
     Deframer,
+    HandshakeStatus,
     Hello,
-    Kind,
     Welcome,
     decode_replies,
     decode_welcome,
@@ -49,8 +49,8 @@ from shardkv.raftlog.types import Member, Membership
 from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld, refusal_by
 from tests.support.waiting import eventually
 
-PEER = Hello(Kind.PEER, CLUSTER, GID, sender=1, incarnation=INCARNATION, to=0)
-CLIENT = Hello(Kind.CLIENT, CLUSTER, GID)
+PEER = Hello(ConnectionKind.PEER, CLUSTER, GID, sender=1, incarnation=INCARNATION, to=0)
+CLIENT = Hello(ConnectionKind.CLIENT, CLUSTER, GID)
 MEMBERS = 3
 
 
@@ -127,7 +127,7 @@ async def test_who_means_somebody_else_is_refused_with_the_reason(hello: Hello, 
     async with port() as (world, requests, inbox):
         stream, welcome = await greeted(world, hello)
         assert reason in welcome.reason
-        assert (welcome.answer is Answer.WRONG_SERVER) == reason.startswith("this is")
+        assert (welcome.answer is HandshakeStatus.WRONG_SERVER) == reason.startswith("this is")
         await ended(stream)
         await told(world, reason)
         assert not requests.taken and not inbox.envelopes
@@ -378,7 +378,7 @@ async def shared_port(limits: ServerLimits) -> AsyncIterator[tuple[Callable[[Tok
             address = await nursery.start(server.serve, ("127.0.0.1", 0))
 
             async def connection(token: Token) -> Stream:
-                stream, _ = await tcp_link.dial(address, Hello(Kind.CLIENT, gid=GID), token)
+                stream, _ = await tcp_link.dial(address, Hello(ConnectionKind.CLIENT, gid=GID), token)
                 stack.push_async_callback(stream.aclose)
                 return stream
 
@@ -530,7 +530,7 @@ async def test_the_operator_can_ask_a_full_port_about_the_peer() -> None:
         address = await nursery.start(server.serve, ("127.0.0.1", 0))
 
         async def connect(gid: int | None, token: Token) -> None:
-            stream, _ = await tcp_link.dial(address, Hello(Kind.CLIENT, CLUSTER, gid), token)
+            stream, _ = await tcp_link.dial(address, Hello(ConnectionKind.CLIENT, CLUSTER, gid), token)
             await (await streams.enter_async_context(stream)).send_all(calls(5))
             await requests.wait_count(len(requests.taken) + 1)
 
@@ -595,7 +595,7 @@ async def test_a_flood_does_not_close_a_slow_handshake_of_another_token(flooder:
             while server.counts.cut["connections"] < 51 - 8:
                 await trio.sleep(0.01)
             await slow.send_all(proof or b"")
-            assert decode_welcome(bytes(await slow.receive_some(512))[4:]).answer is Answer.WELCOME
+            assert decode_welcome(bytes(await slow.receive_some(512))[4:]).answer is HandshakeStatus.WELCOME
             nursery.cancel_scope.cancel()
 
 
@@ -628,7 +628,7 @@ async def test_connections_that_have_just_ended_keep_nobody_out(passes: int) -> 
             client = trio.socket.from_stdlib_socket(socket.create_connection(world.addresses[0]))
             async with trio.SocketStream(client) as stream:
                 await stream.send_all(CLIENT.encode())
-                assert decode_welcome(bytes(await stream.receive_some(512))[4:]).answer is Answer.WELCOME
+                assert decode_welcome(bytes(await stream.receive_some(512))[4:]).answer is HandshakeStatus.WELCOME
             await eventually(lambda: not server.connections)
 
 

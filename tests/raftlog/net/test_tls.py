@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from shardkv.raftlog.net import pending_connections, server_handshake, tls
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Untrusted
-from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
+from shardkv.raftlog.net.frames import ConnectionKind, Hello, encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -125,7 +125,7 @@ async def test_a_peer_gets_through_a_flood_of_handshakes(
         assert "too many TLS handshakes" in troubles[0] and len(callers) > waiting
         answered = [number for number, caller in enumerate(callers) if caller.socket.is_readable()]
         assert answered[-1] == len(callers) - 1 and len(answered) < 20
-        stream, _ = await dial(address, Hello(Kind.CLIENT, gid=GID), replace(SECRET, encrypt=True))
+        stream, _ = await dial(address, Hello(ConnectionKind.CLIENT, gid=GID), replace(SECRET, encrypt=True))
         await stream.aclose()
         nursery.cancel_scope.cancel()
 
@@ -171,7 +171,7 @@ async def test_a_broken_record_ends_one_connection_and_nothing_else() -> None:
                 CLUSTER, GID, 0, taken, access=Access({SECRET.verifier: Role.PEER}), certificate=certificate("server")
             )
             address = await nursery.start(own.serve, ("127.0.0.1", 0))
-            stream, _ = await dial(address, Hello(Kind.CLIENT, CLUSTER, GID), SECRET)
+            stream, _ = await dial(address, Hello(ConnectionKind.CLIENT, CLUSTER, GID), SECRET)
             assert isinstance(stream, TlsStream)
             await stream.send_all(b"".join(encode_batch([encode_request(n, 1, []) for n in (1, 2)])))
             await taken.wait_count(2)
@@ -220,7 +220,7 @@ def authority(folder: Path) -> tuple[Path, Path, Path]:
 
 async def shown(address: tuple[str, int], ca: Path | None = None) -> bytes:
     """Connect. Returns the hash of the server's certificate."""
-    stream, _ = await dial(address, Hello(Kind.CLIENT, CLUSTER, GID), replace(SECRET, ca=ca))
+    stream, _ = await dial(address, Hello(ConnectionKind.CLIENT, CLUSTER, GID), replace(SECRET, ca=ca))
     await stream.aclose()
     assert isinstance(stream, TlsStream)
     return stream.certificate
@@ -436,7 +436,9 @@ async def test_a_server_that_waits_for_data_sees_the_end_of_a_connection(encrypt
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             address = await nursery.start(port.serve, ("127.0.0.1", 0))
-            stream, _ = await dial(address, Hello(Kind.CLIENT, CLUSTER, GID), replace(PROGRAM, encrypt=encrypt))
+            stream, _ = await dial(
+                address, Hello(ConnectionKind.CLIENT, CLUSTER, GID), replace(PROGRAM, encrypt=encrypt)
+            )
             assert isinstance(stream, TlsStream) == encrypt
             raw = stream.raw if encrypt else stream
             async with stream:

@@ -12,7 +12,7 @@ import trio
 from click.testing import CliRunner, Result
 
 from shardkv.raftlog.net.access import Role, Token
-from shardkv.raftlog.net.frames import Deframer, Hello, Kind, decode_welcome
+from shardkv.raftlog.net.frames import ConnectionKind, Deframer, Hello, decode_welcome
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import network, peer_status
@@ -109,12 +109,12 @@ async def test_a_stranger_is_told_nothing_and_changes_nothing(tmp_path: Path) ->
     async with running_cluster(tmp_path, SMALL) as cluster:
         host, _, port = first_peer_address(cluster, 1).rpartition(":")
         cluster_id = cluster.manifest.cluster
-        peer = Hello(Kind.PEER, cluster_id, 1, sender=0, incarnation=(1 << 63) - 1, to=0, token=os.urandom(8))
+        peer = Hello(ConnectionKind.PEER, cluster_id, 1, sender=0, incarnation=(1 << 63) - 1, to=0, token=os.urandom(8))
         for attack in (
             b"GET / HTTP/1.0\r\n\r\n",
             b"\xff" * 4,
             (1 << 20).to_bytes(4, "big") + b"\x81" * (1 << 20),
-            Hello(Kind.CLIENT).encode(),
+            Hello(ConnectionKind.CLIENT).encode(),
             peer.encode(),
         ):
             stream = await trio.open_tcp_stream(host, int(port))

@@ -23,7 +23,7 @@ import shardkv
 from shardkv.config import NSHARDS
 from shardkv.ctrler.api import ControllerClient
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
+from shardkv.raftlog.net.frames import ConnectionKind, Hello, encode_batch, encode_request
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import KEY
@@ -308,7 +308,7 @@ async def test_hostile_connections_are_closed_and_nothing_is_lost(tmp_path: Path
     async with running_cluster(tmp_path / "c", SMALL) as cluster, clients(cluster) as (kv, _, _):
         values = await spread_puts(kv, 12)
         host, port = cluster.address("server-1-0").split(":")
-        hello = Hello(Kind.CLIENT).encode()
+        hello = Hello(ConnectionKind.CLIENT).encode()
         for attack in (b"\xff" * 64, b"GET / HTTP/1.1\r\n\r\n", hello + b"\xff\xff\xff\xff", hello + b"\0\0\0\1\xff"):
             stream = await trio.open_tcp_stream(host, int(port))
             async with stream:
@@ -343,7 +343,7 @@ async def test_a_client_that_stops_reading_costs_a_few_megabytes_and_nobody_else
         stream = await trio.open_tcp_stream(host, int(port))
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         async with stream:
-            await stream.send_all(Hello(Kind.CLIENT, gid=1).encode())
+            await stream.send_all(Hello(ConnectionKind.CLIENT, gid=1).encode())
             assert await stream.receive_some(512)  # a request before the server's welcome would end the connection
             requests = [encode_request(i, int(Method.GET), [b"big"]) for i in range(200)]
             before = memory_mb(peer.pid())

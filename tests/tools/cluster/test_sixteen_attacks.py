@@ -24,9 +24,9 @@ from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import (
     MAX_FRAME_BYTES,
-    Answer,
+    ConnectionKind,
+    HandshakeStatus,
     Hello,
-    Kind,
     Welcome,
     decode_replies,
     decode_welcome,
@@ -110,9 +110,9 @@ class Target:
     def client(self, role: Role, gid: int = 1) -> Line:
         """A connection after its handshake. A stranger is refused, and tries all the same."""
         line = self.connect(gid)
-        welcome = line.greet(Hello(Kind.CLIENT, gid=gid), self.tokens[role])
+        welcome = line.greet(Hello(ConnectionKind.CLIENT, gid=gid), self.tokens[role])
         assert welcome == (
-            Welcome(cluster=self.cluster._local.manifest.cluster) if role else Welcome(Answer.DENIED, NO_TOKEN)
+            Welcome(cluster=self.cluster._local.manifest.cluster) if role else Welcome(HandshakeStatus.DENIED, NO_TOKEN)
         )
         return line
 
@@ -126,7 +126,7 @@ class Target:
     def status(self) -> dict[str, Any]:
         with ExitStack() as stack:
             line = Line(first_peer_address(self.cluster, 1), stack)
-            line.greet(Hello(Kind.CLIENT), self.tokens[Role.PEER])
+            line.greet(Hello(ConnectionKind.CLIENT), self.tokens[Role.PEER])
             found: dict[str, Any] = line.call(Method.PEER_STATUS)[1]
         return found
 
@@ -137,7 +137,7 @@ class Target:
             for address in self.cluster.addresses(1).values():
                 with ExitStack() as stack:
                     line = Line(address, stack)
-                    line.greet(Hello(Kind.CLIENT), self.tokens[Role.PEER])
+                    line.greet(Hello(ConnectionKind.CLIENT), self.tokens[Role.PEER])
                     line.call(Method.PEER_TRANSFER, 0)
             return False
 
@@ -205,8 +205,8 @@ def test_loris_does_not_prolong_a_handshake_by_single_bytes(target: Target) -> N
     lines = [target.connect() for _ in EVERYBODY]
     for role, line in zip(EVERYBODY, lines, strict=True):
         if role:
-            hello = ClientHandshake(Hello(Kind.CLIENT, gid=1), target.tokens[role]).hello
-            assert decode_welcome(line.ask(hello)).answer is Answer.PROVE
+            hello = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=1), target.tokens[role]).hello
+            assert decode_welcome(line.ask(hello)).answer is HandshakeStatus.PROVE
     for byte in frame(bytes(200))[:-1]:
         for line in lines:
             line.send(bytes([byte]))
@@ -238,7 +238,9 @@ def test_partial_frames_lose_their_connection_when_there_are_too_many(target: Ta
 def test_halfopen_connections_make_room_at_the_limit_of_the_settings_file(target: Target, role: Role) -> None:
     before = target.status()["port"]["cut"].get("connections", 0)
     for _ in range(2 * CONNECTIONS):
-        target.connect().send(ClientHandshake(Hello(Kind.CLIENT, gid=1), target.tokens[role]).hello if role else b"")
+        target.connect().send(
+            ClientHandshake(Hello(ConnectionKind.CLIENT, gid=1), target.tokens[role]).hello if role else b""
+        )
     until(lambda: target.status()["port"]["cut"].get("connections", 0) > before)
     target.logs(f"more than {CONNECTIONS} connections")
 
@@ -287,22 +289,24 @@ def test_views_are_for_the_operator_and_show_no_other_directory(target: Target) 
 def test_identity_of_a_peer_cannot_be_taken_and_a_stranger_is_told_no_id(target: Target) -> None:
     right = target.cluster._local.manifest.cluster
     for cluster, incarnation in ((bytes(16), 1), (right, 1), (right, MAX_INT - 1)):
-        hello = Hello(Kind.PEER, cluster, 1, incarnation=incarnation)
-        assert target.connect().greet(hello, None) == Welcome(Answer.DENIED, NO_TOKEN)
+        hello = Hello(ConnectionKind.PEER, cluster, 1, incarnation=incarnation)
+        assert target.connect().greet(hello, None) == Welcome(HandshakeStatus.DENIED, NO_TOKEN)
         for role in USERS:
             welcome = target.connect().greet(hello, target.tokens[role])
-            assert welcome.answer is Answer.DENIED and "only a peer" in welcome.reason
+            assert welcome.answer is HandshakeStatus.DENIED and "only a peer" in welcome.reason
 
 
 def test_term_that_cannot_be_is_refused_even_from_a_peer(target: Target) -> None:
     manifest = target.cluster._local.manifest
-    stranger = Hello(Kind.PEER, manifest.cluster, 1, incarnation=MAX_INT - 1)
-    assert target.connect().greet(stranger, manifest.secret).answer is Answer.REFUSED
-    hello = Hello(Kind.PEER, manifest.cluster, 1, incarnation=manifest.groups[1].incarnations[0])
+    stranger = Hello(ConnectionKind.PEER, manifest.cluster, 1, incarnation=MAX_INT - 1)
+    assert target.connect().greet(stranger, manifest.secret).answer is HandshakeStatus.REFUSED
+    hello = Hello(ConnectionKind.PEER, manifest.cluster, 1, incarnation=manifest.groups[1].incarnations[0])
     before = target.status()["term"]
     for role, token in target.tokens.items():
         line = target.connect()
-        assert line.greet(hello, token).answer is (Answer.WELCOME if role is Role.PEER else Answer.DENIED)
+        assert line.greet(hello, token).answer is (
+            HandshakeStatus.WELCOME if role is Role.PEER else HandshakeStatus.DENIED
+        )
         assert line.ask(*encode_batch([encode_message_bytes(Heartbeat(MAX_INT - 1, 0))])) == b""
     target.logs(f"a message of term {MAX_INT - 1}")
     assert target.status()["term"] == before

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from shardkv.raftlog.net.access import NONCE_BYTES
-from shardkv.raftlog.net.frames import Answer, Deframer, FrameError, Welcome, frame
+from shardkv.raftlog.net.frames import Deframer, FrameError, HandshakeStatus, Welcome, frame
 from shardkv.tools.proxy import CUT, PERFECT, Conditions, Flow, Handshake, ProxyLink
 
 HELLO = b"hello"
@@ -68,7 +68,7 @@ def test_frames_arrive_in_their_order_however_the_bytes_are_cut() -> None:
 
 def test_the_proof_of_a_handshake_is_not_lost_either() -> None:
     """Otherwise one connection in ten would take seconds on the unreliable network."""
-    welcome = Welcome(Answer.PROVE, nonce=bytes(NONCE_BYTES), proof=bytes(32)).encode()
+    welcome = Welcome(HandshakeStatus.PROVE, nonce=bytes(NONCE_BYTES), proof=bytes(32)).encode()
     line = Line(Conditions(loss=1.0), answer=welcome[4:])
 
     async def body() -> None:

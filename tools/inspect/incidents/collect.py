@@ -13,7 +13,7 @@ from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.incidents.correlated_stops import cluster_shutdowns, correlated_crashes
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, time_or_none
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none
 from shardkv.tools.inspect.incidents.outages import find_outages
 from shardkv.tools.inspect.text.formatting import format_duration, pluralize
 
@@ -114,7 +114,7 @@ def _disk_full_incidents(group: GroupJournals) -> Iterator[Incident]:
         if len(short) >= group.blocking:
             since_ms = since_ms or int(time_ms)
         elif since_ms:
-            until_ms = time_or_none(time_ms)
+            until_ms = known_time_or_none(time_ms)
             lasted = f" for {format_duration(until_ms - since_ms)}" if until_ms else ""
             title = f"{group_title(group.gid)} had no disk space for puts{lasted}"
             text = f"{join_words(names)} ran short of space. A group then refuses puts, but still accepts deletes."
@@ -141,7 +141,7 @@ def _isolated_leader_incidents(group: GroupJournals, findings: Sequence[Finding]
                 (log.label,),
                 min(log.facts.last_ms or elected_ms, elected_ms),
                 elected_ms,
-                time_or_none(old.heartbeat_ms),
+                known_time_or_none(old.heartbeat_ms),
                 evidence=(f"{successor} heard no heartbeat for an election timeout",),
                 cause="it was cut off or paused, or its machine went down",
                 advice="Nothing: no client was told that these entries succeeded, and the peer drops them when it is back.",

@@ -8,7 +8,7 @@ from math import inf
 from typing import NamedTuple, TypeVar
 
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, PeerRun, group_title, time_or_none
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, PeerRun, group_title, known_time_or_none
 from shardkv.tools.inspect.incidents.outages import LONG_MS
 from shardkv.tools.inspect.text.formatting import format_duration
 from shardkv.tools.inspect.timeline.crash_times import DETECTION_MS
@@ -137,8 +137,8 @@ def _single_peer_incident(crash: _Crash) -> Incident:
 
 def _crash_incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
     names = sorted({one.name for one in crashes})
-    alive_ms, restart_ms = max(one.alive_ms for one in crashes), time_or_none(_first_restart_ms(crashes))
-    missed_ms = time_or_none(max(one.missed_ms for one in crashes))
+    alive_ms, restart_ms = max(one.alive_ms for one in crashes), known_time_or_none(_first_restart_ms(crashes))
+    missed_ms = known_time_or_none(max(one.missed_ms for one in crashes))
     doubt = "A crash writes nothing, so they may have ended at different times. The time holds for the last one."
     if restart_ms:
         text = f"The first one was back after at most {format_duration(restart_ms - alive_ms)}."
@@ -152,7 +152,7 @@ def _crash_incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
         tuple(sorted({one.gid for one in crashes})),
         tuple(names),
         earliest_ms=alive_ms,
-        latest_ms=time_or_none(max(one.restart_ms for one in crashes)),
+        latest_ms=known_time_or_none(max(one.restart_ms for one in crashes)),
         ongoing=restart_ms is None,
         doubt=doubt,
         evidence=("their journals record no stop",),

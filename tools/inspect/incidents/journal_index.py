@@ -141,7 +141,7 @@ def _peer_runs(log: PeerLog) -> Iterator[PeerRun]:
     yield PeerRun(log, journal[first:], inf)
 
 
-def time_or_none(time_ms: float) -> int | None:
+def known_time_or_none(time_ms: float) -> int | None:
     """Return a time, or None in place of 0 or infinity."""
     return int(time_ms) if 0 < time_ms < inf else None
 

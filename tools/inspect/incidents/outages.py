@@ -21,7 +21,7 @@ from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED, Cause
 from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.checks.replica_group import PeerLog
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, group_title, time_or_none
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, group_title, known_time_or_none
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.crash_times import DETECTION_MS
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
@@ -168,7 +168,7 @@ def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
         why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD else ""
         return _OutageStart(last.time_ms, f"{who} stepped down at {format_time(last.time_ms)}{why}")
     return _OutageStart(
-        term.run.restart_ms, f"{who} crashed before its start at {format_time(time_or_none(term.run.restart_ms))}"
+        term.run.restart_ms, f"{who} crashed before its start at {format_time(known_time_or_none(term.run.restart_ms))}"
     )
 
 
@@ -191,7 +191,8 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
         # A leader that went on for longer has had followers whose disks are not here.
         is_refuted = _served_until(group, number) > left_ms
         return _OutageStart(
-            inf if is_refuted else left_ms, f"no peer followed a leader from {format_time(time_or_none(left_ms))} on"
+            inf if is_refuted else left_ms,
+            f"no peer followed a leader from {format_time(known_time_or_none(left_ms))} on",
         )
     asked_ms, witness = min((asked_ms, name) for name, (_, asked_ms) in absences.items())
     # A leader whose journal has the end of its leadership has not crashed before that.
@@ -200,7 +201,7 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     alive_ms = group.alive_ms(term.run) if term.run else term.heartbeat_ms
     if alive_ms > asked_ms + DETECTION_MS and left_ms > asked_ms:  # the others went on without that witness
         return _OutageStart(inf)
-    evidence = f"{witness} asked for votes in vain from {format_time(time_or_none(asked_ms))} on"
+    evidence = f"{witness} asked for votes in vain from {format_time(known_time_or_none(asked_ms))} on"
     doubt = f"The peers that crashed may have run for longer, idle and cut off from {witness}."
     return _OutageStart(max(left_ms, asked_ms, alive_ms), evidence, doubt)
 
@@ -262,8 +263,8 @@ def _outage_incident(group: GroupJournals, gap: _CommitGap, since_ms: int, until
         tuple(sorted(crashed | stopped)),
         since_ms,
         until_ms,
-        time_or_none(gap.earliest_ms),
-        time_or_none(gap.latest_ms),
+        known_time_or_none(gap.earliest_ms),
+        known_time_or_none(gap.latest_ms),
         ongoing=not gap.end,
         advice="It is over. The peers' logs may say why they failed." if gap.end else _START,
         doubt=gap.onset.doubt,
@@ -279,8 +280,8 @@ def _ongoing_outage_incident(group: GroupJournals, gap: _CommitGap, down: Sequen
         f"Not running: {join_words(down)}.",
         (group.gid,),
         tuple(down),
-        since_ms=None if gap.onset.doubt else time_or_none(gap.onset.time_ms),
-        earliest_ms=time_or_none(gap.earliest_ms),
+        since_ms=None if gap.onset.doubt else known_time_or_none(gap.onset.time_ms),
+        earliest_ms=known_time_or_none(gap.earliest_ms),
         ongoing=True,
         advice=_START,
     )

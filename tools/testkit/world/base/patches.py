@@ -161,7 +161,7 @@ patch_function(trio.from_thread.check_cancelled)(lambda host: None)
 
 
 @patch_function(trio.testing.wait_all_tasks_blocked)
-async def _rest(host: System, cushion: float = 0.0) -> None:
+async def _wait_until_idle(host: System, cushion: float = 0.0) -> None:
     await host.simulation.clock.wait_until_idle()
     if cushion:
         await trio.sleep(cushion)
