@@ -1,7 +1,7 @@
 """Tell a reader's own trouble from damage of the disk that it reads.
 
-**The rule**: if the reader lacks space, memory, open files or permission, the disk is "not checked". Calling it damaged would
-make an operator replace a healthy peer.
+**The rule**: if the reader lacks space, memory, open files, permission or a module, the disk is "not checked". Calling it
+damaged would make an operator replace a healthy peer.
 """
 
 from __future__ import annotations
@@ -44,6 +44,9 @@ def explain_traceback(last_line: str) -> tuple[str, int]:
     """
     if last_line.startswith("FileNotFoundError: [Errno 2] No usable temporary directory"):  # tidy: Python's words
         return "the reader has no folder for temporary files: set TMPDIR where it runs", UNREACHABLE
+    if last_line.startswith(("ImportError", "ModuleNotFoundError")):
+        advice = "If shardkv was upgraded under a running peer, restart that peer"
+        return f"the reader cannot load its code: {last_line}. {advice}", UNREACHABLE
     found = re.match(r"\w+Error: \[Errno (\d+)\]", last_line)
     if last_line.startswith("MemoryError") or (found and int(found[1]) in _ERRORS):
         return f"the reader lacks space, memory or permission: {last_line}", UNREACHABLE

@@ -1,5 +1,6 @@
 """A reader that lacks what the variable LACKS names."""
 
+import builtins
 import errno
 import os
 import signal
@@ -19,8 +20,8 @@ def main(arguments):
         if lacks == "TMPDIR":
             tempfile.tempdir, tempfile._candidate_tempdir_list = None, list
             tempfile.gettempdir()
-        if lacks == "MemoryError":
-            raise MemoryError
+        if lacks.endswith("Error"):
+            raise getattr(builtins, lacks)
         raise OSError(getattr(errno, lacks), lacks)
 
     if lacks in ("TMPDIR", "ENOSPC"):

@@ -18,7 +18,21 @@ def peer(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("lacks", ["TMPDIR", "ENOSPC", "ENOMEM", "EMFILE", "EACCES", "MemoryError", "SIGKILL", "EIO"])
+@pytest.mark.parametrize(
+    "lacks",
+    [
+        "TMPDIR",
+        "ENOSPC",
+        "ENOMEM",
+        "EMFILE",
+        "EACCES",
+        "MemoryError",
+        "ImportError",
+        "ModuleNotFoundError",
+        "SIGKILL",
+        "EIO",
+    ],
+)
 def test_a_peer_is_not_checked_and_the_cause_is_named(peer, monkeypatch, lacks):
     opened = disks.open(peer)
     monkeypatch.setenv("LACKS", lacks)
