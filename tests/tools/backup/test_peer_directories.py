@@ -209,3 +209,10 @@ def test_files_and_links_of_the_user_stay(tmp_path):
     (volume / "state.restoring").unlink()
     assert_is_restored(prepare(folder))
     assert {path.name for path in volume.iterdir()} == {"log", "state", "notes"}
+
+
+def test_the_advice_to_delete_an_unfinished_restore_has_its_whole_path(tmp_path):
+    cluster = prepare(tmp_path, replicas=1)
+    with pytest.raises(ClusterError) as refused:
+        cluster.prepare(local.Layout())
+    assert f"delete {tmp_path} and" in str(refused.value)

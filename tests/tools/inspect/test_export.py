@@ -175,3 +175,9 @@ def test_a_damaged_peer_is_neither_exported_nor_copied(peer: Path, tmp_path: Pat
         result = CliRunner().invoke(inspect, [verb, str(peer), str(tmp_path / verb)])
         assert result.exit_code == 1 and len(result.output.splitlines()) == 1, result.output
         assert not (tmp_path / verb).exists()
+
+
+@pytest.mark.parametrize("verb", ["export", "copy", "repair"])
+def test_an_address_is_not_called_a_missing_directory(tmp_path: Path, verb: str) -> None:
+    done = CliRunner().invoke(inspect, [verb, "127.0.0.1:1", str(tmp_path / "new")])
+    assert done.exit_code == 3 and "is an address" in done.stderr and not (tmp_path / "new").exists()

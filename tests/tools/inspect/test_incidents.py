@@ -3,6 +3,7 @@
 import json
 import shlex
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +15,7 @@ from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.incidents import unusual_writes
 from shardkv.tools.inspect.incidents.collect import collect_incidents
+from shardkv.tools.inspect.report import verdict_page
 from shardkv.tools.inspect.report.verdict_page import Report, traces_of
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
@@ -209,3 +211,11 @@ def test_a_story_with_fine_disks_has_its_incident_first(tmp_path, story, kind):
     write_story(story, tmp_path / story)
     verdict = judge([tmp_path / story])
     assert (verdict.result, [one.kind for one in verdict.incidents]) == ("fine", [kind, "ended-together"])
+
+
+@pytest.mark.medium
+def test_the_undo_command_never_names_an_address(tmp_path, monkeypatch):
+    monkeypatch.setattr(verdict_page, "_command_paths", lambda places: [Path("127.0.0.1:1")])
+    verdict = judge([outage_and_delete(tmp_path / "disks")])
+    _, mass = Report(verdict, traces_of(verdict)).verdict.incidents
+    assert mass.undo.startswith("shardkv inspect undo DIR delete-")

@@ -8,9 +8,9 @@ import click
 
 from shardkv.peer.first_format import is_old_peer, upgrade_advice
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, print_rows
-from shardkv.tools.common.failure import warn
-from shardkv.tools.inspect.cluster.reader_client import ask
+from shardkv.tools.cli.inspect.commands import print_rows
+from shardkv.tools.common.failure import UNREACHABLE, fail, warn
+from shardkv.tools.inspect.cluster.reader_client import ask, is_address
 from shardkv.tools.inspect.text.formatting import Row
 
 
@@ -20,7 +20,14 @@ def _check_path_unused(context: click.Context, parameter: click.Parameter, value
     return value
 
 
+def _refuse_address(context: click.Context, parameter: click.Parameter, value: Path) -> Path:
+    if is_address(value):
+        fail(f"{value} is an address, but this command needs the peer's directory", UNREACHABLE)
+    return value
+
+
 PATH = click.Path(path_type=Path)
+DIRECTORY = click.argument("directory", type=PATH, metavar="DIR", callback=_refuse_address)
 NEW = click.argument("new", type=PATH, metavar="NEW", callback=_check_path_unused)
 
 

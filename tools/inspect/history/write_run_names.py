@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.shell import command
+from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_runs import WriteRun
 from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
@@ -63,4 +64,5 @@ def undo_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | N
         return None
     text, in_hex = key_argument(prefix)
     name = str(RunName.of(run))
-    return command("shardkv inspect undo", directory, name, prefix=text or None, hex=in_hex, output=UNDO_FILE)
+    source = "DIR" if is_address(directory) else directory  # no running peer answers an undo
+    return command("shardkv inspect undo", source, name, prefix=text or None, hex=in_hex, output=UNDO_FILE)
