@@ -11,5 +11,14 @@ def main() -> None:
     run()
 
 
+def __getattr__(name: str) -> object:
+    """Load `cli` late. In every release, the module of the entry point has this group of commands."""
+    if name != "cli":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from shardkv.tools.cli.main import cli
+
+    return cli
+
+
 if __name__ == "__main__":
     main()
