@@ -181,3 +181,12 @@ def test_a_damaged_peer_is_neither_exported_nor_copied(peer: Path, tmp_path: Pat
 def test_an_address_is_not_called_a_missing_directory(tmp_path: Path, verb: str) -> None:
     done = CliRunner().invoke(inspect, [verb, "127.0.0.1:1", str(tmp_path / "new")])
     assert done.exit_code == 3 and "is an address" in done.stderr and not (tmp_path / "new").exists()
+    assert CliRunner().invoke(inspect, [verb, "127.0.0.1:1"]).exit_code == 2
+
+
+@pytest.mark.medium
+def test_a_new_name_may_look_like_an_address(peer: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As `backup-04:30` does."""
+    monkeypatch.chdir(peer.parent)
+    done = CliRunner().invoke(inspect, ["export", str(peer), "127.0.0.1:1"])
+    assert done.exit_code == 0 and Path("127.0.0.1:1").is_file(), done.output

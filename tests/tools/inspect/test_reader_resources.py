@@ -1,7 +1,9 @@
 """A reader's own trouble is not damage."""
 
 import errno
+import io
 import tempfile
+from types import SimpleNamespace
 
 import pytest
 
@@ -60,3 +62,11 @@ def test_a_stopped_peer_is_read_without_a_folder_for_temporary_files(peer, monke
     before = disks.open(peer).verdict()
     monkeypatch.setattr(tempfile, "tempdir", str(peer / "missing"))
     assert disks.open(peer).verdict().findings == before.findings
+
+
+def test_a_peer_is_not_checked_if_the_fork_server_has_died(peer, monkeypatch):
+    opened = disks.open(peer)
+    dead = SimpleNamespace(start=lambda *arguments, **options: io.BytesIO())
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.fork_server", lambda: dead)
+    verdict = opened.verdict()
+    assert not verdict.suspects and any("did not start, or" in finding.text for finding in verdict.findings)

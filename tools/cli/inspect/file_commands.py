@@ -8,7 +8,7 @@ import click
 
 from shardkv.peer.first_format import is_old_peer, upgrade_advice
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import print_rows
+from shardkv.tools.cli.inspect.commands import DIRECTORY, print_rows
 from shardkv.tools.common.failure import UNREACHABLE, fail, warn
 from shardkv.tools.inspect.cluster.reader_client import ask, is_address
 from shardkv.tools.inspect.text.formatting import Row
@@ -20,14 +20,12 @@ def _check_path_unused(context: click.Context, parameter: click.Parameter, value
     return value
 
 
-def _refuse_address(context: click.Context, parameter: click.Parameter, value: Path) -> Path:
-    if is_address(value):
-        fail(f"{value} is an address, but this command needs the peer's directory", UNREACHABLE)
-    return value
+def _refuse_address(directory: Path) -> None:
+    if is_address(directory):
+        fail(f"{directory} is an address, but this command needs the peer's directory", UNREACHABLE)
 
 
 PATH = click.Path(path_type=Path)
-DIRECTORY = click.argument("directory", type=PATH, metavar="DIR", callback=_refuse_address)
 NEW = click.argument("new", type=PATH, metavar="NEW", callback=_check_path_unused)
 
 
@@ -46,6 +44,7 @@ def export(directory: Path, file: Path, as_json: bool) -> None:
     def text(found: Row) -> str:
         return f"{file}: {found['records']} records of {found['tables']} tables, {found['bytes']} bytes"
 
+    _refuse_address(directory)
     print_rows(ask("export", directory, file), as_json, text)
 
 
@@ -98,6 +97,7 @@ def copy(directory: Path, new: Path, as_json: bool) -> None:
     Example: shardkv inspect copy shardkv-data/server-1-0 copies/server-1-0
     --json: one object: directory records.
     """
+    _refuse_address(directory)
     print_rows(ask("copy", directory, new), as_json, _format_verified)
 
 
@@ -129,4 +129,5 @@ def repair(directory: Path, new: Path, unsafe: bool, as_json: bool) -> None:
             lines.append(f"  the peer does not vote until it has the entries up to {found['recover_to']} (term, index)")
         return "\n".join(lines)
 
+    _refuse_address(directory)
     print_rows(ask("repair", directory, new, unsafe=unsafe), as_json, text)

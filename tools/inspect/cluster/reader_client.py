@@ -37,9 +37,6 @@ READERS_MAX = 4
 ALONE = 50_000
 """A log with at most this many entries is read by one process. To start another one takes as long as to read them."""
 
-FAILED = 1
-"""The exit code of a process that could not be started."""
-
 _ADDRESS = re.compile(r"[^/\s]+:\d{1,5}")
 
 T = TypeVar("T")
@@ -63,7 +60,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     """Yield the objects that answer a verb of `shardkv.tools.inspect.verbs`. Raises `Unreadable`, also after some."""
     need_linux_or_macos("reading a peer's disk")
     words = [verb, json.dumps(older_releases.adapt_options(verb, options)), *map(str, places)]
-    module = "cluster.remote" if is_address(words[-1]) else "verbs"
+    # The last place may be a file that is yet to be written, with a name such as `backup-04:30`.
+    module = "cluster.remote" if is_address(words[-1]) and is_address(places[0]) else "verbs"
     folder = ""
     with suppress(OSError):  # most questions need no temporary files
         folder = mkdtemp(prefix="shardkv-inspect-")  # the process may die and leave them
@@ -94,13 +92,14 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
         answer_pipe.close()  # first, or a process with more to write would never end
         with complaint_pipe, exit_status:
             complaints = complaint_pipe.read().strip().splitlines()
-            # There is nothing to read if the fork server itself has ended.
-            code = int(exit_status.read() or FAILED)
+            status = exit_status.read()
         if folder:
             remove_unused_below(Path(folder))
             shutil.rmtree(folder, ignore_errors=True)
 
-    if code < 0:  # killed by a signal
+    if not status:  # the fork server reads no disk, so its end says nothing about this one
+        raise Unreadable(places[0], "the reader did not start, or its parent process has died: try again", UNREACHABLE)
+    if (code := int(status)) < 0:  # killed by a signal
         for place, before in zip(places, starts, strict=True):
             # A peer that did not know of the reader may have overwritten the pages that were being read.
             if _start_fingerprint(place) != before or WriterFiles.OTHER in (
