@@ -57,7 +57,7 @@ def check(folder: Path, truth: GroundTruth) -> Counter[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [16, 20, 50, 157])
+@pytest.mark.parametrize("seed", [0, 16, 20, 50, 157])
 def test_a_few_operations(seed: int, tmp_path: Path) -> None:
     check(tmp_path / "case", run_operator_case(seed, tmp_path / "case"))
 

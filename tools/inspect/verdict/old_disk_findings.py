@@ -81,7 +81,7 @@ def accepted_loss(deeds: Sequence[str], keys: LostKeys, *, over_network: bool) -
     elif over_network:  # running peers cannot replay their logs for a caller
         text += "the lost keys cannot be counted over the network, only from the peers' directories"
     elif keys.limits:  # for example, a log without its state has writes that cannot be replayed
-        text += "the number of lost keys is not known, because the search was incomplete"
+        text += "the number of lost keys is not known: the search found 0 keys, but was incomplete"
     else:
         text += (
             "the directories at hand have 0 keys with writes that the cluster lacks, but lost ones may have had more"
