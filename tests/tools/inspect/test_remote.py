@@ -101,7 +101,7 @@ async def refusals(address: str, directory: str, tmp_path: Path) -> None:
     export = await run("replay", address, "--to-index", "applied", "--export", str(tmp_path / "file"))
     assert export.exit_code == 2 and "--export names a file" in export.stderr
     with pytest.raises(Unreadable, match="running peers do not answer 'repair'"):
-        await trio.to_thread.run_sync(lambda: list(ask("repair", directory, address)))
+        await trio.to_thread.run_sync(lambda: list(ask("repair", address)))
     nobody = await run("info", "127.0.0.1:1")
     assert nobody.exit_code == 3 and "127.0.0.1:1 does not answer" in nobody.stderr
     mixed = await run("verify", directory, "127.0.0.1:1", "--json")
