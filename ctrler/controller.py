@@ -545,16 +545,6 @@ class Controller:
 
     # --- repairs ------------------------------------------------------------------------------------------------------
 
-    async def repair(
-        self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int] = frozenset()
-    ) -> int:
-        """Post and carry out a repair that leads to `config`, and return its number.
-
-        Waits until the operator's program has sent the shards in `copied`. Raises `Maybe` if another change came first,
-        and `Refused` if this one is cancelled.
-        """
-        return await self.finish_repair(await self.post_repair(repair, config, request, copied))
-
     async def post_repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int]
     ) -> ConfigState:

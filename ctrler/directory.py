@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from hashlib import blake2b
@@ -21,7 +21,7 @@ from shardkv.ctrler.groups import (
     ShardGroup,
     UnreachableGroup,
 )
-from shardkv.ctrler.identities import any_has_identity, identities_of
+from shardkv.ctrler.identities import any_has_identity, foreign_peers
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
@@ -167,24 +167,30 @@ class GroupDirectory:
         """
         # The names that peers have reported are better than those made up here, because members may have come and gone.
         # But if those peers are at other addresses, they may belong to another group with this number.
-        known, identity, _ = await self._read_group(gid)
-        if identity and set(addresses) < set(known.values()):
+        known = await self.addresses(gid)
+        if set(addresses) <= set(known.values()):
             await self._forget_other_groups_peers(gid, known, addresses)
-        elif not set(addresses) <= set(known.values()):
+        else:
             names = server_names(gid, len(addresses))
             await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
 
-    async def _forget_other_groups_peers(self, gid: int, known: Mapping[str, str], named: Sequence[str]) -> None:
-        """Remove the `known` peers whose identity is not that of a peer `named` in the request to join.
+    async def store_repair_addresses(self, gid: int, addresses: Mapping[str, str]) -> None:
+        """Store the {peer name: address} of a group that a rebuild or a recovery may make a member.
 
-        While the number was unused, two groups may have reported under it. Peers that do not answer are kept, and nothing
-        is removed if no named peer has an identity.
+        Call this inside `lock_addresses`, and post the change there. Raises `Refused` as `report` does.
         """
-        shown = await identities_of({at: self.group_at(gid, (at,)) for at in known.values()})
-        own = {shown[at] for at in named if shown.get(at)}  # a peer without an identity may merely lag
-        kept = {name: at for name, at in known.items() if at in named or at not in shown or shown[at] in own}
-        if own:
-            await self._report(gid, kept, False, lambda _: True)
+        await self._report(gid, addresses, True, lambda _: False)
+        await self._forget_other_groups_peers(gid, await self.addresses(gid), addresses.values())
+
+    async def _forget_other_groups_peers(self, gid: int, known: Mapping[str, str], named: Collection[str]) -> None:
+        """Remove the `known` peers that belong to another group than those at the `named` addresses.
+
+        While the number was unused, or the controllers were empty, two groups may have reported under it.
+        """
+        if foreign := await foreign_peers(known, named, lambda address: self.group_at(gid, (address,))):
+            await self._report(
+                gid, {name: at for name, at in known.items() if name not in foreign}, False, lambda _: True
+            )
 
     async def report(
         self,
@@ -206,7 +212,7 @@ class GroupDirectory:
     async def lock_addresses(self, *gids: int) -> AsyncIterator[None]:
         """Keep this controller's other tasks from storing addresses of these groups during the block.
 
-        A join uses this, so that no report replaces its addresses before it is posted.
+        A change that adds groups uses this, so that no report replaces its addresses before it is posted.
         """
         while not self._locked.isdisjoint(gids):
             await trio.sleep(0.01)

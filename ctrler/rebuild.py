@@ -28,6 +28,7 @@ from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.fan_out import for_all, in_batches, with_each
 from shardkv.ctrler.first_change import PENDING_WORK_TEXT
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
+from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.refusals import format_no_answer
 from shardkv.ctrler.repairs import GAP, REBUILD
 from shardkv.ctrler.request_types import Addresses
@@ -290,7 +291,11 @@ class Rebuild:
                 raise Refused(PENDING_WORK_TEXT["restore"])
             self._require_rebuild_allowed(current)
             survey = await self._survey_in_new_epoch(request, now_ms)
-        return await self._make_current(survey, current, request)
+        groups = self._groups()
+        async with controller.directory.lock_addresses(*groups):
+            await in_batches(list(groups.items()), lambda known: self._store_addresses(*known))
+            posted = await self._post(survey, current, request)
+        return await controller.finish_repair(posted)
 
     async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _Survey:
         """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
@@ -307,8 +312,8 @@ class Rebuild:
         await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
         return survey
 
-    async def _make_current(self, survey: _Survey, current: ShardConfig, request: bytes) -> int:
-        """Store the addresses, cleanup tasks and configuration that follow from the survey. Return the new number."""
+    async def _post(self, survey: _Survey, current: ShardConfig, request: bytes) -> ConfigState:
+        """Store the cleanup tasks, and post the configuration, that follow from the survey."""
         controller = self._controller
         answers, decision = survey
         # Lost groups stay members only if a shard is missing. Otherwise nothing is to be recovered, and they are retired.
@@ -319,7 +324,6 @@ class Rebuild:
             gid for gid, held in answers.items() for shard in held.shards.keys() & orphans if _has_copy(held, shard)
         }
         members = sorted({*decision.owners, *left_out, *holders} - {NOBODY})
-        await in_batches(list(self._groups().items()), lambda known: self._store_addresses(*known))
         # A configuration needs a peer's name for each member, even for a lost one whose addresses nobody knows.
         names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(record.num for held in answers.values() for record in held.shards.values())])
@@ -331,11 +335,11 @@ class Rebuild:
         await controller.cleaner.change_tasks(lambda tasks: frozenset(decision.tasks))
         retired = self._retired | (self._lost - left_out)
         await controller.change_repairs(lambda repairs: repairs._replace(retired=retired))
-        return await controller.repair(repair, config, request)
+        return await controller.post_repair(repair, config, request, frozenset())
 
     async def _store_addresses(self, gid: int, addresses: Mapping[str, str]) -> None:
         with suppress(Refused):  # the group is a member, and its stored addresses are the right ones
-            await self._controller.directory.report(gid, addresses)
+            await self._controller.directory.store_repair_addresses(gid, addresses)
 
     def _require_rebuild_allowed(self, current: ShardConfig) -> None:
         """Raise `Refused` if there is a configuration, unless it comes from a rebuild or has a group that was left out.

@@ -163,14 +163,11 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
         text = f"recovery of {format_numbers('group', lost)}" + (f": {order.text}" if order.text else "")
         repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
-        # Members keep their addresses: the operator's files may be older. For the others, `report` stores the peers under
-        # their real names. `store_join_addresses` then drops those of another group that has used the free number.
+        # Members keep their addresses: the operator's files may be older.
         joining = {gid: addresses for gid, addresses in order.new_groups.items() if gid not in current.groups}
-        for gid, addresses in joining.items():
-            await controller.directory.report(gid, addresses)
-        async with controller.directory.lock_addresses(*joining):  # or that group could report again before the post
+        async with controller.directory.lock_addresses(*joining):
             for gid, addresses in joining.items():
-                await controller.directory.store_join_addresses(gid, tuple(addresses.values()))
+                await controller.directory.store_repair_addresses(gid, addresses)
             for group in await controller.directory.groups(config):
                 gains_shards = any(
                     old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)

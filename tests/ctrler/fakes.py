@@ -22,9 +22,10 @@ from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.members import GroupMembers
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Applied, NotLeader, plain
-from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.raftlog.types import LEVEL, LogId, Member, Membership
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import InstallChunk, LiveChunk, Method, Put, decode_command
@@ -156,6 +157,8 @@ class Group:
     def __init__(self, gid: int, shards: int, level: int) -> None:
         self.gid, self._shards = gid, shards
         self.addresses = [f"at-{gid}"]
+        self.members: dict[int, str] = {}
+        """The HOST:PORT of its peers by their numbers. Without any, it answers as a peer that has no log yet."""
         self.down = False
         self.busy = False
         """It asks for a rest after each page."""
@@ -190,6 +193,9 @@ class Group:
                 return self.box.run(plain(args[0]))
             case Method.PEER_INFO:
                 return [0, {"level": self.box.level}]
+            case Method.PEER_MEMBERS:
+                membership = Membership(tuple(Member(peer, 1) for peer in sorted(self.members)))
+                return [0, *GroupMembers(0, 1, membership, self.members, frozenset()).encode()]
             case Method.PEER_UPGRADE:
                 self.box.level = max(self.box.level, args[0])
                 return [0]

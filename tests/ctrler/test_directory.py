@@ -113,6 +113,34 @@ async def test_a_join_forgets_only_the_peers_that_show_another_identity_than_the
     assert await known(controller, 2) == [named, other][: 1 + stays]
 
 
+@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize("identity", [0, 5])
+@on_fakes
+async def test_a_first_join_forgets_a_twin_whose_peer_is_no_member_of_the_named_group(rig, identity, is_down):
+    controller = await rig.cluster(1)
+    rig[2].members = {0: "at-2:1"}
+    if identity:
+        rig[2].box.do(Identify(identity))
+    rig.new_group(2, "twin").down = is_down
+    await controller.directory.report(2, {"server-2-1": "twin", **peers(2)[2]})
+    with trio.fail_after(5):
+        await controller.join(at(2))
+    assert (await known(controller, 2), await rig.owners()) == (["at-2"], (2, 2, 1, 1))
+
+
+@on_fakes
+async def test_a_join_that_names_one_peer_keeps_those_that_lag_are_down_or_were_just_added(rig):
+    controller = await rig.cluster(1, 2)
+    await controller.leave([2])
+    rig[2].members = {0: "at-2:1", 1: "lagging:1", 2: "alias-of-down:1"}
+    rig[2].addresses.append("added")
+    rig.new_group(2, "lagging:1")
+    reported = ["at-2", "lagging:1", "down", "added"]
+    await controller.directory.report(2, {f"server-2-{peer}": address for peer, address in enumerate(reported)})
+    await controller.join(at(2))
+    assert await known(controller, 2) == reported
+
+
 @on_fakes
 async def test_one_peer_with_the_identity_is_enough_and_a_refusal_shows_none(rig):
     rig[1].box.do(Identify(5))

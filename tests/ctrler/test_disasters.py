@@ -109,6 +109,49 @@ async def test_a_recovery_forgets_a_twin_that_reported_while_the_number_of_its_t
     assert await controller.directory.addresses(2) == peers(2)[2]
 
 
+@pytest.mark.parametrize("reports", ["before the rebuild", "after it"])
+@on_fakes
+async def test_a_recovery_after_a_rebuild_gives_no_shard_to_a_twin_of_its_target(rig, reports):
+    """Seed 499847788: rebuilt controllers have stored no identity for a group without shards."""
+    await (await rig.cluster(1, 2)).leave([2])
+    rig[1].down, twin = True, rig.new_group(2, "twin")
+    rig.lose_controllers()
+    controller = rig.controller()
+    steps = [partial(controller.directory.report, 2, {"server-2-7": "twin"}), partial(rebuild, rig, 2, lost=[1])]
+    for step in steps if reports == "before the rebuild" else reversed(steps):
+        await step()
+    await give_up(controller, 1)
+    job = await recovery(rig, controller, order(1, to=[2]))
+    await install(controller, 0, 1, 2, 3)
+    await job.end()
+    assert (rig[2].shards(), twin.shards()) == ([0, 1, 2, 3], [])
+    assert await controller.directory.addresses(2) == peers(2)[2]
+
+
+@on_fakes
+async def test_a_rebuild_forgets_a_twin_that_reported_to_the_empty_controllers(rig):
+    await rig.cluster(1)
+    rig.new_group(1, "twin")
+    rig.lose_controllers()
+    directory = rig.controller().directory
+    await directory.report(1, {"server-1-7": "twin"})
+    await rebuild(rig, 1)
+    assert (await directory.addresses(1), (await rig.config()).groups[1]) == (peers(1)[1], ("server-1-0",))
+
+
+@on_fakes
+async def test_no_report_comes_between_the_addresses_of_a_rebuild_and_its_post(rig):
+    await rig.cluster(1)
+    rig.new_group(1, "twin")
+    rig.lose_controllers()
+    controller = rig.controller()
+    controller.records.store.before(NEXT, partial(trio.sleep, 0.3))
+    job = await rig.begin(Rebuild(controller, peers(1), {}, (), rig.solo).run, b"", 0, wait_s=0.1)
+    with pytest.raises(Refused, match="has shown that it belongs"):
+        await controller.directory.report(1, {"server-1-0": "twin"})
+    assert (await job.end(), await controller.directory.addresses(1)) == (1 + GAP, peers(1)[1])
+
+
 @on_fakes
 async def test_no_report_comes_between_the_addresses_of_a_recovery_and_its_post(rig):
     controller = await rig.cluster(1)

@@ -242,7 +242,7 @@ async def test_a_repair_is_not_posted_if_another_change_came_first(rig, other):
     else:
         controller.records.store.before(NEXT, partial(rig.controller().move, 0, 2))
     with pytest.raises(Maybe, match="another change came first"):
-        await controller.repair(Repair(RECOVERY, 1, 2, (2,), ""), first.leave([2]), b"r")
+        await controller.post_repair(Repair(RECOVERY, 1, 2, (2,), ""), first.leave([2]), b"r", frozenset())
     await controller.init_controller()
     assert (await rig.owners(), rig.solo.repairs().made) == ((2, 2, 1, 2), ())
 
