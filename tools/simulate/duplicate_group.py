@@ -27,12 +27,15 @@ def start_duplicate_group(cluster: SimCluster, gid: int, name: str = "twin", pee
     return twin
 
 
+def addresses_by_name(twin: SimGroup) -> dict[str, str]:
+    """What its peers report to the controllers."""
+    return dict(zip(server_names(twin._gid, len(twin.names)), twin._addresses, strict=True))
+
+
 async def check_duplicate_refused(cluster: SimCluster, twin: SimGroup) -> None:
     """Report its addresses, as its peers do. The living group must be a member with an identity. Raises `TwinAccepted`."""
     controller, gid = cluster._controller().controller, twin._gid
     with suppress(KvError):
-        await controller.directory.report(
-            gid, dict(zip(server_names(gid, len(twin.names)), twin._addresses, strict=True))
-        )
+        await controller.directory.report(gid, addresses_by_name(twin))
     if taken := {*(await controller.directory.addresses(gid)).values()} & {*twin._addresses}:
         raise TwinAccepted(f"the controllers take {min(taken)} for a peer of group {gid}")

@@ -9,10 +9,11 @@ import pytest
 import trio
 
 from shardkv.tools.recovery.recovery import EMPTY, NoMember, Recovery
+from shardkv.tools.simulate.duplicate_group import TwinAccepted
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import draw_parameters
 from shardkv.tools.simulate.phases.counter_clients import CheckedCounter, WriteLost
-from shardkv.tools.simulate.phases.operator_procedures import OperationBroken, ProceduresPhase
+from shardkv.tools.simulate.phases.operator_procedures import CONTROLLERS, TWIN, OperationBroken, ProceduresPhase
 from shardkv.tools.simulate.run import CONVERGE_S
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -20,12 +21,14 @@ from shardkv.tools.testkit.sim_cluster.world import simulate
 pytestmark = pytest.mark.virtual
 
 
-def play_operations(seed):
-    """Returns what has happened."""
+def play_operations(seed, rounds=()):
+    """Returns what has happened. Without `rounds`, the seed chooses them."""
 
     async def body(world):
         nemesis = Nemesis(world, SimCluster(world), draw_parameters(seed), [], [])
-        for what, step in ProceduresPhase(nemesis, world.rng("operations")).steps():
+        phase = ProceduresPhase(nemesis, world.rng("operations"))
+        phase._rounds = rounds or phase._rounds
+        for what, step in phase.steps():
             world.note(what)
             with trio.move_on_after(CONVERGE_S) as limit:
                 await step()
@@ -39,6 +42,17 @@ def play_operations(seed):
 def test_groups_are_recovered_after_a_rebuild_and_the_old_machines_do_no_harm():
     marks = play_operations(88)
     assert marks["operations: a group is recovered"] and marks["operations: old machines boot again"]
+
+
+@pytest.mark.slow
+def test_a_twin_that_rebuilt_controllers_list_is_found(monkeypatch):
+    async def nobody(*args):
+        return set()
+
+    assert play_operations(9, (TWIN, CONTROLLERS))[f"operations: {CONTROLLERS}"]
+    monkeypatch.setattr("shardkv.ctrler.directory.foreign_peers", nobody)
+    with pytest.raises(TwinAccepted):
+        play_operations(9, (TWIN, CONTROLLERS))
 
 
 @pytest.mark.parametrize("refused", [2, 3])

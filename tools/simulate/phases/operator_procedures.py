@@ -24,7 +24,12 @@ from shardkv.ctrler.refusals import is_no_answer_refusal
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import NoMember, Recovery
-from shardkv.tools.simulate.duplicate_group import TwinAccepted, check_duplicate_refused, start_duplicate_group
+from shardkv.tools.simulate.duplicate_group import (
+    TwinAccepted,
+    addresses_by_name,
+    check_duplicate_refused,
+    start_duplicate_group,
+)
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.simulate.phases.counter_clients import CounterClient, connect
@@ -164,7 +169,10 @@ class ProceduresPhase:
         site = self._site
         while (routing := await site.controller_client().routing(deadline_s=None)).next is not None:
             await trio.sleep(POLL_S)
-        twin = start_duplicate_group(site.cluster, self._rng.choice(routing.current.shards), f"twin{len(self._twins)}")
+        gid = self._rng.choice(routing.current.shards)
+        # One peer has a name that the real group lacks, so no address of that group replaces it at empty controllers.
+        peers = max(site.cluster.group(gid).names) + 2
+        twin = start_duplicate_group(site.cluster, gid, f"twin{len(self._twins)}", peers)
         self._twins.append(twin)
         await check_duplicate_refused(site.cluster, twin)
 
@@ -187,6 +195,9 @@ class ProceduresPhase:
         self._world.net.conditions = self._nemesis.shape.net
         if renewed:
             await self._check_join_refused(rng.choice(spare or site.live_gids()))
+            for twin in self._twins:  # its own peers may not know the new controllers, or be between two tries
+                with suppress(KvError):
+                    await site.controller_client().report(twin._gid, addresses_by_name(twin))
             await self._rebuild_controllers()
         await self._recover_lost_groups()
         self._world.net.conditions = RELIABLE
@@ -298,6 +309,8 @@ class ProceduresPhase:
         """Each program writes its keys, and a new client finds them all."""
         site = self._site
         await self._recover_lost_groups()  # a join of a group that was then lost may have waited at the controllers
+        if self._twins:  # a program that is sent to one would wait for ever, and hide the cause
+            await self._check_no_twin_is_listed()
         for program in self._programs[:2]:
             await program.write_all()
         kv = connect(site.cluster, site.controllers._addresses, self._rng)
@@ -306,10 +319,13 @@ class ProceduresPhase:
                 with suppress(Unavailable):
                     await counter.read(kv)
                     break
-        routing = await site.controller_client().routing(deadline_s=None)
-        for twin in self._twins:
-            if twin._gid in routing.current.groups and set(twin._addresses) & set(routing.addresses[twin._gid]):
-                raise TwinAccepted(f"the controllers send clients to a second group {twin._gid}")
+        await self._check_no_twin_is_listed()
         for group in self._nemesis.groups():
             if group._died:
                 raise OperationBroken(f"peers of group {group._gid} have ended: {group._died}")
+
+    async def _check_no_twin_is_listed(self) -> None:
+        routing = await self._site.controller_client().routing(deadline_s=None)
+        for twin in self._twins:
+            if twin._gid in routing.current.groups and set(twin._addresses) & set(routing.addresses[twin._gid]):
+                raise TwinAccepted(f"the controllers send clients to a second group {twin._gid}")
