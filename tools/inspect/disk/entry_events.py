@@ -44,8 +44,11 @@ PROBE = "probe"
 COPYING = (PROBE, "chunk", "note")
 """The steps that hand nothing over."""
 
-_TOLD = encoded_prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
-_MAY_TELL = re.compile(b"|".join(map(re.escape, _TOLD))).search
+_EVENT_PREFIXES = encoded_prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
+_ANY_PREFIX = re.compile(b"|".join(map(re.escape, _EVENT_PREFIXES)))
+_POSITIONS = {prefix[at]: at + 1 for prefix in _EVENT_PREFIXES for at in (0, 1)}
+_TO_POSITION = bytes(_POSITIONS.get(byte, 0) for byte in range(256))
+"""Turns a prefix's first byte into 1, and its second into 2. No byte is both: in CBOR they begin an array and a number."""
 _STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
 
 
@@ -56,7 +59,7 @@ def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
     at all.
     """
     found: list[EntryEvent] = []
-    if entry.kind is EntryKind.COMMAND and not controller and not _MAY_TELL(entry.data):
+    if entry.kind is EntryKind.COMMAND and not controller and not _may_have_events(entry.data):
         return found
     with suppress(CodecError):
         if entry.kind is EntryKind.NOOP:
@@ -71,9 +74,14 @@ def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
     return [replace(one, index=entry.index, term=entry.term, time_ms=entry.time_ms) for one in found]
 
 
+def _may_have_events(data: bytes) -> bool:
+    # The first test rules out most entries, in a quarter of the time that the regular expression takes.
+    return b"\1\2" in data.translate(_TO_POSITION) and _ANY_PREFIX.search(data) is not None
+
+
 def _shard_group_events(data: bytes) -> Iterator[EntryEvent]:
     epoch, bare = split_epoch(data)
-    match command := decode_command(data) if bare.startswith(_TOLD) else None:
+    match command := decode_command(data) if bare.startswith(_EVENT_PREFIXES) else None:
         case ListShards() if epoch:
             yield NewEpoch(epoch)
         case Freeze(shard, num, gid):
