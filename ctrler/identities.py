@@ -8,11 +8,12 @@ addresses.
 * A group gets its identity before its first shard. An older group gets one at the upgrade, if it holds the shards that the
   configuration gives it. A group keeps its first identity forever, so the step can be repeated, also by rebuilt controllers.
 * Anybody may report addresses under a number that is not a member's. So a join, a rebuild or a recovery first removes the
-  stored peers that are not of the group which it names (`foreign_peers`).
+  stored peers that are not of the group which it names (`foreign_peers`). That needs an answer from a named peer. A rebuild
+  does not rely on the operator's files, so it is refused if they and the peers that have held shards show two groups.
 * New addresses of a member are accepted only if a peer at one of them shows the member's identity. If the member has none
   yet, as just after its join, the group at the known addresses is given one first. Until then, a second group that reports
   under this number can still take the joining group's place, if that one does not answer. This is safe, because
-  neither has keys yet, and only one gets the identity.
+  only one gets the identity, and only if it holds the shards that the configuration gives it.
 * The commands that copy and install a shard name the identity, so another group at the same addresses refuses them. The
   command that withdraws a shard after a cancel names it too. Otherwise an empty group could answer "I do not have it", and
   the shard's old group would serve an outdated copy.
@@ -25,13 +26,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
+from itertools import product
 
 import trio
 
 from shardkv.ctrler.fan_out import for_all
 from shardkv.ctrler.groups import ANSWER_S, ShardGroup
 from shardkv.errors import Refused, Unavailable
-from shardkv.peer.members import GroupMembers, decode_members
+from shardkv.peer.members import decode_members
 from shardkv.places import split_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.wire.codes import Code
@@ -54,32 +57,43 @@ async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
     return bool(matching)
 
 
-async def identities_of(peers: Mapping[str, ShardGroup]) -> dict[str, int]:
-    """Ask `peers`, {address: client}, and return {address: identity or 0} for those that answer."""
-    identities = {}
+@dataclass
+class GroupView:
+    """What one peer says about its group. It may lag, and a peer of an old release tells less."""
 
-    async def ask(address: str) -> None:
-        with suppress(Unavailable, Refused):
-            match await peers[address].call(Method.IDENTITY, [], deadline_s=ANSWER_S):
-                case [Code.OK, int(identity)]:
-                    identities[address] = identity
+    addresses: set[str]
+    """Its own address, and those that it has for the members."""
+    members: tuple[int, ...] = ()
+    """The members' numbers; none if it does not know them."""
+    identity: int | None = None
+    """0 if it has none, and None if it has not answered."""
 
-    await for_all(peers, ask)
-    return identities
+    def is_same_group(self, other: GroupView) -> bool | None:
+        """Return whether two peers are of one group, or None if their answers do not show it."""
+        if self.identity and other.identity:
+            return self.identity == other.identity
+        if self.addresses & other.addresses:
+            return True
+        return False if self.members and other.members else None
 
 
-async def _members_known_to(peers: Iterable[ShardGroup]) -> list[GroupMembers]:
-    """Ask these peers for the members of their group. Leave out those that are silent, or run too old a release."""
-    answers = []
+async def group_views(addresses: Iterable[str], peer_at: Callable[[str], ShardGroup]) -> dict[str, GroupView]:
+    """Ask the peers at these addresses concurrently, for at most `ANSWER_S`. A silent one's view has only its address."""
+    views = {address: GroupView({address}) for address in addresses}
 
-    async def ask(peer: ShardGroup) -> None:
+    async def ask(address: str, method: Method) -> None:
+        view = views[address]
         with suppress(Unavailable, Refused, CodecError):
-            match await peer.call(Method.PEER_MEMBERS, [], deadline_s=ANSWER_S):
-                case [Code.OK, *fields]:
-                    answers.append(decode_members(fields))
+            match method, await peer_at(address).call(method, [], deadline_s=ANSWER_S):
+                case Method.IDENTITY, [Code.OK, int(identity)]:
+                    view.identity = identity
+                case Method.PEER_MEMBERS, [Code.OK, *fields]:
+                    told = decode_members(fields)
+                    view.members = told.membership.peers
+                    view.addresses.update(told.addresses.values())
 
-    await for_all(peers, ask)
-    return answers
+    await for_all(product(views, (Method.IDENTITY, Method.PEER_MEMBERS)), lambda question: ask(*question))
+    return views
 
 
 async def foreign_peers(
@@ -89,22 +103,20 @@ async def foreign_peers(
 
     A peer counts as the group's own unless an answer speaks against it: it reports its address only once after its start.
     """
-    if set(known.values()) <= set(named):
+    unnamed = {name: address for name, address in known.items() if address not in named}
+    if not unnamed:
         return set()
-    answers = await _members_known_to(map(peer_at, named))
-    members = {peer for answer in answers for peer in answer.membership.peers}
-    confirmed = {*named, *(address for answer in answers for address in answer.addresses.values())}
-    doubtful = {name: address for name, address in known.items() if address not in confirmed}
-    if not doubtful:
-        return set()
-    shown = await identities_of({address: peer_at(address) for address in (*named, *doubtful.values())})
-    own = {shown[address] for address in named if shown.get(address)}  # a peer without an identity may merely lag
+    views = await group_views((*named, *unnamed.values()), peer_at)
+    own = [views[address] for address in named if views[address].identity or views[address].members]
+    members = {peer for view in own for peer in view.members}
 
-    def is_foreign(name: str, address: str) -> bool:
-        if own and address in shown:
-            return shown[address] not in own
-        # It is silent, or the group has no identity yet. Its number counts, since one peer can have several addresses.
+    def is_foreign(name: str, view: GroupView) -> bool:
+        if verdicts := {view.is_same_group(other) for other in own} - {None}:
+            return True not in verdicts
+        if view.identity == 0 and any(other.identity for other in own):
+            return True  # if it merely lagged, it would share an address with the group
+        # Only its number is left to judge by. The group may know it under another address.
         parts = split_name(name)
         return bool(members) and parts is not None and parts[1] not in members
 
-    return {name for name, address in doubtful.items() if is_foreign(name, address)}
+    return {name for name, address in unnamed.items() if is_foreign(name, views[address])}

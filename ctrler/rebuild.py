@@ -16,7 +16,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import combinations
 from random import Random
+from types import MappingProxyType
 from typing import NamedTuple
 
 import trio
@@ -27,7 +29,8 @@ from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.fan_out import for_all, in_batches, with_each
 from shardkv.ctrler.first_change import PENDING_WORK_TEXT
-from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
+from shardkv.ctrler.groups import GroupInEpoch, ShardGroup, shard_statuses
+from shardkv.ctrler.identities import group_views
 from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.refusals import format_no_answer
 from shardkv.ctrler.repairs import GAP, REBUILD
@@ -253,15 +256,23 @@ class Rebuild:
 
     It asks the groups that the operator has `named`, and the `used_groups`, whose peers have called these controllers and
     said that they held shards. It does not wait for the `lost` groups, which must be unreachable or empty. `level` reads
-    and raises the controllers' feature level.
+    and raises the controllers' feature level. `callers` also has the addresses that later calls have replaced in
+    `used_groups`.
     """
 
     def __init__(
-        self, controller: Controller, named: Addresses, used_groups: Addresses, lost: Collection[int], level: Level
+        self,
+        controller: Controller,
+        named: Addresses,
+        used_groups: Addresses,
+        lost: Collection[int],
+        level: Level,
+        callers: Mapping[int, Collection[str]] = MappingProxyType({}),
     ) -> None:
         self._controller = controller
         self._named = named
         self._used_groups = used_groups
+        self._callers = callers
         self._hinted: dict[int, dict[str, str]] = {}
         self._level = level
         self._highest = level.committed()
@@ -299,7 +310,7 @@ class Rebuild:
 
     async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _Survey:
         """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
-        await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
+        await self._check_groups()
         trial = await self._survey(0)
         # The new controllers' files may be from before an upgrade. Below their groups' level they could move no shard.
         if self._highest > self._level.committed():
@@ -308,8 +319,8 @@ class Rebuild:
         epoch = _epoch_after(seen_epochs, now_ms, request)
         await self._controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
         survey = await self._survey(epoch)
-        # The surveys may have waited long, and may have found the addresses of a lost group.
-        await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
+        # The surveys may have waited long, and may have found the addresses of a lost group or of a second one.
+        await self._check_groups()
         return survey
 
     async def _post(self, survey: _Survey, current: ShardConfig, request: bytes) -> ConfigState:
@@ -357,6 +368,31 @@ class Rebuild:
             )
         # A retired member is never asked, but its shards are not recovered yet, and need an owner until then.
         self._lost |= self._retired & current.groups.keys()
+
+    async def _check_groups(self) -> None:
+        await with_each(list(self._groups()), self._require_one_group)
+        await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
+
+    async def _require_one_group(self, gid: int) -> None:
+        """Raise `Refused` if two groups answer under this number. If the wrong one were asked, shards would look lost."""
+        named = set(self._named.get(gid, {}).values())
+        addresses = {*named, *self._groups()[gid].values(), *self._callers.get(gid, ())}
+        if addresses == named:  # no peer contradicts the operator's files
+            return
+        group_at = self._controller.directory.group_at
+        views = await group_views(sorted(addresses), lambda address: group_at(gid, (address,)))
+
+        async def describe(address: str) -> str:
+            peers = [other for other, view in views.items() if view.is_same_group(views[address])]
+            served = [row.shard for row in await shard_statuses(group_at(gid, (address,))) if row.state == "serving"]
+            return f"one at {', '.join(peers)} serves {format_numbers('shard', served) if served else 'no shard'}"
+
+        for one, other in combinations(views, 2):
+            if views[one].is_same_group(views[other]) is False:
+                raise Refused(
+                    f"two groups have the number {gid}: {await describe(one)}, and {await describe(other)}. "
+                    "Stop the one that is not in use, and try again"
+                )
 
     async def _require_lost(self, gid: int) -> None:
         """Raise `Refused` if a group declared lost answers with shards. It would take writes that a recovery then drops."""

@@ -181,6 +181,8 @@ class ControllerService:
         self._cluster = cluster
         self._used_groups: dict[int, dict[str, str]] = {}
         """The groups whose peers have said that they once held shards, with those peers' addresses."""
+        self._callers: dict[int, list[str]] = {}
+        """The last addresses of those peers, by gid, also if another has called under the same name since."""
         self.controller = Controller(
             LocalStore(group, machine),
             group_of,
@@ -343,6 +345,8 @@ class ControllerService:
         if len(dict(known)) > MAX_SERVERS:
             known = known[-MAX_SERVERS:]
         self._used_groups[gid] = dict(known)
+        callers = dict.fromkeys((*addresses.values(), *self._callers.get(gid, ())))
+        self._callers[gid] = list(callers)[: 2 * MAX_SERVERS]  # enough for two groups
 
     def _enqueue(self, request: ChangeRequest, call: Call) -> None:
         """Queue a change, to reply when it has ended. Reply at once if this peer does not lead or the queue is full."""
@@ -725,7 +729,7 @@ class ControllerService:
                 await raise_cluster(self._level, await controller.directory.groups(current), level)
                 return [*await self._identify(GROUP_S), current.num]
             case RebuildConfig(request_id, named, lost):
-                rebuild = Rebuild(controller, named, self._used_groups, lost, self._level)
+                rebuild = Rebuild(controller, named, self._used_groups, lost, self._level, self._callers)
                 num = await rebuild.run(request_id, self._wall_ms())
                 await self._guarded(partial(self._identify, ANSWER_S), _IDENTIFY)
             case Recover(request_id, order):

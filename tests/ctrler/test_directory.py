@@ -7,7 +7,7 @@ import trio
 
 from shardkv.config import MAX_SERVERS
 from shardkv.ctrler.config_store import addresses_key
-from shardkv.ctrler.identities import any_has_identity, identities_of
+from shardkv.ctrler.identities import any_has_identity, group_views
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog import features
 from shardkv.wire.codes import Code, error
@@ -141,11 +141,35 @@ async def test_a_join_that_names_one_peer_keeps_those_that_lag_are_down_or_were_
     assert await known(controller, 2) == reported
 
 
+@pytest.mark.parametrize(("its_partner", "stays"), [("own:1", True), ("twin:1", False)])
+@pytest.mark.parametrize("number", [1, 2])
+@on_fakes
+async def test_without_identities_the_members_that_a_peer_knows_show_its_group(rig, number, its_partner, stays):
+    controller = await rig.cluster(1)
+    rig[2].members = {0: "own:1", 1: "own:2"}
+    rig.new_group(2, "other:1").members = {0: its_partner, number: "other:1"}
+    await controller.directory.report(2, {**peers(2)[2], f"server-2-{number}": "other:1"})
+    await controller.join(at(2))
+    assert await known(controller, 2) == ["at-2", "other:1"][: 1 + stays]
+
+
+@on_fakes
+async def test_a_twin_at_the_address_of_a_dead_member_is_forgotten(rig):
+    controller = await rig.cluster(1, 2)
+    await controller.leave([2])
+    rig[2].members = {0: "own:1", 1: "reused:1"}
+    rig.new_group(2, "reused:1").box.do(Identify(5))
+    await controller.directory.report(2, {"server-2-1": "reused:1"})
+    await controller.join(at(2))
+    assert await known(controller, 2) == ["at-2"]
+
+
 @on_fakes
 async def test_one_peer_with_the_identity_is_enough_and_a_refusal_shows_none(rig):
     rig[1].box.do(Identify(5))
     rig[2].before(Method.IDENTITY, error(Code.BAD_REQUEST, "unknown method"))
-    assert await identities_of({"a": rig.group_of(1), "b": rig.group_of(2)}) == {"a": 5}
+    views = await group_views("ab", {"a": rig.group_of(1), "b": rig.group_of(2)}.get)
+    assert [view.identity for view in views.values()] == [5, None]
     rig[2].down = True
     with trio.fail_after(0.1):
         assert await any_has_identity([rig.group_of(2), rig.group_of(1)], 5)

@@ -140,6 +140,17 @@ async def test_a_rebuild_forgets_a_twin_that_reported_to_the_empty_controllers(r
 
 
 @on_fakes
+async def test_a_rebuild_is_refused_if_a_second_group_calls_during_its_survey(rig):
+    await rig.cluster(1)
+    rig.new_group(1, "twin").box.do(Identify(5))
+    rig.lose_controllers()
+    heard = {}
+    rig[1].after(ListShards, None, lambda: heard.update({1: {"server-1-0": "twin"}}))
+    with pytest.raises(Refused, match="two groups have the number 1"):
+        await rebuild(rig, 1, heard=heard)
+
+
+@on_fakes
 async def test_no_report_comes_between_the_addresses_of_a_rebuild_and_its_post(rig):
     await rig.cluster(1)
     rig.new_group(1, "twin")

@@ -360,6 +360,29 @@ async def test_controllers_without_a_configuration_show_the_last_peers_that_call
     assert await peer.ask(Control.OVERVIEW) == [0, "restore", "a backup", [[1, last]], []]
 
 
+@pytest.mark.parametrize("in_the_file", ["at-2", "new"])
+@pytest.mark.parametrize("lost", [[], [2], [3]])
+@on_fakes
+async def test_a_rebuild_does_not_take_a_group_that_has_left_for_the_one_that_has_its_number(rig, lost, in_the_file):
+    controller = await rig.cluster(1, 2)
+    await controller.leave([2])
+    new = rig.new_group(2, "new")
+    await controller.join({2: ["new"]})
+    rig.lose_controllers()
+    peer = await started(rig)
+    for address in ("new", "at-2"):
+        peer.send(Control.STANDING, 2, {"server-2-0": address})
+    named = [[1, peers(1)[1]], [2, {"server-2-0": in_the_file}]]
+    code, why = await peer.ask(Control.REBUILD, b"first", named, lost)
+    assert (code, rig.solo.repairs().epoch) == (Code.REFUSED, 0)
+    assert "two groups have the number 2: one at at-2 serves no shard, and one at new serves shards 0, 1" in why
+    rig[2].down = True
+    peer.send(Control.STANDING, 2, {"server-2-0": "new"})
+    peer.send(Control.REBUILD, b"second", named, [])
+    await trio.sleep(5)
+    assert list((await rig.config()).shards_of(2)) == new.shards() == [0, 1]
+
+
 @on_fakes
 async def test_the_overview_has_only_members_once_there_are_any(rig):
     peer = await started(rig)
