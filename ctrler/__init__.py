@@ -43,6 +43,7 @@ The remaining modules do other work:
     upgrade         raises the cluster's feature level
     tokens          stores the access tokens of programs
     rebuild         reconstructs the configuration from the groups, after the controllers' data is lost
+    rebuild_peers   decides which peers a rebuild asks for each group
     recovery        brings the shards of lost groups back in other groups
     repairs         defines what the controllers remember of rebuilds and recoveries
 

@@ -8,8 +8,8 @@ addresses.
 * A group gets its identity before its first shard. An older group gets one at the upgrade, if it holds the shards that the
   configuration gives it. A group keeps its first identity forever, so the step can be repeated, also by rebuilt controllers.
 * Anybody may report addresses under a number that is not a member's. So a join, a rebuild or a recovery first removes the
-  stored peers that are not of the group which it names (`foreign_peers`). That needs an answer from a named peer. A rebuild
-  does not rely on the operator's files, so it is refused if they and the peers that have held shards show two groups.
+  stored peers that are not of the group which it names (`foreign_peers`). That needs an answer from a named peer.
+  `shardkv.ctrler.rebuild_peers` decides which peers a rebuild names.
 * New addresses of a member are accepted only if a peer at one of them shows the member's identity. If the member has none
   yet, as just after its join, the group at the known addresses is given one first. Until then, a second group that reports
   under this number can still take the joining group's place, if that one does not answer. This is safe, because
@@ -67,6 +67,11 @@ class GroupView:
     """The members' numbers; none if it does not know them."""
     identity: int | None = None
     """0 if it has none, and None if it has not answered."""
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether it has told its identity or the members."""
+        return self.identity is not None or bool(self.members)
 
     def is_same_group(self, other: GroupView) -> bool | None:
         """Return whether two peers are of one group, or None if their answers do not show it."""

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import combinations
 from random import Random
 from types import MappingProxyType
 from typing import NamedTuple
@@ -29,8 +28,8 @@ from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.fan_out import for_all, in_batches, with_each
 from shardkv.ctrler.first_change import PENDING_WORK_TEXT
-from shardkv.ctrler.groups import GroupInEpoch, ShardGroup, shard_statuses
-from shardkv.ctrler.identities import group_views
+from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
+from shardkv.ctrler.rebuild_peers import RebuildPeers
 from shardkv.ctrler.records import ConfigState
 from shardkv.ctrler.refusals import format_no_answer
 from shardkv.ctrler.repairs import GAP, REBUILD
@@ -270,10 +269,7 @@ class Rebuild:
         callers: Mapping[int, Collection[str]] = MappingProxyType({}),
     ) -> None:
         self._controller = controller
-        self._named = named
-        self._used_groups = used_groups
-        self._callers = callers
-        self._hinted: dict[int, dict[str, str]] = {}
+        self._peers = RebuildPeers(controller.directory.group_at, named, used_groups, callers)
         self._level = level
         self._highest = level.committed()
         """The highest level so far of the controllers and of the groups that have held shards.
@@ -312,6 +308,7 @@ class Rebuild:
         """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
         await self._check_groups()
         trial = await self._survey(0)
+        self._require_no_stand_in(trial)
         # The new controllers' files may be from before an upgrade. Below their groups' level they could move no shard.
         if self._highest > self._level.committed():
             await raise_cluster(self._level, [], self._highest)
@@ -321,6 +318,7 @@ class Rebuild:
         survey = await self._survey(epoch)
         # The surveys may have waited long, and may have found the addresses of a lost group or of a second one.
         await self._check_groups()
+        self._require_no_stand_in(survey)
         return survey
 
     async def _post(self, survey: _Survey, current: ShardConfig, request: bytes) -> ConfigState:
@@ -370,29 +368,15 @@ class Rebuild:
         self._lost |= self._retired & current.groups.keys()
 
     async def _check_groups(self) -> None:
-        await with_each(list(self._groups()), self._require_one_group)
+        await with_each(list(self._groups()), self._peers.require_one_group)
         await with_each(sorted(self._lost & self._groups().keys()), self._require_lost)
 
-    async def _require_one_group(self, gid: int) -> None:
-        """Raise `Refused` if two groups answer under this number. If the wrong one were asked, shards would look lost."""
-        named = set(self._named.get(gid, {}).values())
-        addresses = {*named, *self._groups()[gid].values(), *self._callers.get(gid, ())}
-        if addresses == named:  # no peer contradicts the operator's files
-            return
-        group_at = self._controller.directory.group_at
-        views = await group_views(sorted(addresses), lambda address: group_at(gid, (address,)))
-
-        async def describe(address: str) -> str:
-            peers = [other for other, view in views.items() if view.is_same_group(views[address])]
-            served = [row.shard for row in await shard_statuses(group_at(gid, (address,))) if row.state == "serving"]
-            return f"one at {', '.join(peers)} serves {format_numbers('shard', served) if served else 'no shard'}"
-
-        for one, other in combinations(views, 2):
-            if views[one].is_same_group(views[other]) is False:
-                raise Refused(
-                    f"two groups have the number {gid}: {await describe(one)}, and {await describe(other)}. "
-                    "Stop the one that is not in use, and try again"
-                )
+    def _require_no_stand_in(self, survey: _Survey) -> None:
+        """Raise `Refused` if shards may look lost only because a group that has left answers for a silent one."""
+        if survey.decision.orphans:
+            for gid, held in survey.answers.items():
+                if all(record.state != State.SERVING for record in held.shards.values()):
+                    self._peers.require_named_group(gid)
 
     async def _require_lost(self, gid: int) -> None:
         """Raise `Refused` if a group declared lost answers with shards. It would take writes that a recovery then drops."""
@@ -400,12 +384,8 @@ class Rebuild:
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:
-        """Return the addresses of all known groups that are not retired. A peer's own report overrides other sources."""
-        gids = sorted({*self._named, *self._used_groups, *self._hinted} - self._retired)
-        return {
-            gid: {**(self._named.get(gid) or self._hinted.get(gid, {})), **self._used_groups.get(gid, {})}
-            for gid in gids
-        }
+        """Return the addresses of all known groups that are not retired."""
+        return {gid: self._peers.of(gid) for gid in sorted(self._addresses.gids() - self._retired)}
 
     async def _survey(self, epoch: int) -> _Survey:
         """Ask all groups that are not lost, including those that become known meanwhile, and decide on the owners.
@@ -424,9 +404,11 @@ class Rebuild:
                 return _Survey(answers, decide_owners(self._controller.shards, answers, self._lost, self._retired))
             except OwnerUnknown as unclear:
                 for gid, addresses in unclear.hints.items():
-                    self._hinted[gid] = {peer_name(gid, n): address for n, address in enumerate(addresses)}
+                    self._peers.hinted[gid] = {peer_name(gid, n): address for n, address in enumerate(addresses)}
                 # Without a hint, the owner can only become known if one of its peers calls the controllers.
                 if not unclear.hints and trio.current_time() >= until:
+                    # The owner may have called meanwhile, under a number for which another group has answered.
+                    await with_each(list(answers), self._peers.require_one_group)
                     raise
                 await trio.sleep(0.1)
 

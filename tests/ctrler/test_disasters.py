@@ -151,6 +151,60 @@ async def test_a_rebuild_is_refused_if_a_second_group_calls_during_its_survey(ri
 
 
 @on_fakes
+async def test_a_rebuild_that_has_asked_the_wrong_group_says_so_and_does_not_advise_lost(rig):
+    rig[1].box.do(Identify(5))
+    rig.new_group(1, "real")
+    await rig.controller().join({1: ["real"]})
+    rig.lose_controllers()
+    heard = {}
+    rig[1].after(ListShards, lambda: heard.update({1: {"server-1-0": "real"}}))
+    with pytest.raises(Refused, match="two groups have the number 1"):
+        await rebuild(rig, 1, heard=heard)
+
+
+@on_fakes
+async def test_a_rebuild_does_not_go_by_the_calls_of_a_second_group_that_was_stopped_since(rig):
+    await rig.cluster(1, 2)
+    rig.lose_controllers()
+    heard = {2: {"server-2-0": "stopped", "server-2-1": "stopped too"}}
+    with pytest.raises(Refused, match="group 2 answers, and has shards"):
+        await rebuild(rig, 1, 2, lost=[2], heard=heard)
+    await rebuild(rig, 1, 2, heard=heard)
+    assert await rig.controller().directory.addresses(2) == peers(2)[2]
+
+
+@pytest.mark.parametrize("way_out", ["start it", "give it up"])
+@on_fakes
+async def test_a_group_without_shards_does_not_answer_for_a_silent_one_in_the_files(rig, way_out):
+    await rig.cluster(1, 2, 3)
+    left = rig.new_group(2, "left")
+    left.box.do(Identify(5))
+    rig[2].down = rig[3].down = True
+    rig.lose_controllers()
+    heard = {2: {"server-2-0": "left"}}
+    with pytest.raises(Refused, match="group 2 is silent at at-2, and the one at left serves no shard"):
+        await rebuild(rig, 1, 2, lost=[3], heard=heard)
+    assert not rig.solo.repairs().epoch
+    if way_out == "start it":
+        rig[2].down, left.down = False, True
+        await rebuild(rig, 1, 2, lost=[3], heard=heard)
+        assert list((await rig.config()).shards_of(2)) == rig[2].shards()
+    else:
+        await rebuild(rig, 1, 2, lost=[2, 3], heard=heard)
+        assert rig.solo.repairs().left_out == {2, 3}
+
+
+@on_fakes
+async def test_a_rebuild_follows_a_group_that_has_moved_with_its_shards_and_keeps_its_dead_peer(rig):
+    await rig.cluster(1, 2)
+    rig[1].addresses, rig[1].members, rig[2].down = ["new:1"], {0: "new:1", 1: "dead:1"}, True
+    rig.lose_controllers()
+    heard = {1: {"server-1-0": "new:1", "server-1-1": "dead:1"}}
+    await rebuild(rig, 1, lost=[2], heard=heard)
+    assert await rig.controller().directory.addresses(1) == heard[1]
+
+
+@on_fakes
 async def test_no_report_comes_between_the_addresses_of_a_rebuild_and_its_post(rig):
     await rig.cluster(1)
     rig.new_group(1, "twin")

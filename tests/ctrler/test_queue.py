@@ -375,7 +375,7 @@ async def test_a_rebuild_does_not_take_a_group_that_has_left_for_the_one_that_ha
     named = [[1, peers(1)[1]], [2, {"server-2-0": in_the_file}]]
     code, why = await peer.ask(Control.REBUILD, b"first", named, lost)
     assert (code, rig.solo.repairs().epoch) == (Code.REFUSED, 0)
-    assert "two groups have the number 2: one at at-2 serves no shard, and one at new serves shards 0, 1" in why
+    assert "two groups have the number 2: one at at-2 serves none of the shards, and one at new serves 2 of" in why
     rig[2].down = True
     peer.send(Control.STANDING, 2, {"server-2-0": "new"})
     peer.send(Control.REBUILD, b"second", named, [])
