@@ -385,7 +385,7 @@ class Rebuild:
 
     def _groups(self) -> dict[int, dict[str, str]]:
         """Return the addresses of all known groups that are not retired."""
-        return {gid: self._peers.of(gid) for gid in sorted(self._addresses.gids() - self._retired)}
+        return {gid: self._peers.of(gid) for gid in sorted(self._peers.gids() - self._retired)}
 
     async def _survey(self, epoch: int) -> _Survey:
         """Ask all groups that are not lost, including those that become known meanwhile, and decide on the owners.
