@@ -375,12 +375,12 @@ class Rebuild:
         """Raise `Refused` if shards may look lost only because a group that has left answers for a silent one."""
         if survey.decision.orphans:
             for gid, held in survey.answers.items():
-                if all(record.state != State.SERVING for record in held.shards.values()):
+                if not any(_has_copy(held, shard) for shard in held.shards):
                     self._peers.require_named_group(gid)
 
     async def _require_lost(self, gid: int) -> None:
         """Raise `Refused` if a group declared lost answers with shards. It would take writes that a recovery then drops."""
-        if await has_shards(self._controller.directory.group_at(gid, tuple(self._groups()[gid].values()))):
+        if await has_shards(self._controller.directory.group_at(gid, self._peers.all_addresses(gid))):
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:

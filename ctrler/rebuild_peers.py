@@ -7,7 +7,7 @@ that another has got since. If the rebuild asked the wrong one, healthy shards w
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from itertools import combinations
+from itertools import chain, combinations
 
 from shardkv.ctrler.directory import GroupOf
 from shardkv.ctrler.groups import shard_statuses
@@ -37,13 +37,21 @@ class RebuildPeers:
         return {*self._named, *self._used_groups, *self.hinted}
 
     def of(self, gid: int) -> dict[str, str]:
-        """Return a group's {peer name: address}."""
+        """Return a group's {peer name: address}. A peer's own report overrides other sources, unless it is outdated."""
         outdated = self._outdated(gid)
-        reported = {name: at for name, at in self._used_groups.get(gid, {}).items() if at not in outdated}
-        return {**(self._named.get(gid) or self.hinted.get(gid, {})), **reported}
+        addresses = dict(self._named.get(gid) or self.hinted.get(gid, {}))
+        for name, reported in self._used_groups.get(gid, {}).items():
+            if reported not in outdated or addresses.get(name) in outdated:  # of two such addresses, it is the newer
+                addresses[name] = reported
+        return addresses
+
+    def all_addresses(self, gid: int) -> tuple[str, ...]:
+        """Return every address that is known for this number, also those that seem outdated: they may only be slow."""
+        sources = (self.of(gid), self._used_groups.get(gid, {}), self._named.get(gid, {}))
+        return tuple(dict.fromkeys(chain(*(source.values() for source in sources), self._callers.get(gid, ()))))
 
     def _outdated(self, gid: int) -> set[str]:
-        """Return the addresses that are silent, and unknown to the peers that answer; none if no peer knows its group."""
+        """Return the addresses that are silent, and that no answer names. Some peer must show an identity or members."""
         views = self._views.get(gid, {})
         if not any(view.identity or view.members for view in views.values()):
             return set()
@@ -51,9 +59,8 @@ class RebuildPeers:
 
     async def require_one_group(self, gid: int) -> None:
         """Raise `Refused` if two groups answer under this number. Ask only if some address is not in the files."""
-        named = set(self._named.get(gid, {}).values())
-        addresses = {*named, *self.of(gid).values(), *self._outdated(gid), *self._callers.get(gid, ())}
-        if addresses == named:
+        addresses = set(self.all_addresses(gid))
+        if addresses == set(self._named.get(gid, {}).values()):
             return
         views = self._views[gid] = await group_views(sorted(addresses), lambda at: self._group_at(gid, (at,)))
 
@@ -70,12 +77,12 @@ class RebuildPeers:
                 )
 
     def require_named_group(self, gid: int) -> None:
-        """For a group that serves no shard, raise `Refused` if it shares no address with the one in the files."""
+        """For a group without any copy of a shard, raise `Refused` if it shares no address with the one in the files."""
         named = sorted(self._named.get(gid, {}).values())
         if named and self._outdated(gid).issuperset(named):
             answering = [at for at, view in self._views[gid].items() if view.has_answered]
             raise Refused(
                 f"group {gid} is silent at {', '.join(named)}, and the one at {', '.join(answering)} serves no shard. "
-                f"The silent one may have the missing shards: start it and stop the other, or add {command('', lost=[gid])}. "
-                "If the group has only moved, correct its addresses in cluster.toml"
+                "If the group has only moved, correct its addresses in cluster.toml. Otherwise the silent one may have the "
+                f"missing shards: start it and stop the other, or add {command('', lost=[gid])}"
             )

@@ -163,6 +163,40 @@ async def test_a_rebuild_that_has_asked_the_wrong_group_says_so_and_does_not_adv
 
 
 @on_fakes
+async def test_a_group_is_not_left_out_because_only_a_removed_peer_has_answered_quickly(rig):
+    await rig.cluster(1)
+    rig[1].addresses, removed = ["new"], rig.new_group(1, "at-1")
+    removed.members = {0: "old:1"}
+    removed.after(Method.PEER_MEMBERS, removed.addresses.clear)  # it leads nobody, so later calls go past it
+    for method in (Method.IDENTITY, Method.PEER_MEMBERS):
+        rig[1].before(method, silence)
+    rig.lose_controllers()
+    with pytest.raises(Refused, match="group 1 answers, and has shards"):
+        await rebuild(rig, 1, lost=[1], heard={1: {"server-1-1": "new"}})
+    assert not rig.solo.repairs().epoch
+
+
+@on_fakes
+async def test_a_silent_peer_keeps_its_new_address_if_the_one_in_the_files_is_silent_too(rig):
+    await rig.cluster(1)
+    rig.lose_controllers()
+    heard = {1: {"server-1-0": "silent", "server-1-1": "new"}}
+    rig[1].addresses = ["new"]
+    await rebuild(rig, 1, heard=heard)
+    assert await rig.controller().directory.addresses(1) == heard[1]
+
+
+@on_fakes
+async def test_a_group_that_has_moved_with_only_a_frozen_copy_is_believed(rig):
+    rig.shards = 1
+    await interrupted_move(rig, Freeze, 1, 2)
+    rig[1].addresses, rig[2].down = ["new"], True
+    rig.lose_controllers()
+    await rebuild(rig, 1, lost=[2], heard={1: {"server-1-0": "new"}})
+    assert ((await rig.config()).groups.keys(), rig[1].shards("frozen")) == ({1, 2}, [0])
+
+
+@on_fakes
 async def test_a_rebuild_does_not_go_by_the_calls_of_a_second_group_that_was_stopped_since(rig):
     await rig.cluster(1, 2)
     rig.lose_controllers()
