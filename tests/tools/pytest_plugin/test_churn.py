@@ -1,5 +1,7 @@
 """A churn does what it reports, leaves its group whole, and refuses a cluster that it could not bring back."""
 
+import traceback
+
 import pytest
 import trio
 
@@ -94,5 +96,17 @@ def test_a_leave_meanwhile_is_a_wrong_call_and_the_group_may_then_be_down(shardk
                 await cluster.churn(0)
         await cluster.stop("server-2-0")
         assert await cluster.churn(0) == ALWAYS
+
+    shardkv_sim(body)
+
+
+def test_a_stuck_churn_names_its_episode_and_hides_its_own_cancellation(shardkv_sim, monkeypatch):
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
+        monkeypatch.setattr(cluster, "crash_group", lambda gid: trio.sleep_forever())
+        with pytest.raises(AssertionError, match='the episode "a crash of all" did not end in 60 s') as stuck:
+            await cluster.churn(0, seed=5)
+        assert stuck.value.__notes__ == ["The churn of group 0 with seed 5 failed in episode 3 of 3: a crash of all."]
+        assert "Cancelled" not in "".join(traceback.format_exception(stuck.value))
 
     shardkv_sim(body)

@@ -36,6 +36,7 @@ PACE = 0.1
 WRITES_OF_A_CHANGE = 5
 """The controllers store the change, its installs, its history, its outcome, and that it is in force."""
 SHARD_WRITES_OF_A_CHANGE = 2
+BEFORE_EPISODES, AFTER_EPISODES = "before its first episode", "in the checks after its last episode"
 
 Episode = Callable[[str], Awaitable[None]]
 """It gets the group's leader."""
@@ -45,8 +46,14 @@ async def churn(cluster: ChurnTarget, gid: int, seed: int) -> list[str]:
     """Carry out `Cluster.churn`."""
     __tracebackhide__ = True
     cluster._faults.lines.append(title := f"churn of group {gid} with seed {seed}")
-    async with checking_clients(cluster, LIMIT_S, False, PACE) as load:
-        await (run := _Churn(cluster, gid, Random(seed), load)).run()
+    run = None
+    try:
+        async with checking_clients(cluster, LIMIT_S, False, PACE) as load:
+            run = _Churn(cluster, gid, Random(seed), load)
+            await run.run()
+    except Exception as error:  # tidy: raises it again
+        error.add_note(f"The {title} failed {BEFORE_EPISODES if run is None else run.stage}.")
+        raise
     happened = [event for event in EVENTS if event in run.happened]
     remark = f"{title}: {', '.join(happened)}; {len(run.group.crashes)} of {run.group.traps} crash points reached"
     if left_out := [event for event in EVENTS if event not in happened]:
@@ -63,20 +70,25 @@ class _Churn:
         self._can_move = False
         self.group = ChurnedGroup(cluster, gid, rng)
         self.happened: set[str] = set()
+        self.stage = BEFORE_EPISODES
+        """How far the churn has come, in words for the note on its failure."""
 
     async def run(self) -> None:
         """Play all episodes. Raise `AssertionError` if the cluster does something wrong, or hangs."""
         __tracebackhide__ = True
-        async with self._time_limit("its beginning"):
+        async with self._time_limit("the wait for a healthy cluster"):
             self._can_move = self._allows_moves((await self._mover.wait_until_idle()).current)
             leader = await self.group.wait_until_healthy()
-        for name, episode in self._episodes():
+        episodes = self._episodes()
+        for number, (name, episode) in enumerate(episodes, 1):
+            self.stage = f"in episode {number} of {len(episodes)}: {name}"
             self._cluster._faults.lines.append(f"churn: {name}")
-            async with self._time_limit(name):
+            async with self._time_limit(f'the episode "{name}"'):
                 await episode(leader)
                 leader = await self.group.wait_until_healthy()
+        self.stage = AFTER_EPISODES
         if self._can_move:
-            async with self._time_limit("its end"):
+            async with self._time_limit("the last check"):
                 await self._mover.check()
         _check_no_violations(self._mover.violations)
 
@@ -112,7 +124,9 @@ class _Churn:
             return
         peers = [f"{peer}: {progress}" for peer, progress in self.group.progress.items()]
         details = filter(None, [self._mover.obstacle, *self._cluster._active_faults(), *peers])
-        raise AssertionError("\n  ".join([f"the churn is stuck for {LIMIT_S:g} s at {name}", *details]))
+        headline = f"the churn is stuck: {name} did not end in {LIMIT_S:g} s"
+        # The context is the time limit's own cancellation, which says nothing about the cluster.
+        raise AssertionError("\n  ".join([headline, *details])) from None
 
     def _random_crash_point(self, *steps: str) -> str:
         return f"{self._rng.choice(steps)}.{self._rng.choice(('commit', 'done'))}"
