@@ -59,11 +59,11 @@ AGAIN_S = 0.2
 NOT_KNOWN = "the group may still give up the old disk: see `shardkv status`, or run this command again"
 
 
-async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLACE_S) -> LogId:
+async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLACE_S, *, fork: bool = False) -> LogId:
     """Replace the disk of a peer that does not run. Returns the position up to which the peer must recover.
 
-    For a cluster of `shardkv init`, the folder only needs the settings file of this peer. Raises `ClusterError`,
-    which says why it was not possible, and `SettingsError`.
+    For a cluster of `shardkv init`, the folder only needs the settings file of this peer. `fork` is as in
+    `LocalCluster.start`. Raises `ClusterError`, which says why it was not possible, and `SettingsError`.
     """
     if not cluster.folder.is_dir():
         raise WrongCall(f"{cluster.folder}: there is no such folder: name the one with the settings of {name} (--dir)")
@@ -97,7 +97,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
             _create_new_disk(cluster, read_manifest(cluster.folder), settings, at)
             fate = f"{name} has its new disk: `shardkv status` shows whether it runs"
             if local:
-                cluster.start_one(name, UpReport())
+                cluster.start_one(name, UpReport(), fork=fork, wait=fork)
         if local:
             await cluster.process(name).wait_event("listening", limit_s)
         else:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from difflib import get_close_matches
 from functools import partial
 from math import inf
@@ -159,6 +159,8 @@ class Cluster(ABC):
             raise WrongCall(f"seed={seed!r}: it must be a whole number")
         if self._has_ended or not self._service:
             raise WrongCall("a churn needs a running cluster with controllers and the key/value service")
+        if self._is_kvsrv(gid):
+            raise WrongCall(f"a churn needs a Raft group, but group {gid} is a kvsrv: churn a shard group instead")
         # Those come back by themselves.
         down, by_a_sweep = (
             self._down(),
@@ -171,7 +173,8 @@ class Cluster(ABC):
         self._churns = True
         try:
             with self._pausing_moves():  # another request would finish a change that a new leader has forgotten
-                return await churn(self, gid, self._seed if seed is None else seed)
+                async with self._keeping_connections():
+                    return await churn(self, gid, self._seed if seed is None else seed)
         finally:
             self._churns = False
 
@@ -850,6 +853,13 @@ class Cluster(ABC):
 
     def _workload_rng(self) -> Random:
         return Random(SystemRandom().getrandbits(64))  # a `World` seeds this too
+
+    def _keeping_connections(self) -> AbstractAsyncContextManager[None]:
+        """Let the test kit's calls in a block share their connections, if the kind of cluster makes new ones otherwise."""
+        return nullcontext()
+
+    def _is_kvsrv(self, gid: int) -> bool:
+        return False
 
     def _repairs_state(self) -> bool:
         """Return whether a running peer that finds its state damaged gets a new one, and does not exit."""

@@ -11,8 +11,8 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.files.settings import Manifest
-from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.tools.testkit.harness.awaits import check_in_trio
+from shardkv.tools.testkit.harness.kept_connections import connections_to
 
 
 class _PinnedCaller(ControllerCaller):
@@ -52,7 +52,8 @@ class ConnectsForEachCall(ControllerClient):
     async def _call(self, *args: Any, **options: Any) -> Any:
         check_in_trio("the client of the controllers")
         manifest = self._manifest()  # the controllers may have changed
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with connections_to(manifest) as rpc:
+            sent_before = rpc.requests_sent
             client = ControllerClient(rpc, manifest.controllers)
             if self._only is not None:
                 client = pinned_controller_client(rpc, self._only, SystemRandom())
@@ -61,5 +62,5 @@ class ConnectsForEachCall(ControllerClient):
             try:
                 return await client._call(*args, **options)
             finally:
-                self._sent += rpc.requests_sent
+                self._sent += rpc.requests_sent - sent_before
                 self._leader = client._group.likely_leader if client._group._has_chosen else None

@@ -60,6 +60,7 @@ from shardkv.tools.testkit.harness.crash_points import (
     format_down_peers,
 )
 from shardkv.tools.testkit.harness.damage import Chooser
+from shardkv.tools.testkit.harness.kept_connections import connections_to, keeping_connections
 from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import Compact, compacting, snapshot_processes
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
@@ -131,6 +132,12 @@ class ProcessCluster(Cluster):
     def _compacting(self, gid: int) -> AbstractAsyncContextManager[Compact]:
         return compacting(self._local)
 
+    def _keeping_connections(self) -> AbstractAsyncContextManager[None]:
+        return keeping_connections(self._local.manifest)
+
+    def _is_kvsrv(self, gid: int) -> bool:
+        return gid == 0 and self._local.manifest.store == "kvsrv"
+
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run `await work(*args)` in a new event loop, and return its result. This lets a test without `async` use the
         async calls."""
@@ -179,7 +186,7 @@ class ProcessCluster(Cluster):
 
     async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
         manifest = self._local.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with connections_to(manifest) as rpc:
             statuses = await peer_statuses(
                 rpc, {name: address for name, address in manifest.addresses().items() if name in names}
             )
@@ -210,7 +217,7 @@ class ProcessCluster(Cluster):
 
     async def _add_peer(self, gid: int) -> str:
         manifest = self._local.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with connections_to(manifest) as rpc:
             answer = await find_members(rpc, gid, self.addresses(gid).values())
         if answer is None:
             raise ClusterError(f"no peer was added to group {gid}: none of its peers answers")
@@ -280,7 +287,7 @@ class ProcessCluster(Cluster):
 
     async def _replace(self, name: str, limit_s: float) -> None:
         async with self._starting(name):
-            await replace_peer(self._local, name, limit_s)
+            await replace_peer(self._local, name, limit_s, fork=True)
 
     @asynccontextmanager
     async def _starting(self, name: str) -> AsyncIterator[None]:

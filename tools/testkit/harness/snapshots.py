@@ -10,7 +10,7 @@ import trio
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.testkit.harness.kept_connections import connections_to
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
@@ -82,5 +82,5 @@ async def compacting(cluster: LocalCluster) -> AsyncIterator[Compact]:
             raise ClusterError(f"{name} refuses to write a snapshot: {reply[-1]}")
         return reply[1], reply[2]
 
-    async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+    async with connections_to(cluster.manifest) as rpc:
         yield compact

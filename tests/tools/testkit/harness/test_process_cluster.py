@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from shardkv import Refused, ShardConfig
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessCluster, ProcessGroup
 from shardkv.tools.cluster.errors import ClusterError
 from tests.support.machines import Bank
@@ -35,6 +36,30 @@ def test_the_configuration_is_changed_and_read_from_a_disk_without_async(tmp_pat
             shutil.rmtree(tmp_path / gone)
             with pytest.raises(ClusterError, match="server-0-0"):
                 cluster.run(cluster.stored_config, "server-0-0")
+
+
+@pytest.mark.medium
+async def test_a_churn_of_a_kvsrv_is_refused_before_it_does_anything(tmp_path: Path) -> None:
+    async with ProcessCluster(tmp_path, cuts=True, store="kvsrv", ctrl_peers=1, groups=1, replicas=1) as cluster:
+        with pytest.raises(ClusterError, match="group 0 is a kvsrv"):
+            await cluster.churn(0)
+        assert not cluster._faults.lines
+
+
+@pytest.mark.medium
+async def test_calls_share_their_connections_only_in_the_block_that_keeps_them(tmp_path: Path, monkeypatch) -> None:
+    dials, dial = [], TcpRpcClient._dial
+    async with ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        control = cluster.controller_client()
+        await cluster.settle()
+        monkeypatch.setattr(TcpRpcClient, "_dial", lambda *args: dials.append(args) or dial(*args))
+        async with cluster._keeping_connections():
+            for _ in range(3):
+                await control.query()
+                await cluster._progress(["server-0-0"])
+        assert (len(dials), control.requests_sent) == (2, 3)
+        await control.query()
+        assert len(dials) == 3
 
 
 @pytest.mark.slow
