@@ -38,6 +38,7 @@ from shardkv.client.group_caller import (
 from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
+from shardkv.wire.client_ids import new_client_id
 from shardkv.wire.codes import WOULD_HAVE, Code
 from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.wire.protocol import KeyCommand, Method, Transact, encode_command
@@ -190,13 +191,14 @@ class ShardSession:
 class ClientSession:
     """The identity of a client, a random number, and its sessions. It belongs to one process. If a forked process
     used the same identity, its writes would have the numbers of other writes, and the servers would answer them with
-    the old replies."""
+    the old replies. A `shared` identity shows in the log that several programs write under it."""
 
-    def __init__(self, rng: Random) -> None:
+    def __init__(self, rng: Random, *, shared: bool = False) -> None:
+        self._shared = shared
         self._begin(rng)
 
     def _begin(self, rng: Random) -> None:
-        self.client = rng.getrandbits(63) | 1
+        self.client = new_client_id(rng, shared=self._shared)
         self._process = os.getpid()
         self._shards: dict[int, ShardSession] = {}
         self._spare: ClientSession | None = None
@@ -212,7 +214,7 @@ class ClientSession:
 
     def spare_session(self, shard: int) -> ShardSession:
         """Return a second session on `shard`, for writes that cannot `enter` the first. Only the client's loop uses it."""
-        self._spare = self._spare or ClientSession(SystemRandom())
+        self._spare = self._spare or ClientSession(SystemRandom(), shared=self._shared)
         return self._spare.of(shard)
 
     def sessions_with_retained_replies(self) -> list[tuple[ShardSession, bytes]]:

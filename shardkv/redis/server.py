@@ -33,6 +33,7 @@ import trio
 from shardkv.client import compare  # noqa: F401  # the client loads it late, when the package may have been upgraded
 from shardkv.client.api import Client, make_client
 from shardkv.client.router import Router
+from shardkv.client.session import ClientSession
 from shardkv.errors import KvError, Maybe
 from shardkv.failures import log_or_reraise
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
@@ -151,7 +152,10 @@ FIND_GROUPS_S = 1.0
 def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
     """Create the clients that send a user's commands to other peers. They share what they know about the groups."""
     first = make_client(rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=DEADLINE_S)
-    return first, *(Client(first._router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
+    clients = first, *(Client(first._router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
+    for client in clients:  # each serves many connections, which `inspect undo` must be able to see in the log
+        client._session = ClientSession(rng, shared=True)
+    return clients
 
 
 Decoder = Callable[[Reply], Results | None]

@@ -161,6 +161,7 @@ def _show_recent_writes(
         fail(f"there is no peer of group {selection.gid} here", USAGE)
     left_out = sum(not selection.has(run) for run in found.runs)
     found.runs = [run for run in found.runs if selection.has(run)]
+    found.limits += found.commit_limits(found.runs)
     if not in_hex and parse_displayed_key(prefix) != prefix:
         found.limits.append("the writes to binary keys that are shown like this prefix: give --hex for them")
     is_cluster = bool(discover_peers([directory]).folders)

@@ -196,6 +196,14 @@ class GroupHistory:
             self._proofs[names] = CommitProof(log for name, log in self.shapes.items() if not names or name in names)
         return self._proofs[names]
 
+    def committed_by_now(self, log: LogShape) -> int:
+        """Return the last index of a log that is certainly committed. Running peers are asked again if that may help."""
+        committed = self.commitment().committed_through(log)
+        if committed < log.last.index and any(shape.running for shape in self.shapes.values()):
+            later = GroupHistory(self._cluster, self.gid, self.places)
+            committed = max(committed, later.commitment().committed_through(log))
+        return committed
+
     def diverged(self, *, by_checksums: bool = True) -> Iterator[tuple[str, str]]:
         """Yield the pairs of disks whose last committed entries differ.
 

@@ -9,45 +9,48 @@ from typing import NamedTuple
 from shardkv.shell import command
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_runs import WriteRun
+from shardkv.tools.inspect.history.writers import WRITER_PATTERN, Writer
 from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
 UNDO_FILE = "undo.jsonl"
 
-_NAME = re.compile(r"(put|load|delete|transaction)-([0-9a-f]{16})-([0-9]{1,14})\+([0-9]{1,14})")
+_NAME = re.compile(rf"(put|load|delete|transaction)-({WRITER_PATTERN})-([0-9]{{1,14}})\+([0-9]{{1,14}})")
 
 
 class RunName(NamedTuple):
-    """A client's writes of one kind between two times, written as KIND-CLIENT-FIRST_MS+DURATION_MS.
+    """A writer's writes of one kind between two times, written as KIND-WRITER-FIRST_MS+DURATION_MS.
 
     Unlike a number in the list, it means the same writes after the run has grown, or older runs have left the disks.
     """
 
     kind: str
-    client: int
+    writer: Writer
     first_ms: int
     last_ms: int
 
     @classmethod
     def of(cls, run: WriteRun) -> RunName:
         """Name a run as it is now."""
-        return cls(run.kind, run.client, run.first_ms, run.last_ms)
+        return cls(run.kind, run.writer, run.first_ms, run.last_ms)
 
     @classmethod
     def parse(cls, text: str) -> RunName:
         """Read a name as it is printed. Raises `ValueError`."""
         if not (found := _NAME.fullmatch(text)):
             raise ValueError(f"{text!r:.80} is not the name of a run, such as put-49cb75d3b2adbea1-1769860800250+12")
-        kind, client, first_ms, duration_ms = found.groups()
-        return cls(kind, int(client, 16), int(first_ms), int(first_ms) + int(duration_ms))
+        kind, writer, first_ms, duration_ms = found.groups()
+        return cls(kind, Writer.parse(writer), int(first_ms), int(first_ms) + int(duration_ms))
 
     def __str__(self) -> str:
-        return f"{self.kind}-{self.client:016x}-{self.first_ms}+{self.last_ms - self.first_ms}"
+        return f"{self.kind}-{self.writer}-{self.first_ms}+{self.last_ms - self.first_ms}"
 
     def covers(self, run: WriteRun, time_ms: int) -> bool:
         """Return whether the name includes what `run` wrote at this time."""
         # A put during a load of its client is part of that load, even if a prefix hides the batches around it.
         has_kind = run.kind == self.kind or (run.kind, self.kind) == ("put", "load")
-        return has_kind and run.client == self.client and self.first_ms <= time_ms <= self.last_ms
+        # A name of 0.11.0 has no token. `undo.old_names` finds the one that it stands for.
+        has_writer = run.writer == self.writer or (self.writer.lacks_token and run.client == 0)
+        return has_kind and has_writer and self.first_ms <= time_ms <= self.last_ms
 
 
 def key_argument(key: bytes) -> tuple[str, bool]:

@@ -22,8 +22,10 @@ from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
+from shardkv.tools.inspect.history.writers import Writer
 from shardkv.tools.inspect.messages.progress import Progress, consume_progress, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row
+from shardkv.wire.client_ids import is_shared_client
 
 PAUSE_MS = 10_000
 """A longer pause ends a run. It is a client's default deadline."""
@@ -31,6 +33,8 @@ LOAD_PAUSE_MS = 3000
 """A longer pause ends a load, unless there was an election. It is shorter because applications write batches all the time."""
 BESIDE_MS = 1000
 """A batch of one key is sent as a single put. So a put belongs to a load of its client if it is this close to the load."""
+
+_TIME = attrgetter("time_ms")
 
 Groups = Mapping[int, GroupHistory | None]
 """The shard groups by their number. None stands for a group of which no peer is at hand."""
@@ -40,7 +44,7 @@ class LoggedWrite(NamedTuple):
     """An operation in the log of group `gid` that has created, overwritten or removed keys.
 
     `lowest` and `highest` bound those keys, in hex. `named` also counts the keys that it has left unchanged. `by` names
-    the access token of its `client`.
+    the access token of its `client` in words, and `token` is as in `Writer`. `is_committed`: the disks prove that.
 
     `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is no write, but marks the
     beginning of a term. `to_key` is what it did to the key that was asked about: "created", "destroyed" (overwritten or
@@ -60,14 +64,30 @@ class LoggedWrite(NamedTuple):
     highest: str
     to_key: str
     gid: int
+    token: str | None
+    position: int
+    """The index of its entry."""
+    is_committed: bool
     changes: Sequence[Any] = ()
+
+    @property
+    def writer(self) -> Writer:
+        """Who has sent it."""
+        return Writer.of(self.client, self.token)
+
+    @property
+    def series(self) -> tuple[Writer, str]:
+        """What the writes of a run have in common, besides their kind."""
+        # A running peer of 0.11.0 tells only the name of the token.
+        return self.writer, self.by if self.writer.lacks_token else ""
 
 
 @dataclass(slots=True, eq=False)
 class WriteRun:
     """A run, with the totals and ranges of its `LoggedWrite`s. A key counts each time that it is written.
 
-    `whole`: the history of all groups is known far enough back to show that the run did not begin earlier.
+    `whole`: the history of all groups is known far enough back to show that the run did not begin earlier. `requests`
+    counts its writes. `uncommitted` are the groups in which it has writes that are not known to be committed.
     """
 
     kind: str
@@ -85,6 +105,25 @@ class WriteRun:
     groups: set[int] = field(default_factory=set)
     to_key: set[str] = field(default_factory=set)
     whole: bool = False
+    token: str | None = None
+    requests: int = 0
+    uncommitted: set[int] = field(default_factory=set)
+
+    @classmethod
+    def starting_at(cls, write: LoggedWrite) -> WriteRun:
+        """Return an empty run, to which this write is to be added first."""
+        times, keys = (write.time_ms, write.time_ms), (write.lowest, write.highest)
+        return cls(write.kind, write.is_batch, write.client, write.by, *times, *keys, token=write.token)
+
+    @property
+    def writer(self) -> Writer:
+        """Who has sent its writes."""
+        return Writer.of(self.client, self.token)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether it may be the work of several programs, which the log cannot tell apart."""
+        return is_shared_client(self.client) and self.requests > 1
 
     def add(self, write: LoggedWrite) -> None:
         """Add a write to the totals and ranges."""
@@ -94,7 +133,10 @@ class WriteRun:
         self.created += write.created
         self.overwritten += write.overwritten
         self.removed += write.removed
+        self.requests += 1
         self.groups.add(write.gid)
+        if not write.is_committed:
+            self.uncommitted.add(write.gid)
         if write.to_key:
             self.to_key.add(write.to_key)
 
@@ -119,13 +161,28 @@ class RunList:
 
     `complete_after` has for each group the time, in ms since 1970, after which none of its writes is missing: 0 if none
     is missing at all, and None if there is no such time. `limits` say what else is not known, and `damaged` that
-    corrupt data is among the reasons.
+    corrupt data is among the reasons. `committed` has each group's last index that is certainly committed, and
+    `last_read` the last one that was read. `restored` are the groups whose past begins with a restore.
     """
 
     runs: list[WriteRun] = field(default_factory=list)
     complete_after: dict[int, int | None] = field(default_factory=dict)
     limits: list[str] = field(default_factory=list)
     damaged: bool = False
+    committed: dict[int, int] = field(default_factory=dict)
+    last_read: dict[int, int] = field(default_factory=dict)
+    restored: set[int] = field(default_factory=set)
+
+    def commit_limits(self, runs: Iterable[WriteRun]) -> list[str]:
+        """Return the limits of an answer that depends on these runs, if some of their writes may not be committed."""
+        return self.commit_limits_in({gid for run in runs for gid in run.uncommitted})
+
+    def commit_limits_in(self, gids: Iterable[int]) -> list[str]:
+        """Return the limits of an answer that depends on the uncommitted ends of these groups."""
+        return [
+            f"whether group {gid} committed its entries after {self.committed[gid]}: they are counted"
+            for gid in sorted(gids)
+        ]
 
 
 class WriteObserver(Protocol):
@@ -172,8 +229,8 @@ def list_runs(
                 after_ms = _read_group(group, options, files[gid], listing, of_group)
                 if watcher:
                     watcher.on_group_read(group, after_ms)
-        batches = merge(*(_read_spooled_writes(file, gid) for gid, (file, _) in files.items()))
-        singles = merge(*(_read_spooled_writes(file, gid) for gid, (_, file) in files.items()))
+        batches = merge(*(_read_spooled_writes(file, gid, listing) for gid, (file, _) in files.items()), key=_TIME)
+        singles = merge(*(_read_spooled_writes(file, gid, listing) for gid, (_, file) in files.items()), key=_TIME)
         # First, because a single put may belong to a load that begins after it.
         runs = _group_into_runs(batches, watcher)
         runs += _group_into_runs(_absorb_puts_into_loads(singles, runs, watcher), watcher)
@@ -195,7 +252,6 @@ def _read_group(
     that reaches back furthest is read first, and the others add only later entries, so each entry counts once.
     """
     newest = max(group.shapes.values(), key=attrgetter("last"))
-    committed = group.commitment().last.index
     done = 0
     done_offsets = [0] * len(files)
     complete_after = None if newest.last.index else 0  # empty logs lack nothing
@@ -218,6 +274,8 @@ def _read_group(
                 # The first peer to answer sets the time in any case: to 0 if it has counted from the first entry.
                 if follows_a_gap or not done:
                     complete_after = page["start_ms"]
+                if page.get("restored"):
+                    listing.restored.add(group.gid)
                 done, done_offsets = page["end"], [file.tell() for file in files]
         except Unreadable as error:
             listing.limits.append(error.message)
@@ -225,8 +283,8 @@ def _read_group(
             listing.damaged |= error.exit_code != UNREACHABLE
 
     # The newest log is read to its end, which may have acknowledged writes that no disk proves committed.
-    if done > committed:
-        listing.limits.append(f"whether group {group.gid} committed its entries after {committed}: they are counted")
+    listing.committed[group.gid] = max(group.commitment().last.index, group.committed_by_now(newest))
+    listing.last_read[group.gid] = done
     if done >= newest.last.index:  # otherwise the newest writes are missing
         listing.complete_after[group.gid] = complete_after
     return complete_after
@@ -287,10 +345,16 @@ def _read_batches(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator
             done = last
 
 
-def _read_spooled_writes(file: IO[str], gid: int) -> Iterator[LoggedWrite]:
+def _read_spooled_writes(file: IO[str], gid: int, listing: RunList) -> Iterator[LoggedWrite]:
     file.seek(0)
     at = LoggedWrite._fields.index("gid")
-    return (LoggedWrite._make((*row[:at], gid, row[at:])) for line in file for row in json.loads(line))
+    for line in file:
+        for row in json.loads(line):
+            # A running peer of 0.11.0 tells neither token nor index, so any write may be in the uncommitted end.
+            if not isinstance(row[-1], int):
+                row.extend((None, listing.last_read[gid]))
+            *changes, token, index = row[at:]
+            yield LoggedWrite._make((*row[:at], gid, token, index, index <= listing.committed[gid], changes))
 
 
 def _group_into_runs(writes: Iterable[LoggedWrite], watcher: WriteObserver | None) -> list[WriteRun]:
@@ -302,13 +366,11 @@ def _group_into_runs(writes: Iterable[LoggedWrite], watcher: WriteObserver | Non
         if one.kind == "election":
             elected_ms = one.time_ms
             continue
-        run = latest.get(series := (one.kind, one.client, one.by))
+        run = latest.get(series := (one.kind, one.series))
         # An election since the load's last batch may have held up its client, so the longer pause applies then.
         is_hasty = run and one.kind == "load" and elected_ms <= run.last_ms
         if run is None or one.time_ms - run.last_ms > (LOAD_PAUSE_MS if is_hasty else PAUSE_MS):
-            run = WriteRun(
-                one.kind, one.is_batch, one.client, one.by, one.time_ms, one.time_ms, one.lowest, one.highest
-            )
+            run = WriteRun.starting_at(one)
             runs.append(run)
             latest[series] = run
         run.add(one)
@@ -321,12 +383,12 @@ def _absorb_puts_into_loads(
     singles: Iterable[LoggedWrite], runs: Iterable[WriteRun], watcher: WriteObserver | None
 ) -> Iterator[LoggedWrite]:
     """Add each single put within `BESIDE_MS` of a load of its client to that load, and yield all other writes."""
-    loads: dict[tuple[int, str], list[tuple[int, int, WriteRun]]] = {}
+    loads: dict[Writer, list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":
-            loads.setdefault((run.client, run.by), []).append((run.first_ms - BESIDE_MS, run.last_ms + BESIDE_MS, run))
+            loads.setdefault(run.writer, []).append((run.first_ms - BESIDE_MS, run.last_ms + BESIDE_MS, run))
     for one in singles:
-        spans = loads.get((one.client, one.by), []) if one.kind == "put" else []
+        spans = loads.get(one.writer, []) if one.kind == "put" and not one.writer.lacks_token else []
         if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
             spans[at - 1][2].add(one)
             if watcher:

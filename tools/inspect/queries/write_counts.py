@@ -49,16 +49,17 @@ def write_counts(
 ) -> Iterator[Row]:
     """Count by a replay the keys with `prefix` that each operation after the index `after`, up to `last`, has changed.
 
-    Yield {rows}, each row with the fields of `write_runs.LoggedWrite` except the group. Last comes {start, start_ms,
-    end}: the index and the time (None if unknown) after which the count began, and the index at which it ended.
+    Yield {rows}. A row has the fields of `write_runs.LoggedWrite` up to `to_key`, and ends with the token and the index.
+    Last comes {start, start_ms, end, restored}: the index and the time (None if unknown) after which the count began,
+    the index at which it ended, and whether it began with a restore.
 
     With `key`, each row also says what happened to that key. `prefix` and `key` are in hex. If `shards` is None, their
     number is found on the disk. `names` has the names of tokens by their ids. `around`, a first and a last time in ms, asks
     for a quick look at the batches and deletes between them, which may leave out other writes. With `progress`, also yield
     those reports. Raises `StoreError`.
 
-    With `values_of`, a list of clients, each row has five more items: the shard, the change that has brought it here, the
-    index, the operation's number in its entry, and [key, old, whether it exists now] for each changed key. `old` is
+    With `values_of`, a list of clients, each row has four more items after `to_key`: the shard, the change that has brought
+    it here, the operation's number in its entry, and [key, old, whether it exists now] for each changed key. `old` is
     [version, value, expires_ms by the group's clock or 0], or None if the key was missing or the client is another one.
     """
     wanted = bytes.fromhex(prefix)
@@ -93,7 +94,7 @@ def write_counts(
             # has no time, so the next one that has a time marks it.
             if entry.time_ms and term < entry.term:
                 term = entry.term
-                rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", ""])
+                rows.append([entry.time_ms, "election", True, 0, "", 0, 0, 0, 0, "", "", "", "", entry.index])
             # The other entries change no wanted key. `replay.state_before` makes up for them when it needs a later state.
             if wanted in entry.data:
                 replay = replay or stack.enter_context(_replay_from(window, entry.index, last))
@@ -103,7 +104,7 @@ def write_counts(
                 rows = []
         yield {"rows": rows}
         # The caller asks the next peer for what follows `end`. A quick look has left out the rest on purpose.
-        yield {"start": start, "start_ms": start_ms, "end": last if around else end}
+        yield {"start": start, "start_ms": start_ms, "end": last if around else end, "restored": follows_restore}
 
 
 def put_batch_times(directory: Path, after: int, since_ms: int, until_ms: int) -> Iterator[Row]:
@@ -137,7 +138,9 @@ def _count_entry(
     """Apply an entry, and yield a row for each operation that has changed keys with the prefix."""
     for number, operation in enumerate(player.begin_entry(entry)):
         if found := _apply_and_count(player, operation, number, prefix, watched, values_of):
-            yield [entry.time_ms, *found[:2], operation.client, author(operation.token), *found[2:]]
+            # The token and the index come last, where the command of 0.11.0 ignores them if it asks a running peer.
+            token = (operation.token or b"").hex()
+            yield [entry.time_ms, *found[:2], operation.client, author(operation.token), *found[2:], token, entry.index]
     player.machine.settle(player.view)  # the sessions can wait, because they belong to this player alone
 
 
@@ -211,7 +214,7 @@ def _apply_and_count(
                 version, value, ends_ms = decode_row(scope, key, old)
                 olds[key] = [version, value.hex(), ends_ms and ends_ms - record.ahead_ms]
         changes = [[key.hex(), olds.get(key), key not in gone] for key in changed]
-        row += [shard, arrival_config_num(record), player.at.index, number, changes]
+        row += [shard, arrival_config_num(record), number, changes]
     return row
 
 

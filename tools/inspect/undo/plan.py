@@ -100,7 +100,7 @@ class UndoPlan:
         self._named = {run for runs in writes.runs_of.values() for run in runs}
         self.runs = [run for run in listing.runs if run in self._named and run.last_ms >= request.since_ms]
         self.gaps = list(self._gaps_of_groups())
-        self.limits = listing.limits
+        self.limits = listing.limits + listing.commit_limits(listing.runs)
         self.counts = Counter(key.outcome for key in self.outcomes())
         self._refuse_if_useless()
         self.gaps += self._gaps_of_runs()

@@ -49,7 +49,7 @@ class KeyWrites:
     def __init__(self, names: Iterable[RunName], since_ms: int) -> None:
         self.runs_of: dict[RunName, set[WriteRun]] = {name: set() for name in names}
         """The runs in which each name covers a write, also before `since_ms`."""
-        self.clients = sorted({name.client for name in self.runs_of})
+        self.clients = sorted({name.writer.client for name in self.runs_of})
         self.groups: dict[int, GroupHistory] = {}
         self.known_after_ms: dict[int, int | None] = {}
         self.last_write_ms: dict[int, int] = {}
@@ -69,9 +69,9 @@ class KeyWrites:
         for name in names:
             self.runs_of[name].add(run)
         chosen = bool(names) and write.time_ms >= self._since_ms
-        shard, arrived, index, operation, changes = write.changes
+        shard, arrived, operation, changes = write.changes
         number = self._numbers.setdefault(run, len(self._numbers))
-        shared = index, operation, number, chosen, write.time_ms, write.gid, shard, arrived
+        shared = write.position, operation, number, chosen, write.time_ms, write.gid, shard, arrived
         rows = [
             (bytes.fromhex(key), *shared, remains, self._store_old_row(*old) if chosen and old else None)
             for key, old, remains in changes

@@ -1,0 +1,52 @@
+"""Who has sent a write, as far as the log can tell. This one identity groups writes into runs, and names the runs."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from shardkv.raftlog import authors
+
+WRITER_PATTERN = r"[0-9a-f]{16}|token\.(?:[0-9a-f]{2})+|anybody|operator|peer|leader"
+
+# The log has words in place of the ids of these tokens.
+_WORDS = {
+    authors.ANYBODY.hex(): "anybody",
+    authors.OPERATOR.hex(): "operator",
+    authors.PEER.hex(): "peer",
+    authors.LEADER.hex(): "leader",
+}
+
+
+class Writer(NamedTuple):
+    """A `client` with a session, or else (client 0) all who write without a session and with one `token`.
+
+    `token` is `Operation.token` in hex, and empty if the log names none. It is None if the client's id is enough. For
+    client 0, None means that the token was not told: by a run name of 0.11.0, or by a running peer of that release.
+    """
+
+    client: int
+    token: str | None = None
+
+    @classmethod
+    def of(cls, client: int, token: str | None) -> Writer:
+        """Return the writer of an operation with this client and token."""
+        return cls(client, None if client else token)
+
+    @classmethod
+    def parse(cls, text: str) -> Writer:
+        """Read a text that matches `WRITER_PATTERN`."""
+        tokens = {word: token for token, word in _WORDS.items()}
+        if text in tokens:
+            return cls(0, tokens[text])
+        _, dot, token = text.partition(".")
+        return cls(0, token) if dot else cls(int(text, 16))
+
+    def __str__(self) -> str:
+        if self.token is None:
+            return f"{self.client:016x}"
+        return _WORDS.get(self.token, f"token.{self.token}")
+
+    @property
+    def lacks_token(self) -> bool:
+        """Whether it has neither a session nor a token, and so does not say who has written."""
+        return self.client == 0 and self.token is None
