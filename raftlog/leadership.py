@@ -65,9 +65,10 @@ def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
         incarnation = state.membership.incarnation_of(peer) or 0
         known = leader.progress.get(peer)
         if known is None or known.incarnation != incarnation:
-            leader.progress[peer] = Progress(
-                leader.term_start, heard=now, counts=known is None, incarnation=incarnation
-            )
+            # Begin with an entry that the log still has, so that only the peer's refusal can start a snapshot. A new
+            # peer may not run yet, and a chunk that it misses is repeated much later than a probe.
+            first = max(leader.term_start, state.log.base.index + 1)
+            leader.progress[peer] = Progress(first, heard=now, counts=known is None, incarnation=incarnation)
     for gone in sorted(set(leader.progress) - set(peers)):
         del leader.progress[gone]
 

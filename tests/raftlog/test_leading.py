@@ -14,7 +14,7 @@ from shardkv.raftlog.messages import (
     TransferNow,
 )
 from shardkv.raftlog.state import EntriesWanted, ReadDone
-from shardkv.raftlog.types import LEVEL, MAX_ENTRY_BYTES, NEAR, ZERO, LogId, Proposal, ReplacementRefused
+from shardkv.raftlog.types import LEVEL, MAX_ENTRY_BYTES, NEAR, ZERO, LogId, Member, Proposal, ReplacementRefused
 from tests.raftlog.lone_core import Lone, entry
 
 INFINITY = float("inf")
@@ -175,6 +175,28 @@ def test_a_peer_gets_entries_from_memory_or_from_the_disk_and_else_a_snapshot(ha
     lone = behind(has)
     assert [field for field in ("send", "entries_wanted", "snapshot_wanted") if lone.got(field)] == [way]
     assert not lone.core.take_effects()
+
+
+@pytest.mark.parametrize("peer", [1, 3], ids=["replaced", "added"])
+def test_a_snapshot_for_a_new_disk_begins_only_when_its_peer_has_answered(peer):
+    lone = Lone().leading()
+    lone.propose()
+    lone.ack(2)
+    lone.core.compacted(LogId(2, 3))
+    lone.beats(9, 2)
+    if peer == 1:
+        lone.call("replace_member", 1, 102, 0)
+    else:
+        member_rules.add_learner(lone.state, lone.state.role, Member(3, 103), 0, lone.now)
+        lone.settle()
+    assert (appended(lone, peer), lone.got("snapshot_wanted")) == ([[4]], [])
+    lone.ack(2)
+    lone.beats(9, 2)
+    assert "snapshot wanted" not in lone.state.marks
+    lone.answer(peer, counts=False)  # it runs now, and has missed that append
+    assert appended(lone, peer) == [[4]]
+    refuse(lone, peer, 3, 1, counts=False)
+    assert lone.got("snapshot_wanted") == [peer]
 
 
 def test_a_disk_with_the_first_entry_needs_no_snapshot():

@@ -266,6 +266,28 @@ STEADY = NodeLimits(log_bytes=20_000, keep_bytes=10_000, flush_idle_s=0.02, snap
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("cut", ["to the peer", "from the peer"])
+def test_a_replaced_peer_behind_a_one_way_cut_gets_its_snapshot_when_the_cut_heals(cut) -> None:
+    async def body(world: SimWorld) -> None:
+        behind = Behind(world, STEADY)
+        await behind.fall(rows=4)
+        group = behind.group
+        leader, late = group.names[behind.leader], group.names[behind.late]
+        world.net.block(*((leader, late) if cut == "to the peer" else (late, leader)))
+        snapshots_before = behind.marks(behind.leader).get("snapshot wanted", 0)
+        assert await group._replace(behind.late)
+        await trio.sleep(3 * STEADY.snapshot_patience_s)
+        assert behind.marks(behind.leader).get("snapshot wanted", 0) == snapshots_before
+        world.net.heal()
+        with trio.fail_after(1.0):
+            while behind.behind():
+                await trio.sleep(0.005)
+        assert behind.marks(behind.leader)["snapshot wanted"] == snapshots_before + 1
+
+    simulate(body)
+
+
+@pytest.mark.medium
 def test_a_follower_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     """More is written while a snapshot is on its way than the log holds in memory: what follows it comes from the disk, and
     when the follower has it, it is removed there."""
