@@ -28,7 +28,7 @@ LAYERS = {
         "common testkit.__init__",
         "legacy.names legacy.machine backup loading",
         "cluster.errors",
-        "cluster.files cluster.fork_server cluster.port_locks",
+        "cluster.files cluster.fork_server cluster.port_locks cluster.patient_store",
         "cluster.processes cluster.remote cluster.old_keys",
         "cluster.local",
         "cluster.copied_directory cluster.cut_file cluster.traps",

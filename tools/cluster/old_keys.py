@@ -90,16 +90,17 @@ def refuse_half_restored(manifest: Manifest) -> None:
 
 
 def in_process_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
-    """A controller in this process, on the records of the cluster's controllers. It needs the secret, and waits forever."""
+    """Return a controller in this process that works on the records of the cluster's controllers. `rpc` must have the
+    cluster's secret. Its calls wait forever, also for disk space."""
     from shardkv.client.api import make_group_client
-    from shardkv.ctrler.config_store import RemoteStore
     from shardkv.ctrler.controller import Controller
     from shardkv.ctrler.service import group_clients
     from shardkv.peer.replica import wall_ms
+    from shardkv.tools.cluster.patient_store import PatientStore
 
     rng = SystemRandom()
     return Controller(
-        RemoteStore(make_group_client(rpc, manifest.controllers, rng)),
+        PatientStore(make_group_client(rpc, manifest.controllers, rng)),
         group_clients(rpc),
         nonce=rng.randbytes(12),
         shards=manifest.shards,

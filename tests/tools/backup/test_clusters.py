@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,8 @@ import trio
 
 import shardkv
 from shardkv.config import shard_of
+from shardkv.ctrler.config_store import RemoteStore
+from shardkv.errors import Unavailable
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.tokens import ASK_S
 from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
@@ -24,10 +27,12 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.backup.file import open_backup
 from shardkv.tools.backup.floor import floor_for, min_config_number
 from shardkv.tools.backup.restore import announce_restore
+from shardkv.tools.backup.spool import Spool
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.old_keys import Exports, in_process_controller
+from shardkv.tools.cluster.procedures.backups import Restore
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.tools.inspect.copies.export import export_peer, restore_peer
@@ -35,6 +40,7 @@ from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import check_history
+from tests.support.backups import backup_bytes, reader
 from tests.support.disasters import killed_before
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
@@ -233,6 +239,33 @@ async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_com
         assert ["shop" in await do("token", "list", "--dir", one.folder) for one in (c, d)] == [False, True]
 
 
+@pytest.mark.parametrize(("refusals", "deadline_s"), [(1, 60), (10**6, 1)])
+async def test_each_put_of_a_restore_waits_for_the_controllers_disk_space(
+    tmp_path, monkeypatch, capsys, refusals, deadline_s
+):
+    attempts, real_put = Counter(), RemoteStore.put
+
+    async def put(store, key, value, version):
+        attempts[key, version] += 1
+        if attempts[key, version] <= refusals:
+            raise Unavailable("the servers are short of disk space")
+        return await real_put(store, key, value, version)
+
+    monkeypatch.setattr(RemoteStore, "put", put)
+    async with ended(tmp_path / "new") as new:
+        with closing(Spool(reader(backup_bytes()), 3, wall_ms)) as keys:
+            layout = Layout(
+                ctrl_peers=1, groups=1, replicas=1, shards=3, source=Restore(keys, None, deadline_s=deadline_s)
+            )
+            if refusals == 1:
+                await new.up(layout)
+                assert len(attempts) >= 4 and new.manifest.published
+            else:
+                with pytest.raises(ClusterError, match="the controllers have not taken note of the restore in 1 s"):
+                    await new.up(layout)
+    assert "the controllers are short of disk space" in capsys.readouterr().err
+
+
 async def test_a_cluster_of_init_is_restored_once(tmp_path):
     file, folder = await folder_backup(tmp_path, 20), tmp_path / "served"
     at = [f"127.0.0.1:{port}" for port in free_ports(3)]
@@ -244,8 +277,8 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
         await do("restore", file, "--dir", folder, "--shards", 5, code=2)
         manifest, floor = read_manifest(folder), floor_for(0, 0, wall_ms())
         async with network(manifest.cluster, manifest.secret) as rpc:  # one was begun from another copy of the files
-            with open_backup(file) as reader:
-                name = f"restore:{reader.verify().digest.hex()}:{floor}"
+            with open_backup(file) as backup:
+                name = f"restore:{backup.verify().digest.hex()}:{floor}"
             await announce_restore(in_process_controller(rpc, manifest), name, {1: at[1:2], 2: at[2:]})
         assert f"status --dir {folder}` says" in await do("backup", tmp_path / "again", "--dir", folder, code=2)
         assert f"status --dir {folder}` says" in await do("scan", "--deadline", 3, "--dir", folder, code=3)
