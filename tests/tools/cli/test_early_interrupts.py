@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.tools.cluster.files.settings import write_peer_settings
+from shardkv.tools.cluster.fork_server import PEER_MODULES, ForkServer, StartRequest
 from shardkv.tools.cluster.local import Layout
 
 pytestmark = [pytest.mark.real_starts, pytest.mark.process, pytest.mark.slow]
@@ -68,3 +69,17 @@ def test_the_fork_server_leaves_ctrl_c_to_its_programs(tmp_path: Path) -> None:
     with theirs:
         words = "-m", "shardkv.tools.cluster.fork_server", str(theirs.fileno())
         assert interrupted_at("subprocess", tmp_path, *words, pass_fds=[theirs.fileno()]) == (0, "")
+
+
+def test_the_fork_server_quietly_drops_the_start_of_a_caller_that_was_killed(capfd) -> None:
+    server = ForkServer()
+    try:
+        output, for_program = os.pipe()
+        # The answer is closed at once, long before the server has loaded the program.
+        server.start(StartRequest(PEER_MODULES, ["--help"], name="peer"), for_program, for_program).close()
+        os.close(for_program)
+        with os.fdopen(output, "rb") as printed:
+            assert printed.read() == b""
+    finally:
+        server.close()
+    assert capfd.readouterr().err == ""
