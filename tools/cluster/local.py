@@ -46,6 +46,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shell import command
 from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
+from shardkv.store.engine import StoreError
 from shardkv.store.space import DISK_RESERVE_BYTES, RESERVE_BYTES
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, Tell, TooFewPeers, WrongCall
@@ -273,6 +274,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         )
         failures = {name: self.process(name).failure() for name in stopped if name not in lost}
         down = (gid for gid, names in active.items() if 2 * len(on_disk.keys() - lost & set(names)) <= len(names))
+        without_state = {name for name in stopped if name not in lost and _needs_snapshot(self.folder / name)}
+        stateless = frozenset(
+            gid for gid, names in active.items() if without_state & set(names) and set(names) <= without_state | lost
+        )
         return Situation(
             folder=here,
             local=manifest.local,
@@ -282,6 +287,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             groups=frozenset(active),
             highest=max(manifest.groups),
             down=frozenset(down if manifest.local and manifest.published else ()),
+            stateless=stateless,
             on_disk=on_disk,
             lost=lost,
             with_state=frozenset(
@@ -908,6 +914,17 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 def _last_created_path(manifest: Manifest, name: str) -> str:
     """The part of a peer's directory that is created last, and without which the peer never starts."""
     return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
+
+
+def _needs_snapshot(directory: Path) -> bool:
+    """Return whether a stopped peer has certainly lost its state, and cannot rebuild it from its log."""
+    if not lacks_database(directory, "state"):
+        return False
+    from shardkv.tools.cluster.files.stored_level import is_log_compacted
+
+    with suppress(StoreError):  # the peer's start says what is wrong with its log
+        return is_log_compacted(directory)
+    return False
 
 
 def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:

@@ -27,6 +27,7 @@ from shardkv.tools.cluster.processes import PeerProcess, child_environment
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.inspect.checks.peer_findings import no_state
 from shardkv.tools.inspect.cluster.event_log import TEXT_MAX, read_event_log
+from tests.support.backups import backup_bytes
 from tests.support.cli import call, serve
 from tests.support.clusters import clients
 from tests.support.waiting import LIMIT_S, until
@@ -287,6 +288,28 @@ def test_logs_that_are_put_back_after_a_refused_start_need_only_a_start(original
     assert operator.by_status() == [operator.up] and "ended with an error" not in status_text(operator.folder)
     operator.follow_status([operator.up])
     assert operator.values() == VALUES
+
+
+def test_status_sends_the_operator_to_inspect_if_two_directories_were_swapped(originals, operator, tmp_path):
+    shutil.copytree(originals("three"), operator.folder)
+    first, second, aside = operator.folder / "server-0-1", operator.folder / "server-0-2", tmp_path / "aside"
+    for source, target in ((first, aside), (second, first), (aside, second)):
+        source.rename(target)
+    assert "cannot be used" in operator.run(operator.up)
+    assert f"First run `shardkv inspect {operator.folder}`" in status_text(operator.folder)
+    assert f"move it to {second}" in call("inspect", operator.folder).stdout
+
+
+def test_a_directory_with_neither_a_state_nor_a_whole_log_is_no_source_of_a_recovery(operator):
+    backup = operator.folder.with_name("backup")
+    backup.write_bytes(backup_bytes())
+    assert (
+        call("restore", backup, "--dir", operator.folder, "--ctrl-peers", 1, "--groups", 2, "--replicas", 1).exit_code
+        == 0
+    )
+    call("peer", "stop", "server-1-0", "--dir", operator.folder)
+    lose(operator.folder, "server-1-0/state")
+    assert operator.by_status() == [f"shardkv recover 1 --from SURVIVOR_OR_BACKUP --dir {operator.folder}"]
 
 
 @pytest.mark.parametrize(("after_ms", "error"), [(0, "bad"), (-1, "")])

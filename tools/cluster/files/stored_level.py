@@ -1,4 +1,4 @@
-"""The level of a peer, read from its directory. The peer need not run. Nothing is written.
+"""The level of a peer and the start of its log, read from its directory. The peer need not run. Nothing is written.
 
 All functions raise `StoreError` if the directory cannot be read.
 """
@@ -34,6 +34,12 @@ def committed_level(directory: Path, cluster: bytes, name: str) -> int | None:
         base, membership = read_base(log)
         committed = read_entries(log, base.index + 1, read_hard(log).commit)
         return max((entry.level for entry in committed), default=membership.level)
+
+
+def is_log_compacted(directory: Path) -> bool:
+    """Return whether the peer's log lacks its first entries, so that the peer cannot rebuild its state from it."""
+    with _read_txn(directory / "log", LOG_TABLES) as log:
+        return read_base(log)[0].index > 0
 
 
 def _read_stamps(directory: Path) -> Iterator[Stamp]:

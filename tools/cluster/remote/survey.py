@@ -182,7 +182,7 @@ def _with_group_states(told: Situation, health: Health, groups: Mapping[int, Gro
     failing = {gid for gid in down if groups[gid].needs_one_of(told.lost | told.refused)}
     maybe_lost = (told.down | failing) & down if told.local else down
     blocking = _blocking_voters(health, groups)
-    stateless = frozenset(gid for gid, group in groups.items() if group.is_stateless(told.lost))
+    stateless = (told.stateless & down) | {gid for gid, group in groups.items() if group.is_stateless(told.lost)}
     working = [group for gid, group in groups.items() if group.leader is not None and gid not in stateless]
     unresolved = [row for row in health.rows if row["address"] in health.unresolved]
     return replace(
@@ -190,7 +190,7 @@ def _with_group_states(told: Situation, health: Health, groups: Mapping[int, Gro
         groups=frozenset(groups),
         leading=frozenset(gid for gid, group in groups.items() if group.leader is not None),
         # Starting is no advice for a group that may be lost, was given up, or was left out by a rebuild.
-        stopped=frozenset(with_dead_peers - told.down - told.retired - told.left_out),
+        stopped=frozenset(with_dead_peers - told.down - stateless - told.retired - told.left_out),
         # Starting peers does not help a group that recovering voters block, or that has no state, even a local one.
         down=maybe_lost | set(map(gid_in, blocking)) | stateless,
         blocking=blocking,

@@ -158,7 +158,11 @@ def _restart_steps(now: Situation) -> Iterator[OperatorStep]:
             else f"not running: {', '.join(startable)}"
         )
         start = "Start them" if now.stopped or len(startable) > 1 else "Start it"
-        if _peers_of(now.stopped, set(now.errors)) or now.errors.keys() & startable:  # the start alone may fail again
+        if _peers_of(now.stopped, set(now.refused)):
+            # Only `inspect` reads the disks. Its cure, such as swapping two directories back, may spare a recovery.
+            inspect = command("shardkv inspect", now.folder or Path())
+            start = f"First run `{inspect}`, which says how to remove the cause of each error above. {start}"
+        elif _peers_of(now.stopped, set(now.errors)) or now.errors.keys() & startable:  # the start alone may fail again
             start = f"Remove the cause of each error above, if you can. {start}"
         yield OperatorStep(
             "stopped",
