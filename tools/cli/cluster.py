@@ -439,7 +439,10 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
 @dir_option
 @json_option
 def remove(gid: int, folder: Path, as_json: bool) -> None:
-    """Remove group GID from the configuration, then stop its peers. Its directories stay.
+    """Remove group GID from the configuration. Its directories stay.
+
+    In a `shardkv up` cluster, its peers are then stopped. In a cluster of `shardkv init` they keep running until you
+    stop them.
 
     \b
     Example: shardkv group remove 3
