@@ -20,10 +20,8 @@ from tests.measure.figures import markdown
 from tests.measure.questions import command, prepare, running
 from tests.tools.installed import has_commit, install_release, install_wheel
 
-LAST_RELEASE = "e416081"
+LAST_RELEASE = "f325438"
 Pairs = list[tuple[float, float]]
-AUDIT_ALLOWANCE = {"a real cluster test": 1.1, "a simulated cluster test": 1.25}
-"""The limits of the rows that include the checks of running peers, which `LAST_RELEASE` lacks."""
 
 CLUSTER_TEST = """
 async def test_a_restart(shardkv_both):
@@ -104,7 +102,7 @@ def report(pairs_by_work: dict[str, Pairs], limit: float) -> tuple[str, list[str
         ratios = sorted(new / old for old, new in pairs)
         medians = [f"{median(column):.2f}" for column in (*zip(*pairs, strict=True), ratios)]
         rows.append((work, *medians, f"{ratios[0]:.2f} to {ratios[-1]:.2f}"))
-        if median(ratios) > max(limit, AUDIT_ALLOWANCE.get(work, 0)):
+        if median(ratios) > limit:
             slower.append(work)
     return markdown(("work", "release, CPU s", "now, CPU s", "ratio", "its range"), rows), slower
 

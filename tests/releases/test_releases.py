@@ -15,11 +15,12 @@ from shardkv.tools.backup.floor import floor_for
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import backups
 from shardkv.tools.inspect.copies.export import restore_peer
-from tests.releases.stored import FIRST, RELEASES, call, expected, unpack, use
+from tests.releases.stored import FIRST, HERE, RELEASES, call, expected, unpack, use
 from tests.support.restores import lasting_state
 
 WITHOUT_A_FLOOR = (FIRST, "68f5d17", "e46a157", "1c59ec7")
 WITH_A_BACKUP = [release for release in RELEASES if release not in (*WITHOUT_A_FLOOR, "0df18e5")]
+WITH_A_RESTORED_CLUSTER = [release for release in RELEASES if (HERE / f"restored-{release}.tar.xz").exists()]
 
 
 @pytest.fixture(params=RELEASES)
@@ -139,6 +140,23 @@ def test_a_backup_becomes_the_same_cluster_through_raft_and_directly(top, monkey
         cluster, direct = restore("restored", is_direct=True)
         assert direct == through_raft
         trio.run(use_cluster, cluster, expected(top, "exports") | {"jumps": True})
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.parametrize("top", WITH_A_RESTORED_CLUSTER, indirect=True)
+def test_a_cluster_whose_states_a_restore_has_written_goes_on(top, monkeypatch):
+    folder = unpack(f"restored-{top.name}", top / "restored")
+    monkeypatch.setenv("SHARDKV_DIR", str(folder))
+    assert lasting_state(folder / "server-1-0", wall_ms())[0] == RESTORED_AT
+    try:
+        call("up", "--detach")
+        call("peer", "kill", "server-1-0")
+        call("peer", "replace", "server-1-0")  # the restored keys are in no log, so it needs a snapshot
+        trio.run(use_cluster, LocalCluster(folder), expected(top, "exports") | {"jumps": True})
+    finally:
+        call("down")
+    call("inspect", "verify", folder)
 
 
 @pytest.mark.medium

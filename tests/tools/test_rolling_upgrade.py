@@ -34,6 +34,7 @@ LEVELS = {
     "023e727": 8,
     "ed7a4d5": 8,
     "e416081": 8,
+    "f325438": 8,
 }
 
 LOAD = """
@@ -259,7 +260,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081"])
+@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081", "f325438"])
 def test_processes_of_two_versions_share_a_store(tmp_path, released):
     folder, counts, mine = tmp_path / "store", {}, []
     program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
@@ -280,8 +281,8 @@ def test_processes_of_two_versions_share_a_store(tmp_path, released):
 @pytest.mark.system
 @pytest.mark.process
 @pytest.mark.real_starts
-@pytest.mark.parametrize("commit", ["e416081"])
-def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replaced(tmp_path, released):
+@pytest.mark.parametrize(("commit", "version"), [("e416081", "0.10.0"), ("f325438", "0.11.0")])
+def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replaced(tmp_path, released, version):
     """For both, the old peer starts a module by name, and gets today's."""
     environment, folder = shutil.copytree(released.parents[1], tmp_path / "env", symlinks=True), tmp_path / "cluster"
     installed = Program(environment / "bin/python", folder)
@@ -297,7 +298,7 @@ def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replace
         assert VERSION in installed.run("--version").stdout
 
         peer = installed.status()["server-1-0"]
-        assert peer["version"] == "0.10.0"
+        assert peer["version"] == version
         for question, answer in (("verdict", "shows no fault"), ("log", "green")):
             done = installed.run("inspect", question, peer["address"])
             assert done.returncode == 0 and answer in done.stdout, done
