@@ -1,8 +1,12 @@
 """Can this state machine be replicated? `check_machine` finds out without a cluster.
 
-Peers execute the same commands in the same order, and must come to the same state. So the check executes them three times:
-with one object, with a new object for each command, as if the peer started again each time, and in another process, which
-has another order of sets, other random numbers and another clock. All replies and states must be equal.
+Peers execute the same commands in the same order, and must come to the same state. So the check executes them in four ways,
+and all replies and states must be equal:
+
+* with one object;
+* with a new object for each command, as if the peer restarted each time;
+* with one object that misses some commands but finds their effects in its tables, as after a snapshot;
+* in another process, which has another order of sets, other random numbers and another clock.
 
     python -m shardkv.tools.testkit.state_machines.determinism MODULE:NAME < COMMANDS
 
@@ -16,10 +20,11 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from hashlib import blake2b
 from importlib import import_module
 
+from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import LEVEL, LogId
@@ -30,6 +35,11 @@ DAY_S = 86400
 """By how much the clock of the other process is ahead."""
 SHOWN = 80
 """How many characters of a reply are shown."""
+SNAPSHOT_PERIOD = 7
+"""In a run with snapshots, the object misses every 7th command, so seven runs let it miss each command once. It is a prime,
+so that a run does not miss the same command of a short round each time."""
+SNAPSHOT_COMMANDS = 100
+"""Those runs execute only this many of the first commands, to keep the check of a long list fast."""
 
 Outcome = list[str]
 """Of one command: the reply, the state hash, and a hash of all rows."""
@@ -40,6 +50,10 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
 
     `machine` is the class, or a function that makes an object; it must be at the top of a module that can be imported.
     `commands` are executed in this order. Raises `AssertionError`, which names the first command whose outcome differs.
+
+    The check restarts the machine, and also replaces the tables under a running object, as a snapshot does. That finds a
+    cache that goes stale. It takes at least three commands, and is tried on the first 100. Each command is executed up to
+    ten times.
     """
     __tracebackhide__ = True
     found = list(commands)
@@ -48,21 +62,48 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
     _check_same_outcomes(
         found, once, restarted, "after a restart", "it must remember everything in its tables, not in attributes"
     )
+    _check_snapshots(machine, found, once)
     elsewhere = _execute_in_subprocess(machine, found)
     why = "it must not depend on the order of a set, on the clock, on random numbers or on the process"
     _check_same_outcomes(found, once, elsewhere, "in another process", why)
 
 
-def execute_commands(
-    machine: Callable[[], StateMachine], commands: Sequence[bytes], *, restart: bool = False
-) -> list[Outcome]:
-    """Execute the commands. With `restart`, each by a new object. Raises `AssertionError` if one raises an exception."""
+def _check_snapshots(machine: Callable[[], StateMachine], commands: Sequence[bytes], once: list[Outcome]) -> None:
+    """Check that an object gives the outcomes `once` although another object executes some of the commands."""
     __tracebackhide__ = True
-    one = machine()
-    engine = MemoryEngine(MemoryDisk(one.tables))
+    count = min(len(commands), SNAPSHOT_COMMANDS)
+    rule = "a snapshot replaces the tables under a running object, so it must not rely on a copy of them in attributes"
+    # A stale cache needs one command before the missed one to fill it, and one after it to show it.
+    for first_missed in range(2, count)[:SNAPSHOT_PERIOD]:
+        missed = range(first_missed, count, SNAPSHOT_PERIOD)
+        try:
+            outcomes = execute_commands(machine, commands, missed=missed, count=count)
+        except AssertionError as error:
+            raise AssertionError(f"after a snapshot, {error}: {rule}") from error.__cause__
+        _check_same_outcomes(commands, once[:count], outcomes, "after a snapshot", rule)
+
+
+def execute_commands(
+    machine: Callable[[], StateMachine],
+    commands: Sequence[bytes],
+    *,
+    restart: bool = False,
+    missed: Container[int] = (),
+    count: int | None = None,
+) -> list[Outcome]:
+    """Execute the commands, or the first `count` of them. Raises `AssertionError` if one raises an exception.
+
+    One object executes them, except for those whose numbers (from 1) are in `missed`: each of these gets a new object.
+    With `restart`, every command gets a new object.
+    """
+    __tracebackhide__ = True
+    running = machine()
+    engine = MemoryEngine(MemoryDisk(running.tables))
     found = []
-    for index, command in enumerate(commands, 1):
-        one = machine() if restart else one
+    for index, command in enumerate(commands[:count], 1):
+        one = machine() if restart or index in missed else running
+        if index - 1 in missed and (hooks := hooks_of(running)) is not None:
+            hooks._state_replaced()  # as a peer does after it has installed a snapshot
         with engine.write() as txn:
             try:
                 reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index), 0, LEVEL))

@@ -9,6 +9,7 @@ import pytest
 
 from shardkv.store.engine import WriteTxn
 from shardkv.testing import SimpleMachine, check_machine
+from shardkv.tools.testkit.state_machines import determinism
 from shardkv.tools.testkit.state_machines.determinism import execute_commands
 
 COMMANDS = [b"add ann", b"add bob", b"add cyd", *(b"add %d" % number for number in range(17)), b"list"]
@@ -47,6 +48,62 @@ class Remembers(Names):
         return super().execute(txn, command) + b" of %d" % self.seen
 
 
+class Caches(Names):
+    """Reads the number of names only once. That survives a restart, but not a snapshot."""
+
+    count = None
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        if self.count is None:
+            self.count = len(list(txn.scan("names")))
+        self.count += 1
+        return super().execute(txn, command) + b" of %d" % self.count
+
+
+class TrustsItsCache(Caches):
+    """Raises an exception if its cache is stale."""
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        if self.count not in (None, len(list(txn.scan("names")))):
+            raise LookupError("stale")
+        return super().execute(txn, command)
+
+
+class ValidatesItsCache(Caches):
+    """Drops its cache if the table has a name that it has not counted."""
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        if self.count is not None and txn.get("names", b"%09d" % self.count):
+            self.count = None
+        return super().execute(txn, command)
+
+
+class IsToldOfSnapshots(Caches):
+    """Has the hooks of shardkv's own machines."""
+
+    _alarm_checks_time = False
+
+    def _knows(self, txn, command, level):
+        return True
+
+    def _state_replaced(self):
+        self.count = None
+
+
+class CachesASetting(SimpleMachine):
+    """Its cache goes stale only if it misses the command `set`."""
+
+    tables = ("settings",)
+    setting = None
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        if command == b"set":
+            txn.put("settings", b"mode", b"on")
+        if command == b"set" or self.setting is None:
+            self.setting = txn.get("settings", b"mode") or b"off"
+        return self.setting
+
+
 class Dated(Names):
     """Writes the date of today into its tables, and says nothing about it."""
 
@@ -74,6 +131,18 @@ def test_a_good_machine_passes() -> None:
     check_machine(Names, COMMANDS)
 
 
+@pytest.mark.parametrize("machine", [ValidatesItsCache, IsToldOfSnapshots])
+def test_a_cache_that_cannot_go_stale_passes(machine, monkeypatch) -> None:
+    monkeypatch.setattr(determinism, "_execute_in_subprocess", execute_commands)  # it only takes time
+    check_machine(machine, COMMANDS)
+
+
+@pytest.mark.parametrize("before", range(1, 17))
+def test_a_cache_is_found_whichever_single_command_makes_it_stale(before) -> None:
+    with pytest.raises(AssertionError, match=f"after a snapshot, command {before + 2} of .* b'off' and not b'on'"):
+        check_machine(CachesASetting, [b"get"] * before + [b"set", b"get"])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "why"),
@@ -86,6 +155,8 @@ def test_a_good_machine_passes() -> None:
             Remembers,
             "after a restart, command 2 of 21, b'add bob', has the reply b'1 of 1' and not b'1 of 2': .* tables",
         ),
+        (Caches, "after a snapshot, command 3 of 21, b'add cyd', has the reply b'2 of 2' and not b'2 of 3'"),
+        (TrustsItsCache, "after a snapshot, command 3 of 21, b'add cyd', raised LookupError: stale: a snapshot"),
         (Dated, "in another process, command 1 of 21, b'add ann', has another state: .* the clock"),
         (Lucky, "after a restart, command 21 of 21, b'list', has the reply"),
         (Strict, r"command 21 of 21, b'list', raised KeyError: b'lis'"),
