@@ -4,7 +4,7 @@ The audit of a restart compares a disk with the peer after it. This one compares
 sees what was never saved, or saved wrongly.
 
 **The rule**: the truth is the memory of this one run of the peer. So damage, a wipe or an old copy between two runs needs
-no exception.
+no exception. If the test overwrites a file during the run, the checks that read this file are skipped.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_
 from shardkv.raftlog.types import ZERO, HardState, InitialState, LogId, Membership
 from shardkv.store.engine import Engine, EngineFenced, StoreError
 from shardkv.store.failpoints import DurableStep
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.testkit.audit.differences import (
     core_differences,
     entries_between,
@@ -33,6 +34,7 @@ from shardkv.tools.testkit.audit.differences import (
     record_differences,
 )
 from shardkv.tools.testkit.audit.facts import Facts, new_machine_like, snapshot_facts
+from shardkv.tools.testkit.audit.overwrites import OverwriteDetector
 from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, Subject
 
 TrialStart = Callable[[Engine, Engine], InitialState]
@@ -43,6 +45,7 @@ LOG_BYTES_MAX = 256 << 10
 ROWS_MAX = 64
 """How many of a flush's rows are read back from each table."""
 LONG_LOG, DAMAGED = f"the log had over {LOG_BYTES_MAX >> 10} KiB", "the running peer's disk was damaged"
+OVERWRITTEN = "the running peer's file was overwritten from outside"
 
 
 class _PendingWrite(NamedTuple):
@@ -66,6 +69,9 @@ class RunningAudit:
         self._storing: dict[DurableStep, _PendingWrite] = {}
         self._situation: object = None
         self._counts: Counter[str] = Counter()
+        log, state = _detectors(node.log.engine), _detectors(node.rsm.writer.engine)
+        self._detectors = {"promises": log, "logs": log + state, "states": state}
+        """For each subject, the detectors of the databases that its checks read."""
 
     def sending(self, envelopes: Sequence[Envelope]) -> None:
         """Check the promises among these messages now: one commit later, an early promise would look right."""
@@ -154,12 +160,16 @@ class RunningAudit:
         if self._is_damaged:
             self._report(LiveCheck(self._peer, subject, skipped=DAMAGED))
             return
+        if self._skip_if_overwritten(subject):  # first, because reading a mixture of two files can kill the process
+            return
         try:
             wrong = "; ".join([*differences][:3])  # to the end, which closes their transactions
         except Exception as error:  # noqa: BLE001  # tidy: it would end only this peer, and the test might pass
             wrong = f"its start would fail or repair the disk: {type(error).__name__}: {error}"
         if not wrong:
             self._report(LiveCheck(self._peer, subject))
+            return
+        if self._skip_if_overwritten(subject):  # the test may have paused the peer in the middle of this check
             return
         try:
             _read_all_records(self._node.log.engine, self._node.rsm.writer.engine)
@@ -171,6 +181,13 @@ class RunningAudit:
         else:
             self._has_stopped = True
             self._report(LiveCheck(self._peer, subject, difference=f"after a crash {moment}, {wrong}"))
+
+    def _skip_if_overwritten(self, subject: Subject) -> bool:
+        """Report the check as skipped if it reads a database that somebody else has overwritten, and return whether so."""
+        is_overwritten = any(detector.is_overwritten() for detector in self._detectors[subject])
+        if is_overwritten:
+            self._report(LiveCheck(self._peer, subject, skipped=OVERWRITTEN))
+        return is_overwritten
 
     def _broken_promises(self, term: int, index: int) -> Iterator[str]:
         with self._node.log.engine.read() as txn:
@@ -222,6 +239,11 @@ class RunningAudit:
             with closing(Rsm(machine, live.writer, sessions_max=live.sessions_max)) as restarted:
                 restarted.apply(entries_between(log, restarted.applied.index, live.applied.index), log.membership_at)
                 yield from fact_differences(_rsm_facts(restarted, restarted.state_hash()), expected)
+
+
+def _detectors(engine: Engine) -> list[OverwriteDetector]:
+    """Return a detector for a real database, and none for a simulated one, which has no file to overwrite."""
+    return [OverwriteDetector(engine)] if isinstance(engine, LmdbEngine) else []
 
 
 def _rsm_facts(rsm: Rsm, state_hash: bytes | None) -> Facts:
