@@ -3,12 +3,12 @@ takes the function to use for `trio.run`, and for the simulated half that is `Wo
 
 from __future__ import annotations
 
+import inspect
 import linecache
 import re
 import warnings
 from collections.abc import Generator
 from functools import partial
-from importlib import import_module
 from typing import Any
 
 import pytest
@@ -23,10 +23,14 @@ from shardkv.tools.pytest_plugin.items import (
     uses_fixture,
 )
 from shardkv.tools.pytest_plugin.options import seeds_to_run
+from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio
 
 REMARKS = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
 comes back from other processes, as with xdist."""
+FIXTURE_REMARKS = "shardkv_fixture_remarks"
+"""Likewise for the fixtures that have not run: pairs of a fixture's place and its remark. An `autouse` fixture reaches many
+tests, so the summary prints each pair only once."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -47,9 +51,13 @@ def pytest_itemcollected(item: Any) -> None:
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
     """Put the remarks about a test's cluster into its report."""
     outcome = yield
-    if outcome.excinfo is not None or (state := state_if_any(item)) is None:
+    if outcome.excinfo is not None:
         return
     report = outcome.get_result()
+    if call.when == "call" and (fixture_remarks := _fixture_remarks(item)):
+        setattr(report, FIXTURE_REMARKS, fixture_remarks)
+    if (state := state_if_any(item)) is None:
+        return
     if call.when == "teardown":
         state.remarks.clear()  # they keep whole worlds in memory
     elif call.when == "call":
@@ -58,6 +66,18 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
             remarks += _faults_on_disks(item)
         if remarks:
             setattr(report, REMARKS, remarks)
+
+
+def _fixture_remarks(item: pytest.Item) -> list[list[str]]:
+    """Return the place and the remark of each fixture that has not run. The place tells fixtures of one name apart."""
+    remarks = []
+    for name, placeholder, obstacle in left_out_fixtures(item):
+        if obstacle:
+            function = inspect.unwrap(placeholder._func)
+            code = getattr(function, "__code__", None)
+            place = name if code is None else f"{code.co_filename}:{code.co_firstlineno}"
+            remarks.append([place, f"the fixture `{name}` has not run: {obstacle}"])
+    return remarks
 
 
 def _faults_on_disks(item: pytest.Item) -> list[str]:
@@ -74,12 +94,19 @@ def _faults_on_disks(item: pytest.Item) -> list[str]:
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Print the remarks about tests at the end of pytest's output, including those about tests that have passed."""
-    reports = [report for found in terminalreporter.stats.values() for report in found if hasattr(report, REMARKS)]
+    reports = [report for found in terminalreporter.stats.values() for report in found]
+    reports = [report for report in reports if hasattr(report, REMARKS) or hasattr(report, FIXTURE_REMARKS)]
     if reports:
         terminalreporter.section("shardkv remarks")
+    tests_by_fixture: dict[tuple[str, str], list[str]] = {}
     for report in sorted(reports, key=lambda report: report.nodeid):
-        for remark in getattr(report, REMARKS):
+        for remark in getattr(report, REMARKS, ()):
             terminalreporter.line(f"{report.nodeid}: {remark}")
+        for place, remark in getattr(report, FIXTURE_REMARKS, ()):
+            tests_by_fixture.setdefault((place, remark), []).append(report.nodeid)
+    for (_, remark), (first, *others) in tests_by_fixture.items():
+        tests = f"{first} and {len(others)} more" if others else first
+        terminalreporter.line(f"{tests}: {remark}")
 
 
 def _run_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
@@ -93,9 +120,10 @@ def _run_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> Non
     factory, error = state_of(item).factory, None
     assert factory is not None
     factory._runs = True
+    further_fixtures = [fixture.placeholder for fixture in left_out_fixtures(item) if not fixture.obstacle]
     try:
         with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
-            _order_fixtures(patch)
+            patch_pytest_trio(patch, further_fixtures)
             patch.setattr(
                 warnings, "showwarning", partial(_record_missing_await, factory._faults.missed, warnings.showwarning)
             )
@@ -116,21 +144,3 @@ def _record_missing_await(missed: list[str], show: Any, text: Any, kind: Any, fi
     if call and f"{call[1]}(" in linecache.getline(file, line):
         missed.append(f"{call[1]}() had no effect: it needs `await` ({file}:{line})")
     show(text, kind, file, line, *more)
-
-
-def _order_fixtures(patch: pytest.MonkeyPatch) -> None:
-    """pytest-trio keeps fixtures in sets, whose order depends on addresses. A seed would not repeat its run."""
-    kind = import_module("pytest_trio.plugin").TrioFixture
-    collect = kind.register_and_collect_dependencies
-
-    def in_order(fixture: Any) -> Any:
-        if not fixture._is_test:
-            return collect(fixture)
-        found = sorted(collect(fixture), key=lambda one: (one.name, len(collect(one))))  # an override has the same name
-        for one in found:
-            one.user_done_events = [
-                user._teardown_done for user in found if user._teardown_done in one.user_done_events
-            ]
-        return found
-
-    patch.setattr(kind, "register_and_collect_dependencies", in_order)

@@ -12,7 +12,7 @@ import pytest
 from pytest_trio.plugin import TrioFixture
 
 from shardkv import disks
-from shardkv.tools.pytest_plugin.real_and_sim import _order_fixtures
+from shardkv.tools.pytest_plugin.trio_fixtures import patch_pytest_trio
 from tests.support.inner_pytest import failure_reports, run_pytest, run_test_file, use_installed_tools
 from tests.support.pages import ROOT, SAVED
 
@@ -105,7 +105,7 @@ def test_pyright_accepts_the_example_and_knows_its_types(tmp_path, monkeypatch):
 
 
 def test_a_fixture_and_its_override_start_in_a_fixed_order(monkeypatch):
-    _order_fixtures(monkeypatch)
+    patch_pytest_trio(monkeypatch)
     chain = [TrioFixture("same", None, {})]
     for number in range(9):
         chain.append(TrioFixture("same", None, {"same": chain[-1]}, is_test=number == 8))

@@ -1,0 +1,142 @@
+"""The fixtures that pytest-trio leaves out.
+
+For an async fixture, or a sync one that needs an async one, pytest gets only a placeholder. pytest-trio later runs those
+placeholders that it reaches from the test's arguments, so it never runs one that comes from `autouse` or `usefixtures`.
+
+**The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster. Any other
+gets only a remark: it may be meant for other tests, and running it could break a suite that passes.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from collections.abc import Iterable, Sequence
+from importlib import import_module
+from typing import Any, NamedTuple
+
+import pytest
+
+from shardkv.tools.pytest_plugin.items import real_or_sim_case, uses_fixture
+
+BOTH = "shardkv_both"
+NOT_AN_ARGUMENT = "pytest-trio runs it only if the test takes it as an argument, directly or through other fixtures"
+SECOND_CLUSTER = f"it would start a second cluster, and a test with {BOTH} can have only one"
+
+
+class LeftOutFixture(NamedTuple):
+    """A fixture that pytest-trio would not run. `obstacle` says why we do not run it either, and is empty if we do."""
+
+    name: str
+    placeholder: Any
+    obstacle: str
+
+
+def left_out_fixtures(item: Any) -> list[LeftOutFixture]:
+    """List the fixtures that pytest has set up for a cluster test, and that its arguments do not lead to. A fixture that is
+    there only because another one of them needs it is not listed."""
+    has_cluster = real_or_sim_case(item).kind or uses_fixture(item, "shardkv_cluster")
+    if not has_cluster or uses_fixture(item, "world", by_name=True) or "pytest_trio.plugin" not in sys.modules:
+        return []
+    info = item._fixtureinfo
+    # Unlike `funcargs`, this also has the fixtures that were requested with `getfixturevalue`.
+    values = {name: one.cached_result[0] for name, one in item._request._fixture_defs.items() if one.cached_result}
+    running = _with_dependencies(item.funcargs.get(name) for name in info.argnames)
+    unreached = {name: value for name, value in values.items() if _is_placeholder(value) and value not in running}
+    needed = _with_dependencies(argument for value in unreached.values() for argument in value._pytest_kwargs.values())
+
+    left_out = []
+    for name, placeholder in sorted(unreached.items()):
+        if placeholder in needed and name not in info.initialnames:
+            continue
+        added = _with_dependencies([placeholder]) - running
+        if name not in item.funcargs or not real_or_sim_case(item).kind or BOTH not in _dependency_names(item, name):
+            obstacle = NOT_AN_ARGUMENT
+        elif _would_start_second_cluster(item, running, added):
+            obstacle = SECOND_CLUSTER
+        else:
+            obstacle = ""
+            running |= added
+        left_out.append(LeftOutFixture(name, placeholder, obstacle))
+    # One that we do not run for its own sake still runs if another one needs it.
+    return [fixture for fixture in left_out if not fixture.obstacle or fixture.placeholder not in running]
+
+
+def _is_placeholder(value: object) -> bool:
+    return isinstance(value, sys.modules["pytest_trio.plugin"].TrioFixture)
+
+
+def _with_dependencies(values: Iterable[Any]) -> set[Any]:
+    """Return the placeholders among these values, and all placeholders that they need."""
+    placeholders = set()
+    for value in filter(_is_placeholder, values):
+        placeholders |= {value, *_with_dependencies(value._pytest_kwargs.values())}
+    return placeholders
+
+
+def _dependency_names(item: Any, name: str) -> set[str]:
+    """Return the names of all fixtures that this one needs, directly or not, and its own."""
+    names, pending = set(), [name]
+    while pending:
+        if (current := pending.pop()) in names:
+            continue
+        names.add(current)
+        for definition in reversed(item._request._arg2fixturedefs.get(current, ())):
+            pending += definition.argnames
+            if current not in definition.argnames:  # it does not use the fixture that it overrides
+                break
+    return names
+
+
+def _would_start_second_cluster(item: Any, running: set[Any], added: set[Any]) -> bool:
+    """Return whether the test has a cluster of its own, while the `added` fixtures start another one. That is usual for a
+    test with a special layout in a file whose other tests share a fixture, and it must not begin to fail."""
+    test = getattr(item.parent.obj, item.originalname, None)  # pytest-trio has replaced `item.obj`
+    has_cluster = _uses_factory(test) or any(_uses_factory(fixture._func) for fixture in running)
+    return has_cluster and any(_uses_factory(fixture._func) for fixture in added)
+
+
+def _uses_factory(function: Any) -> bool:
+    """Return whether a function reads its argument `shardkv_both`, whose only use is to start the cluster."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    if code is None or BOTH not in code.co_varnames:
+        return False
+    loaded = [step.argval for step in dis.get_instructions(code) if "LOAD_" in step.opname]
+    # Since Python 3.13, one instruction can load two variables.
+    return any(names == BOTH or (isinstance(names, tuple) and BOTH in names) for names in loaded)
+
+
+def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any] = ()) -> None:
+    """Make pytest-trio also run these placeholders around the test, and start all fixtures in a fixed order.
+
+    It keeps fixtures in sets, whose order depends on addresses, so a seed would not repeat its run.
+    """
+    kind = import_module("pytest_trio.plugin").TrioFixture
+    collect = kind.register_and_collect_dependencies
+
+    def in_order(fixture: Any) -> Any:
+        if not fixture._is_test:
+            return collect(fixture)
+        if further_fixtures:
+            _add_hidden_arguments(fixture, further_fixtures)
+        # An override has the same name as the fixture that it uses, but more dependencies.
+        ordered = sorted(collect(fixture), key=lambda other: (other.name, len(collect(other))))
+        for used in ordered:
+            used.user_done_events = [
+                user._teardown_done for user in ordered if user._teardown_done in used.user_done_events
+            ]
+        return ordered
+
+    patch.setattr(kind, "register_and_collect_dependencies", in_order)
+
+
+def _add_hidden_arguments(test: Any, placeholders: Sequence[Any]) -> None:
+    """Make a test depend on these fixtures as if they were its arguments, but do not pass their values to its function."""
+    function, arguments = test._func, test._pytest_kwargs
+
+    def call(**values: Any) -> Any:
+        return function(**{name: values[name] for name in arguments})
+
+    test._func = call
+    test._pytest_kwargs = arguments | {f"<hidden {number}>": value for number, value in enumerate(placeholders)}
