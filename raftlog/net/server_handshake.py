@@ -41,14 +41,15 @@ STRANGER_BYTES = 8 << 10
 """The most bytes that a caller may send with TLS before it has proved its token."""
 
 
-async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:
-    """Challenge the caller, and return whether it proves the token with this verifier, see `access`."""
+async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool | None:
+    """Challenge the caller, and return whether it proves the token with this verifier, see `access`. Return None if it
+    closes the connection instead of answering."""
     nonce = os.urandom(NONCE_BYTES)
     said = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
     challenge = Welcome(HandshakeStatus.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
     await stream.send_all(challenge.encode())
     proof = await _next_frame(stream, deframer)
-    return proof is not None and is_proven(verifier, said, nonce, proof)
+    return None if proof is None else is_proven(verifier, said, nonce, proof)
 
 
 async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
@@ -113,7 +114,7 @@ class ServerHandshake:
     async def shake_hands(
         self, stream: Stream, deframer: Deframer, who: str, newcomer: PendingConnection
     ) -> tuple[Hello, Role] | None:
-        """Do the handshake. Returns the caller's handshake and its role, or None if it was refused."""
+        """Do the handshake. Returns the caller's handshake and its role, or None if it was refused or has left."""
         body = await _next_frame(stream, deframer)
         if body is None:
             return None
@@ -123,7 +124,12 @@ class ServerHandshake:
             protocol, signs = hello.protocol, hello.signs
             if self.access is not None and (found := self.access.find(hello.token)) is not None:
                 newcomer.set_token(hello.token)
-                role = found[1] if await _challenge_caller(stream, deframer, body, found[0]) else Role.NOBODY
+                has_proved = await _challenge_caller(stream, deframer, body, found[0])
+                if (
+                    has_proved is None
+                ):  # it has given up, for example at its deadline, which says nothing about its token
+                    return None
+                role = found[1] if has_proved else Role.NOBODY
             answer, reason = self.answer(hello, role)
         except NoCommonVersion as error:
             answer, reason = HandshakeStatus.WRONG_PROTOCOL, str(error)

@@ -167,6 +167,19 @@ async def test_a_recorded_proof_opens_no_second_connection_and_a_stranger_learns
             nursery.cancel_scope.cancel()
 
 
+async def test_a_caller_that_leaves_before_its_proof_is_not_refused() -> None:
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            door, address = await opened(nursery)
+            async with await trio.open_tcp_stream(*address) as stream:
+                await stream.send_all(ClientHandshake(Hello(ConnectionKind.CLIENT, gid=1), USER).hello)
+                await stream.send_eof()
+                answers = Deframer().feed(b"".join([data async for data in stream]))
+            assert [decode_welcome(answer).answer for answer in answers] == [HandshakeStatus.PROVE]
+            assert door.troubles == [] and door.server.counts.refused == 0
+            nursery.cancel_scope.cancel()
+
+
 async def test_a_client_can_be_no_peer() -> None:
     """Messages of Raft are for peers: one forged heartbeat with a huge term would leave a group without a leader."""
     with trio.fail_after(30):
