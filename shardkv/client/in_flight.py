@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from shardkv.client.timeouts import format_timeout
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, track_slow_bytes
 from shardkv.wire.limits import MAX_PAGE_BYTES
@@ -104,9 +105,7 @@ class InFlightBytes:
             while next(iter(self._line)) is not me or self._is_full(size):
                 until = max(began, self._left_at) + deadline_s
                 if trio.current_time() >= until:
-                    raise Unavailable(
-                        f"no answer in {deadline_s} s: other calls of this client wait for the same group"
-                    )
+                    raise Unavailable(format_timeout(deadline_s, "other calls of this client wait for the same group"))
                 woken = self._line[me] = trio.Event()
                 with trio.move_on_at(until):
                     await woken.wait()

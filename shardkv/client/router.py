@@ -39,6 +39,7 @@ from shardkv.client.group_caller import (
     next_attempt_s,
     undecodable_reply_error,
 )
+from shardkv.client.timeouts import format_timeout
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.raftlog.codec import CodecError, array
@@ -561,4 +562,4 @@ class GroupFinder:
         elif not why:
             gid = self.router.owner(self.shard)
             why = f"group {gid} has not replied yet, or other calls of this client are before this one"
-        return kind(f"no answer in {deadline_s} s: {why}")
+        return kind(format_timeout(deadline_s, why))
