@@ -233,7 +233,7 @@ async def test_an_interrupted_workload_still_checks_its_answers(world, is_cancel
     cluster = await start_cluster(world, **ONE)
     await interrupted(lose=False)
     (remark,) = cluster._faults.remarks
-    assert "the keys were not read again" in remark
+    assert remark.endswith(" operations, so the keys were not read again at the end")
     with pytest.raises(AssertionError, match="not linearizable"):
         await interrupted(lose=True)
 

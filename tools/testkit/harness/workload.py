@@ -315,9 +315,8 @@ class CheckingClients:
         if wrong:
             raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
         how = f"{type(leaves(error)[0]).__name__} ended the workload after {self.succeeded} operations"
-        self._cluster._faults.remarks.append(
-            f"{how}: their answers were right, but the keys were not read again at the end"
-        )
+        # No word about the answers being right: `error` may be another check's finding that the cluster is wrong.
+        self._cluster._faults.remarks.append(f"{how}, so the keys were not read again at the end")
         if self._mover is not None and not self._mover.finished.is_set():
             self._cluster._faults.remarks.append("the workload's changes of the configuration were not checked")
 
