@@ -68,6 +68,7 @@ def simulate(
     """
     if sum(choice is not None for choice in (seed, seeds, minutes)) > 1:
         fail("one of --seed, --seeds and --minutes", 2)
+    _check_trio()
     if seed is not None:
         _run_one_seed(seed, not no_invariants, events, html, as_json)
         return
@@ -91,6 +92,16 @@ def simulate(
     if report.failures:
         sys.exit(min(_CODES[outcome.verdict] for outcome in report.failures))
     sys.exit(DIFFERS if report.differing else 0)
+
+
+def _check_trio() -> None:
+    """End the command with one line if this release of Trio cannot be simulated. Otherwise every seed would crash."""
+    from shardkv.tools.common.scheduler import PRIVATE_NAMES, UnknownTrio, check_private_names
+
+    try:
+        check_private_names(*PRIVATE_NAMES)
+    except UnknownTrio as error:
+        fail(str(error), 2)
 
 
 def _run_one_seed(seed: int, invariants: bool, events: bool, html: Path | None, as_json: bool) -> None:
