@@ -71,7 +71,7 @@ INSPECT = {
     "undo": "text messages cluster checks history point_in_time",
     "lost_writes": "text messages cluster checks",
     "incidents": "text messages cluster timeline checks history",
-    "verdict": "text messages cluster checks lost_writes incidents",
+    "verdict": "text messages cluster timeline checks lost_writes incidents",
     "report": "text messages cluster timeline checks history incidents",
     "api": "text messages cluster timeline checks point_in_time lost_writes verdict",
     # Only for old pickles.

@@ -10,6 +10,7 @@ import pytest
 from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, PAUSED, UNREACHABLE, Cause
 from shardkv.raftlog.types import Membership
 from shardkv.tools.demos.stories import write_story
+from shardkv.tools.inspect.checks.disk_runs import runs_by_place
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -181,9 +182,9 @@ def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_pat
     disks = read_disk_facts(scope.places)
     for disk in disks[:running]:
         disk.facts = replace(disk.facts, running=True)
-    assert [
-        one.title for one in collect_incidents(classify_disks(disks, scope), None, []) if one.kind == "outage"
-    ] == wanted
+    members = classify_disks(disks, scope)
+    incidents = collect_incidents(members, None, [], runs_by_place(disks, members, {}))
+    assert [one.title for one in incidents if one.kind == "outage"] == wanted
 
 
 def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ from shardkv import disks
 from shardkv.tools.inspect.incidents import collect, outages
 from shardkv.tools.inspect.report.timeline_page import page
 from shardkv.tools.inspect.timeline import merge_events
-from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
+from shardkv.tools.inspect.timeline.peer_runs import _LifeEvidence
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import read_in_process
@@ -198,6 +198,6 @@ def test_the_comparison_fails_without_the_old_journals_or_without_the_evidence_o
         patch.setattr(merge_events, "_disks_by_raft_group", apart)
         with pytest.raises(AssertionError, match="an election is listed twice"):
             compare(history)
-    monkeypatch.setattr(CrashEvidence, "_read_journal", lambda self, disk: None)
+    monkeypatch.setattr(_LifeEvidence, "_read_journal", lambda self, disk: None)
     with pytest.raises(AssertionError, match="a crash is listed too early"):
         compare(history)

@@ -404,7 +404,7 @@ def test_a_lost_or_old_half_is_named(tmp_path: Path) -> None:
 )
 def test_why_a_peer_died_comes_from_its_own_log(tmp_path: Path, end: list[Any]) -> None:
     peer = PeerBuilder(0, LOG, 9, journal=[journal_record(0, "start", 1)]).write(tmp_path)
-    start = [{"event": "imported"}, {"event": "recovered", "boot": 0}]
+    start = [{"event": "imported", "time": NOON_MS - 50}, {"event": "recovered", "boot": 0}]
     write_event_log(tmp_path, peer.name, *start, *end)
     code, out, _ = run(peer)
     assert code == 1 and "the disk is on fire" in out

@@ -5,6 +5,7 @@
     findings          defines the verdict and its findings as values
     incident          defines and ranks the incidents that a verdict lists
     replica_group     holds the disks of one group, and works out its voters
+    disk_runs         finds the runs of the peers on the disks that were read
     advice            has the causes and pieces of advice that several checks share
     doubts            knows the disks at hand, and why an answer from them may be wrong. All commands ask it
 

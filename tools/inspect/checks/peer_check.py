@@ -24,6 +24,7 @@ from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, has_settings, is_folder, is_run_by_serve
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary, StaleDiskStart
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 # --- damage -----------------------------------------------------------------------------------------------------------
 
@@ -305,18 +306,11 @@ def _ended_uncleanly(log: PeerLog) -> bool:
 
 
 def crash_notes(
-    groups: Iterable[ReplicaGroup], places: int, words: Mapping[Path, EventLogSummary | None]
+    groups: Iterable[ReplicaGroup], places: int, runs: Mapping[Path, Sequence[PeerRun]]
 ) -> Iterator[Finding]:
-    """Report the peers that neither run, nor have stopped in good order, nor have ended their last run with an error."""
-    # A start that died before it `ran` is not in the journal, so it does not explain how the last run there has ended.
-    died = {place for place, events in words.items() if events and events.dead and events.deaths[-1].ran}
-    crashed = []
-    for group in groups:
-        for log in group.logs:
-            # `failed` names the databases whose last commit failed. `event_log_findings` reports both kinds of error.
-            ended_with_error = log.disk.place in died or log.facts.failed
-            if _ended_uncleanly(log) and not ended_with_error:
-                crashed.append(log.label)
+    """Report the peers whose last run has crashed. `event_log_findings` reports those that ended with an error."""
+    last_runs = (run for group in groups for log in group.logs for run in runs[log.disk.place][-1:])
+    crashed = [run.disk.name for run in last_runs if run.has_crashed and not run.error]
     if crashed:
         yield peer_findings.crashed(crashed, places)
 

@@ -18,6 +18,7 @@ What single peers say:
     collect_facts   verifies each place, or only reads its facts
     peer_traces     reads traces, for the timeline and for comparisons
     event_log       reads a peer's log of events: how far it had come, and why it ended
+    known_ends      collects what is known, outside a peer's disk, of the ends of its runs
 
 What several peers say together:
 

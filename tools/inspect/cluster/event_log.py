@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 
 from shardkv.places import log_file, split_name
+from shardkv.tools.common.failure import USAGE
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
@@ -17,17 +19,22 @@ from shardkv.tools.inspect.text.formatting import Row
 TAIL_BYTES = 4 << 20
 """Only the end of a log is read."""
 TRACEBACK = "Traceback (most recent call last):"
+SURVIVED = ("Exception ignored", "Exception in thread")
+"""Python prints one of these before the traceback of an exception that does not end the process."""
 TEXT_MAX = 500
 
 
 @dataclass(frozen=True)
 class FatalExit:
-    """A start that ended with an error. `time_ms` is that of the error, or of the last event before it. `ran`: it
-    had read its disk, so the journal has this start."""
+    """A process that ended with an error. `time_ms` is that of the error if it `is_exact`, and otherwise that of the last
+    event before it. `ran`: it had read its disk, so the journal has this start. `launched_ms` is the time of the process's
+    first event, or 0 if that is not in the part of the log that was read."""
 
     time_ms: int
     why: str
     ran: bool
+    launched_ms: int
+    is_exact: bool
 
 
 @dataclass(frozen=True)
@@ -106,7 +113,7 @@ def _stale_starts_on_disk(relapses: Iterable[StaleDiskStart], first_ms: int | No
 
 def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
     """Go through the events of a peer's starts. Each reports "imported" first, and "recovered" when it has read its disk."""
-    boot = term = began_ms = time_ms = alive_ms = 0
+    boot = term = began_ms = time_ms = alive_ms = launched_ms = 0
     dead = running = False
     last_entry: list[int] = []
     deaths: list[FatalExit] = []
@@ -121,13 +128,17 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
 
         # A traceback was fatal only if its process reported nothing after it. An "error" before it is the same death.
         process_ended = kind in ("imported", "end")
-        if process_ended and not dead and any(TRACEBACK in text for text in plain_lines):
-            deaths.append(FatalExit(time_ms, _exception_text(plain_lines), running))
+        if process_ended and not dead and _has_fatal_traceback(plain_lines):
+            deaths.append(FatalExit(time_ms, _exception_text(plain_lines), running, launched_ms, is_exact=False))
             dead = True
         plain_lines = []
 
         # The added event has no time, and a damaged line may have none.
         time_ms = _int_field(event, "time") or time_ms
+        # Wrong settings end a new process before it reports "imported". That is no error of the one that was killed before.
+        if kind == "imported" or (kind == "error" and (dead or event.get("exit") == USAGE)):
+            launched_ms = time_ms
+            running = False
         if kind == "recovered":
             previous_last_entry = last_entry
             last_entry = _int_list_field(event, "last")
@@ -141,17 +152,29 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
             # A peer stores its term before it leads, so its next start must find at least this one.
             term = _int_field(event, "term")
         elif kind == "error":
-            deaths.append(FatalExit(time_ms, _one_line(str(event.get("text"))), running))
+            deaths.append(FatalExit(time_ms, _one_line(str(event.get("text"))), running, launched_ms, is_exact=True))
 
         # `alive_ms` is the last time at which a process had the disk open.
-        if running and kind != "imported":  # that event is already of the next process
+        if running:
             alive_ms = time_ms
-        if kind in ("imported", "error", "stopped"):
+        if kind in ("error", "stopped"):
             running = False
         # The added event is no sign of life.
         if kind != "end":
             dead = kind == "error"
     return EventLogSummary(file, boot, term, began_ms, tuple(deaths), dead, tuple(relapses))
+
+
+def _has_fatal_traceback(lines: Sequence[str]) -> bool:
+    """Tell whether these lines of plain text have a traceback that Python does not mark as survived."""
+    is_survived = False
+    for before, line in pairwise(["", *lines]):
+        # After an empty line comes a chained exception, which shares the fate of the one before.
+        if TRACEBACK in line and not line.lstrip().startswith("|"):  # that is a member of an exception group
+            is_survived = before.startswith(SURVIVED) or (is_survived and not before.strip())
+            if not is_survived:
+                return True
+    return False
 
 
 def _stale_disk_evidence(start: Row, boot: int, term: int) -> str:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
-from shardkv.tools.inspect.cluster.event_log import FatalExit, read_event_log
+from shardkv.tools.inspect.cluster.event_log import read_event_log
+from shardkv.tools.inspect.cluster.known_ends import KnownEnd, known_ends
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_or_empty, is_address, read_each
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import (
@@ -36,7 +37,7 @@ class PeerTrace:
     stored: list[ConfigRecord] = field(default_factory=list)
     current: list[Row] = field(default_factory=list)
     gaps: list[Row] = field(default_factory=list)
-    deaths: Sequence[FatalExit] = ()
+    known_ends: Sequence[KnownEnd] = ()
     place: Path = Path()
     kept: list[Row] = field(default_factory=list)
     first: int = 1
@@ -99,10 +100,9 @@ def _parse_trace(place: Path, answers: Iterator[Row], compared: str = "") -> Pee
     # The digests are read after the shape. In between, a running peer may replace uncommitted entries.
     trace.digests.read_later = True
     # A comparison needs only the entries.
-    words = None if compared else read_event_log(place)
     # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
-    if words and place.name == trace.name:
-        trace.deaths = words.deaths
+    if not compared and place.name == trace.name:
+        trace.known_ends = known_ends(place, read_event_log(place))
     _fill_trace(trace, answers)
     return trace
 

@@ -4,5 +4,6 @@ collect           collects the incidents that the verdict's reading shows
 journal_index     indexes the journals of a group by term and by run
 outages           finds the times in which a group could commit nothing
 correlated_stops  finds orderly shutdowns, and peers that crashed together
+crash_causes      words why runs have ended
 unusual_writes    finds unusual deletes and loads in the entries
 """

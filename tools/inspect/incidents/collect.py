@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import inf
+from pathlib import Path
 
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.journal_lines import Cause
+from shardkv.tools.inspect.checks.disk_runs import old_logs
 from shardkv.tools.inspect.checks.findings import Finding, Kind, join_words
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
-from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.incidents.correlated_stops import cluster_shutdowns, correlated_crashes
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none
 from shardkv.tools.inspect.incidents.outages import find_outages
 from shardkv.tools.inspect.text.formatting import format_duration, pluralize
+from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 _FAULTS: dict[Kind, str] = {
     "damaged": "The disk of {} is damaged",
@@ -29,32 +31,27 @@ _FAULTS: dict[Kind, str] = {
 
 
 def collect_incidents(
-    members: ClassifiedDisks, known: CommittedConfig | None, findings: Sequence[Finding]
+    members: ClassifiedDisks,
+    known: CommittedConfig | None,
+    findings: Sequence[Finding],
+    runs: Mapping[Path, Sequence[PeerRun]],
 ) -> tuple[Incident, ...]:
     """Return the incidents in the journals and among the findings, the worst first."""
-    groups = [_group_journals(group, members) for group in members.groups.values()]
+    groups = [GroupJournals(group, old_logs(group, members), runs) for group in members.groups.values()]
     found = [_fault_incident(finding, members) for finding in findings if finding.severity == "fault"]
     found += _unserved_shard_incidents(findings)
     # A group that has left may be stopped for good.
     needed = [group for group in groups if not group.gid or known is None or group.gid in known.stage.groups]
-    runs = [run for group in needed for run in group.runs]
-    end_ms, is_up = max((run.last_ms for run in runs), default=0), any(run.is_running for run in runs)
+    end_ms = max((run.alive_ms for group in needed for run in group.runs), default=0)
+    is_up = any(run.is_up for group in needed for run in group.runs)
     stops = cluster_shutdowns(needed)
     for group in groups:
         if group.voters:
             found += find_outages(group, stops, end_ms if group in needed else 0, is_up and group in needed)
             found += _disk_full_incidents(group)
             found += _isolated_leader_incidents(group, findings)
-    found += correlated_crashes(groups, {name for one in findings if one.kind == "died" for name in one.suspects})
+    found += correlated_crashes(groups)
     return rank_incidents(found)
-
-
-def _group_journals(group: ReplicaGroup, members: ClassifiedDisks) -> GroupJournals:
-    # The other old disks may be of another history, whose terms mean something else.
-    old = [one.disk for one in members.old if one.why in ("replaced", "removed")]
-    return GroupJournals(
-        group, ReplicaGroup(group.gid, [disk for disk in old if disk.owner and disk.owner.gid == group.gid]).logs
-    )
 
 
 def _as_sentence(text: str) -> str:
@@ -99,10 +96,10 @@ def _disk_full_incidents(group: GroupJournals) -> Iterator[Incident]:
     changes: list[tuple[float, bool, str]] = []
     for run in group.runs:
         lines = [line for line in run.lines if line.name in ("no space", "space again")]
-        if lines and any(run.log is log for log in group.voters):
-            changes += ((line.time_ms, line.name == "no space", run.log.label) for line in lines)
+        if lines and any(run.disk.name == log.label for log in group.voters):
+            changes += ((line.time_ms, line.name == "no space", run.disk.name) for line in lines)
             # A new process begins without the alarm.
-            changes.append((inf if run.restart_ms == inf else run.last_ms + 1, False, run.log.label))
+            changes.append((inf if run.restart_ms == inf else run.alive_ms + 1, False, run.disk.name))
     latest = {name: is_short for time_ms, is_short, name in sorted(changes) if time_ms < inf}
     still = sorted(name for name, is_short in latest.items() if is_short)
     advice = f"Make room. Still short of space: {join_words(still)}." if still else ""

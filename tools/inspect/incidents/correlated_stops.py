@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import NamedTuple, TypeVar
 
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, PeerRun, group_title, known_time_or_none
+from shardkv.tools.inspect.incidents.crash_causes import crash_cause
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none
 from shardkv.tools.inspect.incidents.outages import LONG_MS
 from shardkv.tools.inspect.text.formatting import format_duration
-from shardkv.tools.inspect.timeline.crash_times import DETECTION_MS
+from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS, PeerRun
 
 IN_TURN_MS = 10_000
 """Peers that are stopped or started at most this far apart belong to one shutdown or start of the cluster."""
@@ -33,10 +34,9 @@ def split_at_pauses(items: Iterable[T], time_of: Callable[[T], float], pause_ms:
 
 def _latest_run_finder(group: GroupJournals) -> Callable[[float], list[PeerRun]]:
     """Return a function that finds each disk's latest run at a time."""
-    disks = [[run for run in group.runs if run.log is log] for log in group.logs]
 
     def at(time_ms: float) -> list[PeerRun]:
-        begun = (runs for runs in disks if runs[0].lines[0].time_ms <= time_ms)
+        begun = (runs for runs in group.runs_of.values() if runs[0].started_ms <= time_ms)
         return [runs[bisect_right(runs, time_ms, key=lambda run: run.restart_ms)] for runs in begun]
 
     return at
@@ -46,36 +46,41 @@ def cluster_shutdowns(groups: Sequence[GroupJournals]) -> list[tuple[float, floa
     """Return when each orderly stop of all `groups` began, and when they had had the time to elect leaders again."""
     found = set()
     finders = [_latest_run_finder(group) for group in groups]
-    for stop_ms in {run.lines[-1].time_ms for group in groups for run in group.runs if run.has_stopped}:
+    for stop_ms in {run.alive_ms for group in groups for run in group.runs if run.has_stopped}:
         latest = [runs for at in finders if (runs := at(stop_ms))]
-        if any(run.is_running or run.lines[-1].time_ms > stop_ms for runs in latest for run in runs):
+        if any(run.is_up or run.lines[-1].time_ms > stop_ms for runs in latest for run in runs):
             continue
         # An idle peer that was killed later has no later line either, so most groups must show a stop.
         stopped = [[run for run in runs if run.has_stopped] for runs in latest]
         if 2 * sum(map(bool, stopped)) > len(stopped):
-            stops = split_at_pauses((run.lines[-1].time_ms for runs in stopped for run in runs), float, IN_TURN_MS)
+            stops = split_at_pauses((run.alive_ms for runs in stopped for run in runs), float, IN_TURN_MS)
             starts = split_at_pauses((run.restart_ms for runs in stopped for run in runs), float, IN_TURN_MS)
             found.add((float(stops[-1][0]), starts[0][-1] + DETECTION_MS))
     return sorted(found)
 
 
 class _Crash(NamedTuple):
+    """A run of the group `gid` that has crashed. `missed_ms` is when it was first known or seen to be gone."""
+
     gid: int
-    name: str
+    run: PeerRun
     alive_ms: int
     missed_ms: float
     restart_ms: float
 
 
 def _crash_of_run(group: GroupJournals, run: PeerRun) -> _Crash:
-    return _Crash(group.gid, run.log.label, group.alive_ms(run), group.first_unreachable_ms(run), run.restart_ms)
+    return _Crash(
+        group.gid, run, run.alive_ms, run.alive_ms if run.is_end_exact else run.unreachable_ms, run.restart_ms
+    )
 
 
-def correlated_crashes(groups: Sequence[GroupJournals], explained: Collection[str]) -> Iterator[Incident]:
-    """Yield the crashes that may have one cause. The peers in `explained` have said why their last run ended."""
+def correlated_crashes(groups: Sequence[GroupJournals]) -> Iterator[Incident]:
+    """Yield the crashes that may have one cause."""
     members = {label for group in groups for label in group.group.labels}
     crashes = {_crash_of_run(group, run) for group in groups for run in group.runs if run.has_crashed}
-    final = [one for one in crashes if one.restart_ms == inf and one.name in members and one.name not in explained]
+    # A last run that ended with an error is a fault of the verdict, and so an incident of its own.
+    final = [one for one in crashes if one.restart_ms == inf and one.run.disk.name in members and not one.run.error]
     last_ms = max((one.alive_ms for one in final), default=0)
     joint: list[list[_Crash]] = []
     blackouts = (some for group in groups for some in _whole_group_crashes(group))
@@ -108,7 +113,7 @@ def _whole_group_crashes(group: GroupJournals) -> Iterator[list[_Crash]]:
     latest_at = _latest_run_finder(group)
     for start_ms in sorted({run.restart_ms for run in group.runs if run.has_crashed} - {inf}):
         runs = latest_at(start_ms - 1)
-        if not any(run.is_running or group.alive_ms(run) >= start_ms for run in runs):
+        if not any(run.is_up or run.alive_ms >= start_ms for run in runs):
             crashes = [_crash_of_run(group, run) for run in runs if run.has_crashed and run.restart_ms < inf]
             last_ms = max((one.alive_ms for one in crashes), default=0)
             # Idle followers that were killed in turn leave the same journals, but do not come back together.
@@ -126,9 +131,9 @@ def _single_peer_incident(crash: _Crash) -> Incident:
     return Incident(
         "outage",
         f"{group_title(crash.gid)} had no running peer for up to {format_duration(int(crash.restart_ms) - crash.alive_ms)}",
-        f"Its only peer, {crash.name}, crashed or got killed.",
+        f"Its only peer, {crash.run.disk.name}, crashed or got killed.",
         (crash.gid,),
-        (crash.name,),
+        (crash.run.disk.name,),
         earliest_ms=crash.alive_ms,
         latest_ms=int(crash.restart_ms) + DETECTION_MS,
         doubt="It may have run for most of that time, with nothing to write.",
@@ -136,7 +141,7 @@ def _single_peer_incident(crash: _Crash) -> Incident:
 
 
 def _crash_incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
-    names = sorted({one.name for one in crashes})
+    names = sorted({one.run.disk.name for one in crashes})
     alive_ms, restart_ms = max(one.alive_ms for one in crashes), known_time_or_none(_first_restart_ms(crashes))
     missed_ms = known_time_or_none(max(one.missed_ms for one in crashes))
     doubt = "A crash writes nothing, so they may have ended at different times. The time holds for the last one."
@@ -145,10 +150,15 @@ def _crash_incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
     else:
         text = "None has been started since."
         doubt += " Copies of running peers look the same."
+    when = f"{'Probably' if missed_ms else 'Perhaps'} at the same moment."
+    if all(one.run.is_end_exact for one in crashes):
+        when = f"Within {format_duration(max(alive_ms - min(one.alive_ms for one in crashes), 1))} of each other."
+        doubt = ""
+    fate = "exited with an error" if all(one.run.error for one in crashes) else "crashed or were killed"
     return Incident(
         "ended-together",
-        f"{'All ' * members.issubset(names)}{len(names)} peers crashed or were killed{'' if restart_ms else ' in the end'}",
-        f"{'Probably' if missed_ms else 'Perhaps'} at the same moment. {text}",
+        f"{'All ' * members.issubset(names)}{len(names)} peers {fate}{'' if restart_ms else ' in the end'}",
+        f"{when} {text}",
         tuple(sorted({one.gid for one in crashes})),
         tuple(names),
         earliest_ms=alive_ms,
@@ -156,5 +166,5 @@ def _crash_incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:
         ongoing=restart_ms is None,
         doubt=doubt,
         evidence=("their journals record no stop",),
-        cause="a power cut, the loss of a machine, or kill -9",
+        cause=crash_cause([one.run for one in crashes]),
     )

@@ -3,46 +3,19 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import NamedTuple
+from pathlib import Path
 
-from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE, Cause
+from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, Cause
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
+from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 _HEARTBEAT, _ANSWER = (form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_ANSWER))
 _CAUSES = frozenset(cause.value for cause in Cause)
-
-
-class PeerRun(NamedTuple):
-    """A peer from one start on. `restart_ms` is the next start on its disk, or infinite."""
-
-    log: PeerLog
-    lines: Sequence[JournalLine]
-    restart_ms: float
-
-    @property
-    def is_running(self) -> bool:
-        """Whether it still lasts."""
-        return self.restart_ms == inf and self.log.facts.running
-
-    @property
-    def has_stopped(self) -> bool:
-        """Whether it ended in good order."""
-        return self.lines[-1].name == "stop"
-
-    @property
-    def has_crashed(self) -> bool:
-        """Whether it ended without a stop. Its last lines may then be lost."""
-        return not self.is_running and not self.has_stopped
-
-    @property
-    def last_ms(self) -> int:
-        """Its last sign of life on its own disk. A restart puts the time of the last entry into the journal."""
-        return max(self.lines[-1].time_ms, self.log.facts.last_ms if self.restart_ms == inf else 0)
 
 
 @dataclass
@@ -69,26 +42,25 @@ class TermRecord:
 class GroupJournals:
     """The journals of a group's members, and of its `old` disks: those that were replaced or removed."""
 
-    def __init__(self, group: ReplicaGroup, old: Iterable[PeerLog] = ()) -> None:
+    def __init__(self, group: ReplicaGroup, old: Iterable[PeerLog], runs: Mapping[Path, Sequence[PeerRun]]) -> None:
         self.group, self.gid = group, group.gid
         self.logs = [log for log in (*group.logs, *old) if log.facts.journal]
         self.voters = [log for log in group.logs if log.facts.journal and log.shape.peer in group.voters]
         self.blocking = group.fault_tolerance + 1
         """Without so many voters, the group has no majority."""
-        self.runs = [run for log in self.logs for run in _peer_runs(log)]
+        self.runs_of = {log.label: runs[log.disk.place] for log in self.logs}
+        self.runs = [run for its_runs in self.runs_of.values() for run in its_runs]
         self.in_term_order = {
             log.label: [line for line in log.facts.journal if line.term and not line.name.startswith(_HEARTBEAT)]
             for log in self.logs
         }
         """Each journal without a new disk's lines of term 0, and without last heartbeats, which may be of an older term."""
         self.terms: dict[int, TermRecord] = defaultdict(TermRecord)
-        self.unreachable: dict[int | None, list[int]] = defaultdict(list)
-        """When each peer could not be dialled."""
         for run in self.runs:
             self._index_run(run)
 
     def _index_run(self, run: PeerRun) -> None:
-        me = run.log.shape.peer
+        me = run.disk.peer
         led: TermRecord | None = None
         for line in run.lines:
             time_ms, _, name, number, peer = line
@@ -109,8 +81,6 @@ class GroupJournals:
                 term.votes.append((me if name == "candidate" else peer, time_ms))
             elif name in _CAUSES:
                 term.causes[me] = name
-            elif name == UNREACHABLE:
-                self.unreachable[peer].append(time_ms)
             elif name.startswith(_HEARTBEAT) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
                 term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
             elif name.startswith(_ANSWER) and (numbers := parse_line_numbers(name, LAST_ANSWER)):
@@ -119,26 +89,6 @@ class GroupJournals:
     def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:
         """Return the logs whose journals begin in this term, or earlier."""
         return [log for log in logs if (lines := self.in_term_order[log.label]) and lines[0].term <= term]
-
-    def alive_ms(self, run: PeerRun) -> int:
-        """Return the last sign of life of a run on any disk."""
-        term = self.terms[run.lines[-1].term]
-        seen_ms = term.heartbeat_ms if term.run is run else term.answers.get(run.log.shape.peer, 0)
-        return max(run.last_ms, seen_ms if seen_ms < run.restart_ms else 0)
-
-    def first_unreachable_ms(self, run: PeerRun) -> float:
-        """Return when another peer first failed to dial a run that has ended, or infinity."""
-        alive_ms = self.alive_ms(run)
-        return min((ms for ms in self.unreachable[run.log.shape.peer] if alive_ms <= ms < run.restart_ms), default=inf)
-
-
-def _peer_runs(log: PeerLog) -> Iterator[PeerRun]:
-    journal, first = log.facts.journal, 0
-    for at, line in enumerate(journal):
-        if at and line.name == "start":
-            yield PeerRun(log, journal[first:at], line.time_ms)
-            first = at
-    yield PeerRun(log, journal[first:], inf)
 
 
 def known_time_or_none(time_ms: float) -> int | None:

@@ -23,8 +23,8 @@ from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.checks.replica_group import PeerLog
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, group_title, known_time_or_none
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
-from shardkv.tools.inspect.timeline.crash_times import DETECTION_MS
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
+from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS
 
 LONG_MS = 2000
 """A shorter gap is an ordinary election."""
@@ -58,9 +58,9 @@ def find_outages(
 
     `end_ms` is the last time at which the group was needed, and `is_due` means that it should be running now.
     """
-    down = [log.label for log in group.voters if not log.facts.running]
+    down = [log.label for log in group.voters if not group.runs_of[log.label][-1].is_up]
     if len(down) < group.blocking:  # it may have elected a leader while the other groups were being read
-        end_ms = min(end_ms, max(run.last_ms for run in group.runs))
+        end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
     for gap in _commit_gaps(group, end_ms):
         if not gap.end and is_due and len(down) >= group.blocking:
             yield _ongoing_outage_incident(group, gap, down)
@@ -143,7 +143,7 @@ def _served_until(group: GroupJournals, number: int) -> float:
     term = group.terms[number]
     led_ms = term.lines[-1].time_ms if term.lines else 0
     if term.run and term.lines[-1] is term.run.lines[-1]:
-        led_ms = term.run.last_ms
+        led_ms = term.run.alive_ms
     led_ms = max(led_ms, term.heartbeat_ms)
     for paused_ms, resumed_ms in reversed(list(_pauses(term))):
         if led_ms - resumed_ms < DETECTION_MS:  # it had no time to notice that it was alone
@@ -161,7 +161,7 @@ def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
     """Find the end of a leadership in the leader's own journal."""
     if term.run is None:
         return _OutageStart(inf)
-    last, who = term.lines[-1], f"{term.run.log.label}, the leader of term {number},"
+    last, who = term.lines[-1], f"{term.run.disk.name}, the leader of term {number},"
     if last.name == "stop":
         return _OutageStart(last.time_ms, f"{who} was stopped at {format_time(last.time_ms)}")
     if last.name == "follow" or last.term > number:
@@ -198,7 +198,7 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     # A leader whose journal has the end of its leadership has not crashed before that.
     if term.run and not (term.run.has_crashed and term.lines[-1] is term.run.lines[-1]):
         return _OutageStart(inf)
-    alive_ms = group.alive_ms(term.run) if term.run else term.heartbeat_ms
+    alive_ms = term.run.alive_ms if term.run else term.heartbeat_ms
     if alive_ms > asked_ms + DETECTION_MS and left_ms > asked_ms:  # the others went on without that witness
         return _OutageStart(inf)
     evidence = f"{witness} asked for votes in vain from {format_time(known_time_or_none(asked_ms))} on"
@@ -213,7 +213,7 @@ def _follower_absence(group: GroupJournals, log: PeerLog, number: int, trusts_cr
     since_ms = asked_ms = inf
     if after < len(journal):
         since_ms = journal[after].time_ms
-    elif log.facts.running:  # its latest lines may not be on its disk yet
+    elif group.runs_of[log.label][-1].is_up:  # its latest lines may not be on its disk yet
         return inf, inf
     if journal[after - 1].term < number:  # a peer saves a new term before it answers that term's leader
         return min(group.terms[number].followed.values(), default=since_ms), inf
@@ -240,14 +240,12 @@ def _describe_impact(gid: int) -> str:
 
 
 def _outage_incident(group: GroupJournals, gap: _CommitGap, since_ms: int, until_ms: int) -> Incident:
-    ended = [run for run in group.runs if not run.is_running and since_ms < run.restart_ms]
+    ended = [run for run in group.runs if not run.is_up and since_ms < run.restart_ms]
     # A disk that was replaced long before has no part in it.
-    ended = [run for run in ended if run.log.label in group.group.labels or run.last_ms >= gap.earliest_ms]
-    stopped = {run.log.label for run in ended if run.has_stopped and run.last_ms < until_ms}
+    ended = [run for run in ended if run.disk.name in group.group.labels or run.alive_ms >= gap.earliest_ms]
+    stopped = {run.disk.name for run in ended if run.has_stopped and run.alive_ms < until_ms}
     crashed = {
-        run.log.label
-        for run in ended
-        if run.has_crashed and min(run.restart_ms, group.first_unreachable_ms(run)) <= until_ms
+        run.disk.name for run in ended if run.has_crashed and min(run.ended_by_ms, run.unreachable_ms) <= until_ms
     }
     fates = ((crashed, "crashed or got killed"), (stopped - crashed, "got stopped"))
     causes = [f"{join_words(sorted(names))} {fate}." for names, fate in fates if names]

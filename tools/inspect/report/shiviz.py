@@ -24,9 +24,9 @@ from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MembersChanged, Move
 from shardkv.tools.inspect.text.formatting import format_time
-from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
 from shardkv.tools.inspect.timeline.journal_events import journal_events
 from shardkv.tools.inspect.timeline.merge_events import ENDS_LEADERSHIP
+from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
 
 PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"
 """The first line: the regular expression by which ShiViz reads the rest."""
@@ -69,7 +69,8 @@ def causal_graph(groups: Collection[GroupHistory]) -> list[HostEvent]:
 
 
 def _peer_events(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
-    found = journal_events(trace, CrashEvidence(list(group.traces.values())))
+    disks = {name: DiskRecord.of_trace(one) for name, one in group.traces.items()}
+    found = journal_events(trace.gid, find_runs(list(disks.values())).by_disk[disks[trace.name]])
     return [HostEvent(trace.name, f"{format_time(e.time_ms)} {e.text}", e.kind, e.term, e.other) for e in found]
 
 

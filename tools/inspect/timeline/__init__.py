@@ -4,5 +4,5 @@ merge_events    puts the events of all peers in one order, and lists the configu
 event           defines an event of the timeline, and its filter
 journal_events  turns the lines of a journal into events
 event_reasons   words the journal lines that say why something happened
-crash_times     dates a crash by all disks of its group
+peer_runs       works out when and how each run of a peer ended
 """

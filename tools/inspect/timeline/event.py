@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from math import inf
 
 from shardkv.tools.inspect.messages.peer_starts import Start
 from shardkv.tools.inspect.text.formatting import Row
+from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 
 @dataclass(frozen=True)
 class Event:
-    """One event. `shardkv.disks.Event` explains the fields, which are the keys of `timeline --json`. Two are no keys."""
+    """One event. `shardkv.disks.Event` explains the fields, which are the keys of `timeline --json`. Three are no keys."""
 
     time_ms: int
     peer: str
@@ -32,6 +33,8 @@ class Event:
     last_index: int | None = None
     is_interval: bool = False
     """No key: the event has lasted from `time_ms` on, or has happened at an unknown time after it."""
+    run: PeerRun | None = field(default=None, compare=False, repr=False)
+    """No key: the run that this event ends, unless its journal has a line for the end."""
 
     def sort_time(self) -> int:
         """Return the time by which events are sorted."""
@@ -39,7 +42,7 @@ class Event:
 
     def as_json(self) -> Row:
         """Return the keys whose values are known."""
-        fields = asdict(self)
+        fields = asdict(replace(self, run=None))
         del fields["order_ms"], fields["is_interval"]
         return {key: value for key, value in fields.items() if value is not None}
 

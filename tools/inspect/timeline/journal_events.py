@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from math import inf
 
 from shardkv.raftlog.journal_lines import (
     CAUGHT_UP,
@@ -15,10 +16,8 @@ from shardkv.raftlog.journal_lines import (
     UNREACHABLE,
 )
 from shardkv.raftlog.start_facts import FACTS
-from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
-from shardkv.tools.inspect.text.formatting import Row
-from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
+from shardkv.tools.inspect.text.formatting import Row, format_time
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import (
     EXPLAINING,
@@ -28,6 +27,7 @@ from shardkv.tools.inspect.timeline.event_reasons import (
     parse_line_numbers,
     step_down_reason,
 )
+from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, PeerRun, StrayError
 
 AT_ONCE_MS = 100
 """A leader that steps down within this time of another event has done so because of that event."""
@@ -46,29 +46,52 @@ _WORDS = {
 }
 
 
-def journal_events(trace: PeerTrace, evidence: CrashEvidence) -> Iterator[Event]:
-    """Yield the events of a peer's journal in its order, with the crashes. `evidence` is that of its group."""
-    runs = _split_at_starts(trace.journal)
-    for run, later in zip(runs, [*runs[1:], None], strict=False):
-        yield from _run_events(trace, run)
-        has_ended = later is not None or not trace.head.running
-        if has_ended and run[-1]["name"] != "stop":
-            yield evidence.crash(trace, run, later[0]["time_ms"] if later else None)
+def journal_events(gid: int, runs: Iterable[PeerRun]) -> Iterator[Event]:
+    """Yield the events of one disk's runs, in the order of its journal."""
+    for run in runs:
+        yield from _run_events(gid, run.disk, [line._asdict() for line in run.lines])
+        if run.ending not in ("running", "stop"):
+            yield _end_event(gid, run)
 
 
-def _split_at_starts(journal: Sequence[Row]) -> list[list[Row]]:
-    """Split a journal before each start."""
-    runs: list[list[Row]] = []
-    for line in journal:
-        if line["name"] == "start" or not runs:
-            runs.append([])
-        runs[-1].append(line)
-    return runs
+def stray_error_event(gid: int, stray: StrayError) -> Event:
+    """Describe a logged error that is not the end of a run."""
+    if stray.survived:
+        words = "logs an error, and goes on"
+    else:
+        words = "ends with an error" if stray.error.had_started else "cannot start"
+    return Event(stray.error.time_ms, stray.disk.name, gid, "error", 0, f"{words}: {stray.error.text}")
 
 
-def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
+def _end_event(gid: int, run: PeerRun) -> Event:
+    """Describe the end of a run whose journal has no line "stop"."""
+    last, restart_ms = run.lines[-1], None if run.restart_ms == inf else int(run.restart_ms)
+    kind = "crash" if run.has_crashed else "stop"
+    event = Event(run.alive_ms, run.disk.name, gid, kind, last.term, "", boot=last.boot, run=run)
+    if run.known_end and run.is_end_exact:
+        return replace(event, text=f"ends with an error: {run.error}" if run.error else run.known_end.text)
+    when = "after this" if restart_ms is None else f"between this and its next start at {format_time(restart_ms)}"
+    if run.error:
+        text = f"ends with an error {when}: {run.error}"
+    else:
+        text = f"crashed or was killed {when} (start {last.boot}, no stop is recorded)"
+    if run.estimated_alive_ms > run.alive_ms:
+        text += "; or earlier, if its followers were paused"
+    if run.missed:
+        text += f"; probably before {run.missed.words} at {format_time(run.missed.time_ms)}"
+    return replace(
+        event,
+        time_ms=max(run.alive_ms, run.estimated_alive_ms),
+        text=text,
+        until_ms=restart_ms,
+        likely_until_ms=run.missed.time_ms if run.missed else None,
+        is_interval=True,
+    )
+
+
+def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Event]:
     """Yield the events of one start, each with what the lines around it add."""
-    elections = election_reasons(run, trace.head.peer)
+    elections = election_reasons(run, disk.peer)
     is_candidate = False
     resumed_ms = -AT_ONCE_MS  # no pause yet
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one counts.
@@ -78,7 +101,7 @@ def _run_events(trace: PeerTrace, run: Sequence[Row]) -> Iterator[Event]:
         before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
         if _belongs_to_another_event(name) or line in superseded:
             continue
-        event = _line_event(trace, line)
+        event = _line_event(gid, disk.name, line)
         if name == "start":
             (start,) = starts_in_journal(run)
             event = replace(event, text=f"{event.text}: {start.text}", start=start)
@@ -111,12 +134,12 @@ def _belongs_to_another_event(name: str) -> bool:
     return any(parse_line_numbers(name, form) for form in (LAST_HEARTBEAT, LAST_ANSWER, SNAPSHOT_AT, SNAPSHOT_REPLACES))
 
 
-def _line_event(trace: PeerTrace, line: Row) -> Event:
+def _line_event(gid: int, peer: str, line: Row) -> Event:
     """Return what a line says by itself. An unknown line is shown as it is."""
     name, time_ms = line["name"], line["time_ms"]
     kind = name if name in _WORDS else "journal"
     text = _WORDS.get(name, "{name} in term {term}").format_map(line)
-    event = Event(time_ms, trace.name, trace.gid, kind, line["term"], text, line["peer"], boot=line["boot"])
+    event = Event(time_ms, peer, gid, kind, line["term"], text, line["peer"], boot=line["boot"])
     if numbers := parse_line_numbers(name, DROPPED):
         # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
         text = f"drops {_format_entry_range(*numbers)} from its log: overruled by the leader of term {event.term}"

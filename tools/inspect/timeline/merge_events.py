@@ -7,7 +7,7 @@ wrong. The entries of a group stay in the order of its log. Some have no time, s
 they stand where the log has them, without one.
 
 A crash writes nothing. It is found at the next start if no stop was recorded before, or because the peer does
-not run now. So it has only an interval (`crash_times`). If the peer ended with an error, its
+not run now. So it has only an interval (`peer_runs`). If the peer ended with an error, its
 own log of events has the time and the reason.
 
 An entry makes an event only if it changed something. A step that a controller repeated is shown once, and a put of
@@ -40,10 +40,10 @@ from shardkv.tools.inspect.messages.json_lines import (
     from_json,
 )
 from shardkv.tools.inspect.text.formatting import escape_unprintable, format_duration, format_numbered, format_ranges
-from shardkv.tools.inspect.timeline.crash_times import CrashEvidence
 from shardkv.tools.inspect.timeline.event import Event as Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
-from shardkv.tools.inspect.timeline.journal_events import AT_ONCE_MS, journal_events
+from shardkv.tools.inspect.timeline.journal_events import AT_ONCE_MS, journal_events, stray_error_event
+from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, find_runs
 
 # --- events ----------------------------------------------------------------------------------------------------------
 
@@ -90,14 +90,12 @@ _ELECTION_STEPS = {"candidate": 1, "vote": 2, "leader": 3, "follow": 4}
 def _merged_journals(disks: Sequence[PeerTrace]) -> list[Event]:
     """Return the events of a group's journals. Each peer's keep their order, and no step of an election comes before its
     cause. That order remains among the events of one millisecond."""
-    evidence = CrashEvidence(disks)
+    records = {DiskRecord.of_trace(disk): disk.gid for disk in disks}
+    runs = find_runs(list(records))
     staged: list[tuple[tuple[int, int], Event]] = []
-    for disk in disks:
-        own = list(journal_events(disk, evidence))
-        for death in disk.deaths:
-            text = f"ends with an error: {death.why}" if death.ran else f"cannot start: {death.why}"
-            if not (death.ran and set_crash_time(own, disk.name, death.time_ms, text)):
-                own.append(Event(death.time_ms, disk.name, disk.gid, "error", 0, text))
+    for disk, gid in records.items():
+        own = list(journal_events(gid, runs.by_disk[disk]))
+        own += (stray_error_event(gid, stray) for stray in runs.stray_errors if stray.disk is disk)
         staged += zip(accumulate(map(_election_stage, own), max), own, strict=True)
     return [event for _, event in sorted(staged, key=lambda one: one[0])]
 

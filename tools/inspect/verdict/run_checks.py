@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from pathlib import Path
 from typing import get_args
 
 from shardkv.places import Origin, split_name
 from shardkv.raftlog.types import RESTORED_AT
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, shard_check
+from shardkv.tools.inspect.checks.disk_runs import runs_by_place
 from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Result, Severity, Verdict
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
@@ -26,6 +26,7 @@ from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
+from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 from shardkv.tools.inspect.verdict import old_disk_check
 from shardkv.tools.inspect.verdict.next_steps import add_next_steps
 
@@ -47,6 +48,8 @@ class _CheckInputs:
     """The disks of retired groups."""
     disks: list[InspectedDisk]
     """The disks that still count: neither old nor retired."""
+    runs: Mapping[Path, Sequence[PeerRun]]
+    """The runs on each disk that has a log."""
 
     @property
     def groups(self) -> Collection[ReplicaGroup]:
@@ -108,7 +111,7 @@ def _run_checks(reading: _CheckInputs) -> list[Finding]:
     findings = _with_next_steps(reading, findings)
 
     # 5. Add the notes on which no check depends.
-    findings += peer_check.crash_notes(reading.groups, len(reading.disks), reading.words)
+    findings += peer_check.crash_notes(reading.groups, len(reading.disks), reading.runs)
     findings += _peer_notes(reading, mismatches)
     findings += (finding for finding in about_old_disks if finding.kind == "set-aside")
     findings += peer_check.missing_event_logs(reading.disks, reading.words)
@@ -133,7 +136,9 @@ def _read_inputs(scope: InspectScope, progress: Progress) -> _CheckInputs:
 
     old_places = {old.disk.place for old in members.old}
     disks = [disk for disk in disks if disk.place not in old_places]
-    return _CheckInputs(scope, words, members, known, all_disks, retired, disks)
+    return _CheckInputs(
+        scope, words, members, known, all_disks, retired, disks, runs_by_place(all_disks, members, words)
+    )
 
 
 # --- the checks -------------------------------------------------------------------------------------------------------
@@ -242,9 +247,9 @@ def _make_verdict(reading: _CheckInputs, findings: Sequence[Finding]) -> Verdict
         result=results[worst],
         cluster=None if reading.members.cluster == NO_CLUSTER else reading.members.cluster,
         configuration=reading.known.stage.current if reading.known else None,
-        peers=tuple(_inspected_peer(disk, _group_of(disk, reading.members)) for disk in reading.all_disks),
+        peers=tuple(_inspected_peer(disk, reading) for disk in reading.all_disks),
         findings=tuple(findings),
-        incidents=collect_incidents(reading.members, reading.known, findings),
+        incidents=collect_incidents(reading.members, reading.known, findings, reading.runs),
         gaps=tuple(gap for group in reading.groups for gap in _uncompared_ranges(group)),
     )
 
@@ -277,7 +282,8 @@ def _group_of(disk: InspectedDisk, members: ClassifiedDisks) -> ReplicaGroup | N
     return members.groups.get(disk.owner.gid) if disk.owner else None
 
 
-def _inspected_peer(disk: InspectedDisk, group: ReplicaGroup | None) -> InspectedPeer:
+def _inspected_peer(disk: InspectedDisk, reading: _CheckInputs) -> InspectedPeer:
+    group = _group_of(disk, reading.members)
     gid, peer = (disk.owner.gid, disk.owner.peer) if disk.owner else (None, None)
     running, shape = (disk.facts.running, disk.facts.shape) if disk.facts else (None, None)
     if shape is None:  # its log is unreadable, or it is a kvsrv or a folder, which have none
@@ -287,19 +293,9 @@ def _inspected_peer(disk: InspectedDisk, group: ReplicaGroup | None) -> Inspecte
         committed = group.commitment.committed_through(shape)
     else:
         committed = shape.commit
-    return InspectedPeer(
-        disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, _count_crashes(disk)
-    )
-
-
-def _count_crashes(disk: InspectedDisk) -> int | None:
-    """Count the runs that have ended without a line "stop". Return None for a disk without a journal."""
-    if disk.facts is None or not disk.facts.journal:
-        return None
-    names = [line.name for line in disk.facts.journal]
-    if not disk.facts.running:
-        names.append("start")  # so that the end of the last run counts too
-    return sum(name == "start" and before != "stop" for before, name in pairwise(names))
+    runs = reading.runs[disk.place]
+    crashes = sum(run.has_crashed for run in runs) if runs else None  # without a journal, nothing is known
+    return InspectedPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed, crashes)
 
 
 # --- for diff and verify ----------------------------------------------------------------------------------------------

@@ -1,0 +1,51 @@
+"""The runs on the disks that a verdict has read (see `timeline.peer_runs`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from shardkv.tools.inspect.checks.findings import join_words
+from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
+from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
+from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary
+from shardkv.tools.inspect.cluster.known_ends import KnownEnd, known_ends
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, PeerRun, find_runs
+
+
+def old_logs(group: ReplicaGroup, members: ClassifiedDisks) -> list[PeerLog]:
+    """Return the logs on a group's replaced and removed disks. Other old disks may be of another history."""
+    old = (one.disk for one in members.old if one.why in ("replaced", "removed"))
+    return ReplicaGroup(group.gid, [disk for disk in old if disk.owner and disk.owner.gid == group.gid]).logs
+
+
+def runs_by_place(
+    disks: Iterable[InspectedDisk], members: ClassifiedDisks, events: Mapping[Path, EventLogSummary | None]
+) -> dict[Path, Sequence[PeerRun]]:
+    """Return the runs on each of the `disks` that has a log. `events` are the peers' logs of events."""
+    histories = [[*group.logs, *old_logs(group, members)] for group in members.groups.values()]
+    in_a_group = {log.disk.place for logs in histories for log in logs}
+    # The other disks, such as twins, say nothing about each other.
+    histories += ([log] for log in ReplicaGroup(0, list(disks)).logs if log.disk.place not in in_a_group)
+    runs: dict[Path, Sequence[PeerRun]] = {}
+    for logs in histories:
+        records = {log.disk.place: _disk_record(log, events.get(log.disk.place)) for log in logs}
+        by_disk = find_runs(list(records.values())).by_disk
+        runs |= {place: by_disk[record] for place, record in records.items()}
+    return runs
+
+
+def _disk_record(log: PeerLog, events: EventLogSummary | None) -> DiskRecord:
+    facts, owner, place = log.facts, log.disk.owner, log.disk.place
+    # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
+    ends = known_ends(place, events) if owner and owner.name == canonical_peer_path(place).name else []
+    if facts.failed and facts.journal and not (events and events.dead):
+        # The peer could not log its error, but the database has a mark of it.
+        text = f"a commit to {join_words(f'{name}/' for name in facts.failed)} failed"
+        ends.append(KnownEnd("error", facts.journal[-1].time_ms, text, is_exact=False))
+    # The entry may be of an earlier term than the last. The leader of that last term ran even later, so that does no harm.
+    entry_times = {log.shape.last.term: facts.last_ms}
+    incarnation = owner.incarnation if owner else 0
+    return DiskRecord(log.label, log.shape.peer, incarnation, facts.running, facts.journal, entry_times, ends)

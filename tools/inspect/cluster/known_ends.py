@@ -1,0 +1,34 @@
+"""What files outside a peer's disk say about the ends of its runs. `timeline.peer_runs` matches them to the runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary
+
+
+@dataclass(frozen=True)
+class KnownEnd:
+    """The end of one of a peer's processes, at the wall time `time_ms`.
+
+    `how` is "error" if the peer logged one, "kill" if a test killed it as a fault, and "teardown" if it still ran when
+    its test ended. `text` is the error, or else the timeline's words for the event.
+    """
+
+    how: Literal["error", "kill", "teardown"]
+    time_ms: int
+    text: str
+    is_exact: bool = True
+    """If false, the process ended at an unknown time after `time_ms`."""
+    launched_ms: int = 0
+    """When the process was launched, if that is known. A run that started earlier belongs to another process."""
+    had_started: bool = True
+    """Whether the process is known to have read its disk."""
+
+
+def known_ends(place: Path, events: EventLogSummary | None) -> list[KnownEnd]:
+    """Return the known ends of the peer in the directory `place`, whose log of events says `events`."""
+    deaths = events.deaths if events else ()
+    return [KnownEnd("error", one.time_ms, one.why, one.is_exact, one.launched_ms, one.ran) for one in deaths]
