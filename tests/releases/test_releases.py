@@ -152,7 +152,8 @@ def test_a_cluster_whose_states_a_restore_has_written_goes_on(top, monkeypatch):
     try:
         call("up", "--detach")
         call("peer", "kill", "server-1-0")
-        call("peer", "replace", "server-1-0")  # the restored keys are in no log, so it needs a snapshot
+        # The restored keys are in no log, so the new disk needs a snapshot.
+        subprocess.run([sys.executable, "-m", "shardkv", "peer", "replace", "server-1-0"], check=True)
         trio.run(use_cluster, LocalCluster(folder), expected(top, "exports") | {"jumps": True})
     finally:
         call("down")
