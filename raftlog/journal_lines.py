@@ -29,6 +29,10 @@ class Cause(StrEnum):
 NO_MAJORITY_HEARD = "heard no majority"
 """A leader steps down because too few of its followers answer. The line "follow" comes next."""
 
+LEADERLESS = "has no leader"
+"""The peer has known no leader for two seconds. It writes its journal now, and again as soon as it has a leader. So while
+it runs, it still has none unless a later line "follow" or "leader" says so."""
+
 PAUSED = "paused for ms: "
 """A leader did not run for so long that a follower may have timed out. The name ends with how late its heartbeat was."""
 

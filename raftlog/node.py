@@ -83,7 +83,7 @@ from shardkv.raftlog.types import (
     Shortage,
 )
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer, WriteTxn
-from shardkv.store.failpoints import durable_step
+from shardkv.store.failpoints import UNNAMED, durable_step
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +160,8 @@ class Node:
     """Until when a follower delays applying its committed entries (see `GATHER_BYTES`). None if it delays nothing."""
     _has_saved = False
     """Whether the present turn has begun a save."""
+    _last_save_s = 0.0
+    """How long the last save took."""
     _passed_on = (0, float("-inf"), 0)
     """The term, the time and the chosen peer of the last attempt to hand over because of a slow state/."""
     on_fork: Callable[[str], Any] | None = None
@@ -275,6 +277,7 @@ class Node:
         role = (state.term, state.leader)
         if role != self._role:
             self._role = role
+            self._journal.observe_leader(state.leader, self.clock())
             self._role_changed.set()
             self._role_changed = trio.Event()
 
@@ -586,6 +589,9 @@ class Node:
         self._notify_role_change()
         if (now := self.clock()) >= self.time.next_check:
             self.time.check_stored_time(now)
+        # This needs no timer: elections wake a peer that has no leader, and heartbeats one that has.
+        if now >= self._journal.write_due:
+            self._write_journal_alone()
         self.maintenance.work()
         self._in_turn = False
 
@@ -776,6 +782,23 @@ class Node:
         if self.on_fork is not None and any(event.name == FORKED for event in events):
             self.on_fork(self.core.state.forked)
 
+    def _write_journal_alone(self) -> None:
+        """Write the journal without a save, to record that this peer has no leader, or has one again.
+
+        Only `inspect` needs these lines, so they must not add to a disk's trouble. If it has any, a later turn tries again.
+        """
+        state = self.core.state
+        is_short = state.no_space or self.log.missing_bytes()
+        is_busy = self.log.busy_since is not None or self.rsm.flushing is not None or state.installing is not None
+        is_slow = state.stalled or self._last_save_s > state.config.storage_slow_s
+        if is_short or is_busy or is_slow or self._stopping:
+            return
+        # A new or recovering peer may wait long for its first leader, which says nothing about its group.
+        if state.leader is None and not state.electable:
+            return
+        if journal := self._journal.take_for_own_write():
+            self.log.submit(partial(write_journal, records=journal), lambda _: None, UNNAMED)
+
     def _save(self, save: Save) -> None:
         self._has_saved = True
         journal = [] if self._stopping else self._journal.take()  # "stop" must stay the last line
@@ -792,6 +815,8 @@ class Node:
     def _saved(self, ticket: int) -> None:
         now = self.clock()
         self.time.note_save(now)
+        if (began := self.core.state.durability.in_flight_since) is not None:
+            self._last_save_s = now - began
         self.core.saved(ticket, now)
         if self._observer is not None:
             self._observer.committed(SAVE)

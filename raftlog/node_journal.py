@@ -3,7 +3,9 @@
 Most lines come from the Raft core. This module adds those that no rule of Raft needs: when another peer was last known to
 run, which dates that peer's crash, and when this peer has caught up after its start.
 
-**The rule of this module**: a line never causes a write. The lines that still wait at a crash are lost.
+**The rule of this module**: a line never causes a write, and the lines that still wait at a crash are lost. The exception
+is a peer without a leader. It has nothing else to save, so its disk would look like that of an idle peer. It writes its
+journal once after `LEADERLESS_S`, and once more when it has a leader again.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 
-from shardkv.raftlog.journal_lines import CAUGHT_UP, LAST_ANSWER, LAST_HEARTBEAT, UNREACHABLE
+from shardkv.raftlog.journal_lines import CAUGHT_UP, LAST_ANSWER, LAST_HEARTBEAT, LEADERLESS, UNREACHABLE
 from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, SnapshotChunk
 from shardkv.raftlog.state import CoreState, JournalEvent, Leader
 from shardkv.raftlog.storage import JournalRecord
@@ -23,6 +25,8 @@ SAME_LOSS_S = 1.0
 """The transport reports several failed dials for one lost connection. They are less than this far apart."""
 LOSSES_PER_TERM = 16
 """So many losses of one peer are recorded in a term. A peer in a crash loop must not push elections out of the journal."""
+LEADERLESS_S = 2.0
+"""A shorter time without a leader is an ordinary election, which causes no write of the journal."""
 
 
 class NodeJournal:
@@ -40,6 +44,10 @@ class NodeJournal:
         """The leader has committed at least this index. Only its first entries make the goal final."""
         self._goal_is_final = False
         self._caught_up: tuple[int, JournalRecord] | None = None
+        self.write_due = inf
+        """From when on the node should call `take_for_own_write`, on its clock."""
+        self._has_leader = True  # so that a start without one counts as a loss
+        self._disk_says_leaderless = False
 
     def add(self, events: Sequence[JournalEvent]) -> None:
         """Add a line for each event, with the present time."""
@@ -47,11 +55,13 @@ class NodeJournal:
             self._add_last_heartbeat()
         time_ms, boot = self._wall_ms(), self._state.boot
         self._lines.extend(JournalRecord(time_ms, boot, e.name, e.term, e.peer) for e in events)
-        del self._lines[128:-128]  # a peer that is cut off saves nothing, and its first lines say how that began
+        del self._lines[128:-128]  # a peer that is cut off saves only once, and its first lines say how that began
 
     def take(self) -> list[JournalRecord]:
         """Return the waiting lines, and forget them. The caller must write them."""
         lines, self._lines = self._lines, []
+        if self._disk_says_leaderless and self._state.leader is not None:
+            self._disk_says_leaderless = False  # these lines name the leader
         return lines
 
     def observe_message(self, envelope: Envelope) -> None:
@@ -65,6 +75,25 @@ class NodeJournal:
                 self._goal_is_final = True
             elif isinstance(message, SnapshotChunk):
                 self._set_catch_up_goal(message.snapshot[1].index)
+
+    # --- a time without a leader -------------------------------------------------------------------------------------
+
+    def observe_leader(self, leader: PeerId | None, now: float) -> None:
+        """Learn who leads, after a turn that has changed the leader or the term."""
+        if leader is not None:
+            self.write_due = now if self._disk_says_leaderless else inf
+        elif self._has_leader:  # a failed election does not begin the wait again
+            self.write_due = now + LEADERLESS_S
+        self._has_leader = leader is not None
+
+    def take_for_own_write(self) -> list[JournalRecord]:
+        """Take the lines for the write that is due. Return none if a save has written them meanwhile."""
+        self.write_due = inf
+        if self._has_leader:
+            return self.take() if self._disk_says_leaderless else []
+        self.add([JournalEvent(LEADERLESS, self._state.term, None)])
+        self._disk_says_leaderless = True
+        return self.take()
 
     # --- other peers' signs of life ----------------------------------------------------------------------------------
 

@@ -2,9 +2,18 @@
 
 import pytest
 
-from shardkv.raftlog.journal_lines import COMPACTED, COMPACTED_OFTEN, NO_MAJORITY_HEARD, PAUSED, UNREACHABLE, Cause
+from shardkv.raftlog.journal_lines import (
+    COMPACTED,
+    COMPACTED_OFTEN,
+    LEADERLESS,
+    NO_MAJORITY_HEARD,
+    PAUSED,
+    UNREACHABLE,
+    Cause,
+)
 from shardkv.raftlog.machine import encode_operations
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote, TransferNow, VoteReply
+from shardkv.raftlog.node import SAVE
 from shardkv.raftlog.node_journal import LOSSES_PER_TERM
 from shardkv.raftlog.types import LogId
 from tests.raftlog.lone_core import Lone, entry
@@ -96,6 +105,74 @@ async def test_a_peer_that_is_cut_off_for_long_still_knows_how_that_began(autoju
     await peer.wait(300)
     await peer.hear(1, Heartbeat(9, 0))
     assert NO_MAJORITY_HEARD in peer.journal and peer.journal[-1] == "follow" and len(peer.journal) < 300
+
+
+async def deserted_leader():
+    """Return a peer that has just stepped down, because nobody answers it."""
+    peer = await LoneNode().leading()
+    peer.puppets = set()
+    await peer.node.role_change()
+    peer.log.steps.clear()
+    return peer
+
+
+async def test_a_peer_without_a_leader_writes_its_journal_once_and_again_when_it_has_one(autojump_clock):
+    peer = LoneNode()
+    await peer.append(b"a")
+    for _ in range(2):
+        peer.log.steps.clear()
+        await peer.wait(2)  # it gives its leader up after half a second or more
+        assert not peer.log.steps
+        await peer.wait(10)
+        assert len(peer.log.steps) == 1 and peer.journal[-2:] == ["pre-candidate", LEADERLESS]
+        for _ in range(3):
+            await peer.hear(1, Heartbeat(1, 0))
+        assert len(peer.log.steps) == 2 and peer.journal[-1] == "follow"
+
+
+async def test_an_ordinary_election_and_an_idle_leader_write_no_journal_of_their_own(autojump_clock):
+    peer = await deserted_leader()
+    await peer.leading()
+    await peer.wait(10)
+    assert set(peer.log.steps) == {"save"} and LEADERLESS not in peer.journal
+
+
+async def test_a_save_that_names_the_new_leader_spares_the_second_write(autojump_clock):
+    peer = await deserted_leader()
+    await peer.wait(3)
+    assert NO_MAJORITY_HEARD in peer.journal
+    await peer.leading()
+    assert peer.log.steps == ["job", "save", "save"]
+
+
+@pytest.mark.parametrize("trouble", ["no space", "no reserve", "busy", "stopping"])
+async def test_the_journal_of_a_peer_without_a_leader_waits_for_a_disk_in_trouble(autojump_clock, trouble):
+    peer = await deserted_leader()
+    if trouble == "busy":
+        peer.log.held = "save"
+        peer.node.log.submit(lambda txn: None, lambda _: None, SAVE)
+    elif trouble == "stopping":
+        await peer.node.stop()
+    peer.node.no_space = trouble == "no space"
+    peer.log.missing = int(trouble == "no reserve")
+    await peer.wait(4)
+    await peer.log.go_on()
+    assert LEADERLESS not in peer.journal
+    peer.node.no_space = False
+    peer.log.missing = 0
+    await peer.wait(1)
+    assert (LEADERLESS in peer.journal) == (trouble != "stopping")
+
+
+async def test_a_peer_whose_last_save_was_slow_does_not_write_its_journal_alone(autojump_clock):
+    peer = LoneNode()
+    await peer.wait(0.1)
+    peer.log.held = "save"
+    await peer.append(b"a")
+    await peer.wait(2)
+    await peer.log.go_on()
+    await peer.wait(10)
+    assert peer.state.leader is None and peer.log.steps == ["save"]
 
 
 async def restarted():

@@ -11,6 +11,7 @@ from shardkv.raftlog.journal_lines import (
     DROPPED,
     LAST_ANSWER,
     LAST_HEARTBEAT,
+    LEADERLESS,
     SNAPSHOT_AT,
     SNAPSHOT_REPLACES,
     UNREACHABLE,
@@ -128,8 +129,9 @@ def _run_events(gid: int, disk: DiskRecord, run: Sequence[Row]) -> Iterator[Even
 
 def _belongs_to_another_event(name: str) -> bool:
     # "alive", `UNREACHABLE` and the last heartbeat or answer date a crash. `EXPLAINING` lines give the cause of an
-    # election or a step-down, `FACTS` describe a start, and the rest an installed snapshot.
-    if name in ("alive", UNREACHABLE) or name in EXPLAINING or name.startswith(FACTS):
+    # election or a step-down, `FACTS` describe a start, and the rest an installed snapshot. `LEADERLESS` repeats what
+    # the requests for votes show.
+    if name in ("alive", UNREACHABLE, LEADERLESS) or name in EXPLAINING or name.startswith(FACTS):
         return True
     return any(parse_line_numbers(name, form) for form in (LAST_HEARTBEAT, LAST_ANSWER, SNAPSHOT_AT, SNAPSHOT_REPLACES))
 
