@@ -152,6 +152,8 @@ WARN_AGAIN_S = 60.0
 
 repeats_calls = ContextVar("repeats_calls", default=False)
 """Set in a task that makes its calls again after their deadlines, without an end."""
+first_pause_s = ContextVar("first_pause_s", default=BACKOFF_S[0])
+"""The shortest pause of a task's calls. One that is in no hurry sets a longer one, to spare a group during its election."""
 
 
 def has_no_deadline() -> bool:
@@ -446,7 +448,7 @@ class GroupCaller:
         rounds, within = divmod(failures, len(self.addresses))
         if within or not rounds:
             return 0.0
-        low, high = BACKOFF_S
+        low, high = first_pause_s.get(), BACKOFF_S[1]
         # After 20 rounds the pause is above `high` anyway, and a far greater power would overflow.
         grown: float = low * BACKOFF_FACTOR ** min(rounds - 1, 20)
         return min(high, grown) * self._rng.uniform(0.5, 1.0)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
+from shardkv.client.group_caller import BACKOFF_S, first_pause_s
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.status import UNHEARD_S
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
@@ -98,6 +99,7 @@ class TokenWatch:
         why = await self._fetch_grants(0.0)
         task_status.started()
         await trio.sleep(0.0 if why else ASK_S)
+        first_pause_s.set(BACKOFF_S[1])  # nobody waits for the list, and all peers of a cluster ask for it
         told = False
         while True:
             why = await self._fetch_grants(ASK_S)

@@ -11,7 +11,8 @@ from shardkv.client.router import STANDING
 from shardkv.peer.address_report import AddressReport
 from shardkv.peer.followers import ANSWERED_S
 from shardkv.peer.standing import Retired, Standing, StoredHistory
-from shardkv.peer.tokens import ASK_S
+from shardkv.peer.tokens import ASK_S, TokenWatch
+from shardkv.raftlog.net.access import Access
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import LEVEL
@@ -98,6 +99,16 @@ async def test_on_slow_links_a_poll_takes_one_round_trip(autojump_clock, idle):
     await idle.poll()
     with trio.fail_after(0.31):
         await idle.poll()
+
+
+async def test_a_peer_does_not_flood_controllers_that_hold_an_election(autojump_clock, nursery, tmp_path):
+    peer = Peer()
+    peer.start_soon = nursery.start_soon
+    peer.replies["a:1"] = FOLLOWER
+    await nursery.start(TokenWatch(Access({}), peer.standing, tmp_path, lambda: None).run, print)
+    peer.asked.clear()
+    await trio.sleep(0.5)
+    assert 0 < peer.asked.count("b:1") <= 7
 
 
 async def test_addresses_are_asked_for_as_soon_as_they_change(autojump_clock, idle, nursery):
