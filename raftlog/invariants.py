@@ -290,6 +290,14 @@ def _check_log_step(core: RaftCore, before: CoreCapture, after: CoreCapture) -> 
                 raise _invariant_error(core, f"a leader replaced its own entry {at} by one of term {to}")
 
 
+def _check_majority_has(core: RaftCore, leader: Leader, after: CoreCapture) -> None:
+    """Check that a majority has a newly committed entry on disk. The leader's own copy counts only when it is durable."""
+    durable = {peer: progress.match for peer, progress in leader.progress.items()} | {core.state.me: after.stable}
+    voters = core.state.membership.voters
+    if 2 * sum(durable.get(voter.id, 0) >= after.commit.index for voter in voters) <= len(voters):
+        raise _invariant_error(core, f"it committed {after.commit}, which no majority has on disk")
+
+
 def _check_continuing_leader(core: RaftCore, before: CoreCapture, after: CoreCapture) -> None:
     """Check a leader that has stayed in its term. It commits by counting only entries of that term (section 5.4.2), and
     answers a read when a majority has confirmed the round and the index is applied (thesis, 6.4)."""
@@ -299,6 +307,9 @@ def _check_continuing_leader(core: RaftCore, before: CoreCapture, after: CoreCap
         raise _invariant_error(core, f"a leader's stable fell: {before.stable} -> {after.stable}")
     if after.commit.index > before.commit.index and after.commit.term != state.term:
         raise _invariant_error(core, f"it committed {after.commit}, an entry of an older term, by counting")
+    # If the members have changed since the last commit, another majority may have been the right one.
+    if after.commit.index > before.commit.index >= state.log.membership_since:
+        _check_majority_has(core, leader, after)
     for context, index in before.rounds:
         if index > state.applied and (context, index) not in after.rounds:
             raise _invariant_error(core, f"answered the reads at {index} of round {context}: applied {state.applied}")

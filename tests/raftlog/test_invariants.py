@@ -169,6 +169,19 @@ def test_an_old_entry_that_is_committed_by_counting_is_found():
         check_step(before, lone.core)
 
 
+def test_a_leader_that_counts_its_own_copy_before_it_is_durable_is_found():
+    lone = leader()
+    lone.saves = False
+    lone.propose()
+    before = capture_core(lone.core)
+    one, other = lone.state.role.progress.values()
+    one.match = lone.state.commit = 7
+    with pytest.raises(InvariantBroken, match="no majority has on disk"):
+        check_step(before, lone.core)
+    other.match = 7  # two followers are a majority without the leader
+    check_step(before, lone.core)
+
+
 def test_a_step_may_span_terms_in_which_another_leader_has_replaced_entries():
     lone = leader()
     before = capture_core(lone.core)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from functools import partial
 
 from shardkv.peer.hardware import OnStarted, no_audit
 from shardkv.raftlog.machine import StateMachine
@@ -29,7 +30,7 @@ from shardkv.tools.testkit.audit.facts import (
     state_facts,
     vote_facts,
 )
-from shardkv.tools.testkit.audit.results import ReportResult, RestartResult
+from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, RestartResult
 from shardkv.tools.testkit.audit.running import RunningAudit, TrialStart
 from shardkv.tools.testkit.audit.stored import UNREADABLE, DiskContents, hard_state_for_log_end, read_stored, replay
 
@@ -69,10 +70,20 @@ def _read_before_start(
     if stored is None:
         report(RestartResult(peer, "not", NO_LOG, is_update=False))
         return no_audit
-    if stored.starts == 0:  # a new disk has nothing to recover
-        return no_audit
+    if stored.starts == 0:  # a new disk has nothing to recover, so this counts as no restart
+        return partial(_check_first_start, peer, report)
     report(RestartResult(peer, "not", ENDED, is_update=False))
     return _RestartAudit(peer, stored, _expected_states(stored, state, machine), report).compare
+
+
+def _check_first_start(peer: str, report: ReportResult, node: Node) -> None:
+    """Check that a peer on an empty disk does not vote yet. Each founder of a group begins with an entry, so this peer has
+    joined later, and may stand in for a disk that has voted and acknowledged entries."""
+    state = node.core.state
+    if state.log.last == ZERO and state.mode is Mode.VOTER:
+        report(
+            LiveCheck(peer, "promises", difference="it starts on an empty disk, but may vote before it has caught up")
+        )
 
 
 class _RestartAudit:

@@ -79,6 +79,19 @@ def test_a_wrong_recovery_fails_the_test_with_both_sides(monkeypatch, bug, damag
         Simulation(1, 60)(body)
 
 
+def test_a_replaced_peer_that_may_vote_at_its_first_start_fails_the_test(monkeypatch):
+    async def body(world):
+        cluster, peer = await crashed_controller(world)
+        world._watch = None
+        monkeypatch.setattr(
+            hardware, "recover", lambda log, *more, **named: promise_forgotten(recover(log, *more, **named), log)
+        )
+        await cluster.replace(peer)
+
+    with pytest.raises(AssertionError, match="it starts on an empty disk, but may vote"):
+        Simulation(1, 60)(body)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("point", ["", "snapshot.intent.done", "snapshot.flip.done"])
 def test_no_damaged_or_missing_record_raises_a_false_alarm(point):
