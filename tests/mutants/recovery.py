@@ -1,16 +1,17 @@
-"""Plant bugs of recovery one at a time, and count those that a test in docs/examples/recovery finds.
+"""Plant bugs of recovery one at a time, and count those that the README's test or one in docs/examples/recovery finds.
 
-    python -m tests.mutants.recovery [--bugs FILE] [--test life|restarts] [--half sim|real] [--no-sweep] [NAME ...]
+    python -m tests.mutants.recovery [--bugs FILE] [--test TEST]... [--half sim|real] [--no-sweep] [NAME ...]
 
-FILE defines a list `BUGS`, as recovery_bugs.py does. No source file is changed. The exit code is 1 if a bug survives.
+FILE defines a list `BUGS`, as recovery_bugs.py does. TEST is life (the default), restarts, late_cancel or readme. With
+several, a bug counts if any of them finds it. No source file is changed. The exit code is 1 if a bug survives.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import runpy
-import shutil
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -22,6 +23,18 @@ from tests.mutants.planting import Mutant, NotPlanted, changed
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs/examples/recovery"
+
+
+def example(name: str) -> Path:
+    """Return the file with the test of this name."""
+    return ROOT / "README.md" if name == "readme" else EXAMPLES / f"test_{name}.py"
+
+
+def _source_of(test: Path) -> str:
+    text = test.read_text(encoding="utf-8")
+    if test.suffix != ".md":
+        return text
+    return next(block for block in re.findall(r"```python\n(.*?)```", text, re.DOTALL) if ".churn(" in block)
 
 
 def check_fits(bug: Mutant) -> None:
@@ -42,7 +55,7 @@ def failure_with(bug: Mutant, test: Path, half: str, *options: str) -> str:
         planter = f"from tests.mutants.planting import Edit, Mutant, plant\nplant({bug!r})\n"
         planter += f"open({folder!r} + '/planted', 'w').close()\n"  # Python only warns if this file fails
         Path(folder, "sitecustomize.py").write_text(planter)
-        shutil.copy(test, folder)
+        Path(folder, "test_example.py").write_text(_source_of(test), encoding="utf-8")
         command = [sys.executable, "-m", "pytest", "-x", "--tb=short", "--junit-xml=result.xml", "--basetemp=tmp"]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join([folder, str(ROOT)]), "PYTEST_ADDOPTS": ""}
         environment.pop("PYTEST_DISABLE_PLUGIN_AUTOLOAD", None)
@@ -68,7 +81,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help="try only these bugs")
     parser.add_argument("--bugs", default=str(Path(__file__).with_name("recovery_bugs.py")), metavar="FILE")
-    parser.add_argument("--test", choices=("life", "restarts"), default="life")
+    parser.add_argument("--test", choices=("life", "restarts", "late_cancel", "readme"), action="append")
     parser.add_argument("--half", choices=("sim", "real"), default="sim")
     parser.add_argument("--no-sweep", action="store_true", help="run the life once: a survivor takes only seconds")
     parser.add_argument("--check", action="store_true", help="only check that the bugs can be planted")
@@ -82,12 +95,14 @@ def main() -> int:
         parser.error(f"{given.bugs}: {error!r}")
     if given.check:
         return 0
-    test, found = EXAMPLES / f"test_{given.test}.py", 0
-    if failure := failure_with(Mutant("none", "", ()), test, given.half, "--sim-points=none"):
-        parser.error(f"the test fails without a bug: {failure}")
+    tests = [example(name) for name in given.test or ["life"]]
+    for test in tests:
+        if failure := failure_with(Mutant("none", "", ()), test, given.half, "--sim-points=none"):
+            parser.error(f"{test.name} fails without a bug: {failure}")
+    found = 0
     options = ["--sim-points=none"] if given.no_sweep else []
     for bug in bugs:
-        failure = failure_with(bug, test, given.half, *options)
+        failure = next(filter(None, (failure_with(bug, test, given.half, *options) for test in tests)), "")
         found += bool(failure)
         print(
             f"{'found' if failure else 'SURVIVED'} {bug.described()}",
