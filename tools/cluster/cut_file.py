@@ -12,13 +12,17 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache, partial
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from shardkv.peer.hardware import ON_STARTED
 from shardkv.places import RUN_FOLDER, pid_file
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.tcp_link import CUT_RULES
+from shardkv.raftlog.node import Node
 from shardkv.store.errors import StoreError
 from shardkv.store.failpoints import OBSERVERS, Failpoint
 from shardkv.store.space import SEEMS_FULL
@@ -27,6 +31,8 @@ from shardkv.tools.cluster.processes import is_locked, take_lock
 FILE, LOCK = f"{RUN_FOLDER}/cuts", f"{RUN_FOLDER}/cuts.lock"
 DISK_ERROR = "disk_error"
 """The event that a peer logs when the test's fault makes one of its commits fail."""
+LONG_FLUSH_S = 0.08
+"""A long log has long flushes. Only then can a compaction overtake the flush that it should have waited for."""
 _CHUNK_BYTES = 1 << 14
 
 
@@ -53,11 +59,24 @@ class Cuts(NamedTuple):
 
 
 class DiskFaults(NamedTuple):
-    """What is wrong with the disk of one peer. Each commit takes `delay_s` longer."""
+    """What is wrong with the disk of one peer. Each commit takes `delay_s` longer.
+
+    With `has_long_log`, the peer behaves as if its log were over its size limit: it compacts the log after each flush, and
+    each flush takes `LONG_FLUSH_S` longer.
+    """
 
     delay_s: float = 0.0
     is_full: bool = False
     fails: bool = False
+    has_long_log: bool = False
+
+    def limits(self, usual: NodeLimits) -> NodeLimits:
+        """Return the limits of a node with this disk."""
+        return replace(usual, log_bytes=1, keep_bytes=1) if self.has_long_log else usual
+
+    def flush_delay_s(self) -> float:
+        """Return how much longer a flush takes."""
+        return self.delay_s + (LONG_FLUSH_S if self.has_long_log else 0.0)
 
 
 class CutFile:
@@ -121,6 +140,11 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
     """The peer's side. Returns whether a test has asked for it. `report` logs an event."""
 
     path = str(folder / FILE)
+    usual_limits: dict[Node, NodeLimits] = {}
+
+    def note_node(node: Node) -> None:
+        usual_limits.clear()  # a peer that repairs its state goes on with a new node
+        usual_limits[node] = node.limits
 
     def delay_s(address: str, inbound: bool) -> float:
         faults = _parse_faults(_read_or_empty(path))
@@ -142,8 +166,13 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
         return faults if faults is not None and is_locked(folder / LOCK) else DiskFaults()
 
     def before_commit(point: Failpoint, by: object) -> None:
-        if point.name.endswith(".commit") and any(faults := disk()):
-            time.sleep(faults.delay_s)
+        if not point.name.endswith(".commit"):
+            return
+        faults = disk()
+        for node, usual in usual_limits.copy().items():  # a copy, because this may be a writer's thread
+            node.limits = faults.limits(usual)
+        if any(faults):
+            time.sleep(faults.flush_delay_s() if point.name == "flush.commit" else faults.delay_s)
             if faults.fails:
                 report({"event": DISK_ERROR, "point": point.name})
                 raise StoreError("the test has made its disk fail")
@@ -151,5 +180,6 @@ def obey_cuts(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -
     if asked := os.access(folder / LOCK, os.R_OK) and is_locked(folder / LOCK):
         CUT_RULES.append(delay_s)
         OBSERVERS.append(before_commit)
+        ON_STARTED.append(note_node)
         SEEMS_FULL.append(lambda: disk().is_full)
     return asked

@@ -1,6 +1,7 @@
 """A churn does what it reports, leaves its group whole, and refuses a cluster that it could not bring back."""
 
 import traceback
+from random import Random
 
 import pytest
 import trio
@@ -8,6 +9,7 @@ import trio
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.audit.running import RunningAudit
 from shardkv.tools.testkit.harness import churn
+from shardkv.tools.testkit.harness.churn_group import LATE_CRASH_S, ChurnedGroup
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
@@ -47,6 +49,42 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         churn.COMPACTION: "compact",
     }
     assert {evidence[event] for event in expected if event in evidence} <= seen
+
+
+async def test_long_logs_are_compacted_by_size_and_a_peer_that_was_down_needs_no_snapshot(shardkv_both):
+    async with shardkv_both(groups=1, replicas=1, shards=1) as cluster:
+        group = ChurnedGroup(cluster, 0, Random(0))
+        leader = await group.wait_until_healthy()
+        follower = group.follower(leader)
+        first_missed = group.progress[follower].last + 1
+        with trio.fail_after(60):
+            async with group.long_logs():
+                await group.kill(follower)
+                for _ in range(2):
+                    await group.append(await group.leader(), 2)
+                    await group.wait_until_flushed()
+                await group.start(follower)
+                await group.wait_until_healthy()
+                while any(entry.index <= first_missed for entry in (await cluster.disk(leader)).entries()):
+                    await trio.sleep(0.1)
+        assert not group.progress[follower].installed and not cluster._active_faults()
+
+
+def test_a_step_waits_briefly_for_a_late_crash_point_but_not_forever(shardkv_sim):
+    async def append_later(group, leader):
+        await trio.sleep(LATE_CRASH_S / 2)
+        await group.append(leader, 1)
+
+    async def body(world):
+        cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+        group = ChurnedGroup(cluster, 0, Random(0))
+        leader = await group.wait_until_healthy()
+        for point in "save.done", "snapshot.flip.done":
+            async with trio.open_nursery() as nursery, group.crashing_at(group.follower(leader), point):
+                nursery.start_soon(append_later, group, leader)
+        assert (group.crashes, group.traps) == (["save.done"], 2)
+
+    shardkv_sim(body)
 
 
 def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardkv_sim):

@@ -69,6 +69,7 @@ class _Churn:
         self._mover = ShardMover(self._control, rng, lambda: False)
         self._can_move = False
         self.group = ChurnedGroup(cluster, gid, rng)
+        self._can_spare_a_peer = len(self.group.peers) >= 3
         self.happened: set[str] = set()
         self.stage = BEFORE_EPISODES
         """How far the churn has come, in words for the note on its failure."""
@@ -99,7 +100,7 @@ class _Churn:
                 episodes[f"a crash after write {write} of a change"] = partial(self._interrupted_change, write)
             if not self._gid:
                 episodes["a cancelled change"] = self._cancelled_change
-        if len(self.group.peers) >= 3:
+        if self._can_spare_a_peer:
             episodes["a cut-off leader"] = self._truncation
             episodes["a missed change of members"] = self._missed_membership_change
             episodes["a damaged log"] = self._damaged_log
@@ -198,34 +199,36 @@ class _Churn:
             raise AssertionError(f"{move} was cancelled before its shard could be read, but took place")
 
     async def _compaction(self, leader: str) -> None:
-        async def compact_during_a_change() -> None:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._write_or_move)
-                await self._cluster.snapshot(self._gid)
+        """Let the peers compact by size. They go on applying entries while they flush an older state."""
 
-        # On slow disks, the peers go on applying entries while they write an older state.
-        for peer in self.group.peers:
-            await self._cluster.slow_disk(peer, self._rng.uniform(0.02, 0.06))
-        try:
-            await self.group.crash_during(
-                compact_during_a_change, self.group.follower(leader), self._random_crash_point("flush", "compact")
-            )
-        finally:
-            with trio.CancelScope(shield=True):
-                for peer in self.group.peers:
-                    await self._cluster.heal_disk(peer)
+        async def write_and_catch_up() -> None:
+            await self.group.append(await self.group.leader(), 2)
+            await self.group.wait_until_healthy()
+
+        follower = self.group.follower(leader)
+        async with self.group.long_logs():
+            if self._can_spare_a_peer:  # it then needs entries that the leader has compacted, but kept on its disk
+                await self.group.kill(follower)
+            await self._write_or_move()
+            await self.group.wait_until_flushed()
+            await self.group.crash_during(write_and_catch_up, follower, self._random_crash_point("flush", "compact"))
         await self.group.wait_until_healthy()
-        await self._cluster.snapshot(self._gid)  # the first one has left out a peer that was down
+        await self._cluster.snapshot(self._gid)
         self.happened.add(COMPACTION)
 
     async def _truncation(self, leader: str) -> None:
+        """Let a peer with a longer log of an older term take part in an election, and then drop its entries."""
         async with self.group.isolating_leader(leader, entries=20) as own:
+            cut_off = self.group.progress.get(leader)
             await self.group.take_down(leader)
-            await self.group.start(leader)
-            await self.group.leader()
-            recovered = self.group.progress.get(leader)
+            # Once all others have an entry of the new term, the old leader must not win.
+            successor = await self.group.wait_until_healthy(without=leader)
+            await self.group.kill(successor)
+        await self.group.start(leader)
+        await self.group.leader()
+        await self.group.start(successor)
         await self.group.wait_until_healthy()
-        if own and recovered and recovered.last >= own[-1]:  # its disk had them
+        if own and cut_off and cut_off.last >= own[-1]:
             self.happened.add(TRUNCATION)
 
     async def _missed_membership_change(self, leader: str) -> None:
@@ -299,8 +302,10 @@ class _Churn:
         if self._cluster._running(self._gid):
             await self._cluster.crash_group(self._gid)
         self.happened.add(CRASH_OF_ALL)
-        # One peer crashes again, with a vote in a term of which it has no entry.
-        await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
+        # One peer crashes again, with a vote in a term of which it has no entry. On unequal disks, a vote or an entry of
+        # the others can be durable before a peer's own.
+        async with self.group.slow_disks():
+            await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
 
 
 def _check_no_violations(violations: list[str]) -> None:

@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from random import Random
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 
 import trio
 
 from shardkv.peer.admin import STATUS_S
+from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.testkit.harness.crash_points import POLL_S, CrashTrap
 from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
 from shardkv.tools.testkit.harness.snapshots import Compact
@@ -21,10 +22,14 @@ from shardkv.tools.testkit.harness.workload import WorkloadTarget
 
 LIMIT_S = 60.0
 """The time for one episode, which usually takes a few seconds."""
+LATE_CRASH_S = 0.5
+"""How long a step waits for its crash point after its work is done. A follower may get there later than the majority."""
 
 
 class ChurnTarget(WorkloadTarget, Protocol):
     """The parts of `Cluster` that a churn needs."""
+
+    _disk_faults: dict[str, DiskFaults]
 
     async def kill(self, name: str) -> None: ...
     async def stop(self, name: str) -> None: ...
@@ -43,6 +48,7 @@ class ChurnTarget(WorkloadTarget, Protocol):
     async def snapshot(self, gid: int) -> None: ...
     async def add_peer(self, gid: int) -> str: ...
     async def remove_peer(self, name: str) -> None: ...
+    async def _break_disk(self, name: str, **faults: Any) -> None: ...
     def _state(self, name: str) -> str: ...
     def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[CrashTrap]: ...
     def _check_audit(self) -> None: ...
@@ -72,15 +78,27 @@ class ChurnedGroup:
             if leader := leader_with_quorum(self.progress, self._cluster._reaches):
                 return leader
 
-    async def wait_until_healthy(self) -> str:
-        """Wait until each peer has its data, may vote, and has applied the leader's present log. Return the leader."""
+    async def wait_until_healthy(self, without: str = "") -> str:
+        """Wait until each peer has its data, may vote, and has applied the leader's present log. Return the leader.
+
+        The peer `without` is not waited for.
+        """
         goals: dict[int, int] = {}
         while True:
             leader = await self.leader()
             goal = goals.setdefault(self.progress[leader].term, self.progress[leader].last)
             ready = {name for name, one in self.progress.items() if one.applied >= goal and not one.recovering}
-            if ready.issuperset(self._cluster.addresses(self._gid)):
+            if ready.issuperset(self._cluster.addresses(self._gid).keys() - {without}):
                 return leader
+
+    async def wait_until_flushed(self) -> None:
+        """Wait until a leader's state/ has all entries that its log has now."""
+        goals: dict[int, int] = {}
+        while True:
+            leader = await self.leader()
+            reported = self.progress[leader]
+            if reported.snapshot >= goals.setdefault(reported.term, reported.last):
+                return
 
     async def append(self, leader: str, count: int) -> range:
         """Ask a leader to append so many empty entries. Return the new indexes: none if it no longer leads."""
@@ -120,13 +138,16 @@ class ChurnedGroup:
 
     @asynccontextmanager
     async def crashing_at(self, peer: str, point: str, occurrence: int = 1) -> AsyncIterator[CrashTrap]:
-        """Crash a peer if it reaches the point during the block, and start it again afterwards."""
+        """Crash a peer if it reaches the point during the block or soon after it, and start it again afterwards."""
         lines = self._cluster._faults.lines
         place = len(lines)
         self.traps += 1
         lines.append(f"crash_at {peer} {point}")
         async with self._cluster._arm_crash_point(peer, point, occurrence) as trap:
             yield trap
+            with trio.move_on_after(LATE_CRASH_S):
+                while not trap.has_struck():
+                    await trio.sleep(POLL_S)
         if trap.has_struck():
             self.crashes.append(point)
             await self.start(peer)
@@ -148,6 +169,33 @@ class ChurnedGroup:
             nursery.start_soon(do_work)
             while not (done.is_set() or trap.has_struck()):
                 await trio.sleep(2 * POLL_S)
+
+    @asynccontextmanager
+    async def slow_disks(self) -> AsyncIterator[None]:
+        """Slow the disks down for the block, each by another delay."""
+        async with self._healing_disks():
+            for peer in self.peers:
+                await self._cluster.slow_disk(peer, round(self._rng.uniform(0.01, 0.04), 3))
+            yield
+
+    @asynccontextmanager
+    async def long_logs(self) -> AsyncIterator[None]:
+        """Make the peers treat their logs as too long during the block, so that they compact them as in ordinary use."""
+        self._cluster._faults.lines.append(f"the logs of group {self._gid} count as too long, and flushes are slow")
+        async with self._healing_disks():
+            for peer in self.peers:
+                await self._cluster._break_disk(peer, has_long_log=True)
+            yield
+
+    @asynccontextmanager
+    async def _healing_disks(self) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            with trio.CancelScope(shield=True):
+                for peer in self.peers:
+                    if peer in self._cluster._disk_faults:
+                        await self._cluster.heal_disk(peer)
 
     @asynccontextmanager
     async def isolating_leader(self, leader: str, entries: int) -> AsyncIterator[range]:

@@ -306,9 +306,13 @@ class SimGroup:
     def _apply_disk_faults(self, peer: int) -> None:
         """Make the disk of a peer that is up behave as `_disk_faults` says."""
         alive, faults, disk = self.peers[peer], self._disk_faults.get(peer, DiskFaults()), self._world._disk_conditions
-        if faults.delay_s:
-            disk = replace(disk, stall=1.0, stall_s=(faults.delay_s, faults.delay_s))
-        alive.log.conditions = alive.state.conditions = replace(disk, error=1.0) if faults.fails else disk
+        if faults.fails:
+            disk = replace(disk, error=1.0)
+        for writer, delay_s in (alive.log, faults.delay_s), (alive.state, faults.flush_delay_s()):
+            writer.conditions = replace(disk, stall=1.0, stall_s=(delay_s, delay_s)) if delay_s else disk
+        # Other limits are those of `inject_faults`, which restores them by itself.
+        if alive.node.limits in (self._limits, DiskFaults(has_long_log=True).limits(self._limits)):
+            alive.node.limits = faults.limits(self._limits)
         alive.node.no_space = faults.is_full
         if alive.replica is not None:
             alive.replica.on_shortage(

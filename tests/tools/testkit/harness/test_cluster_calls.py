@@ -132,7 +132,7 @@ def test_peers_are_added_at_once_and_after_a_call_that_has_failed(shardkv_sim):
 
 
 def test_the_last_delay_of_a_link_counts_and_faults_end_with_the_lock_of_their_test(tmp_path, monkeypatch):
-    for name in ("CUT_RULES", "OBSERVERS", "SEEMS_FULL"):
+    for name in ("CUT_RULES", "OBSERVERS", "ON_STARTED", "SEEMS_FULL"):
         monkeypatch.setattr(cut_file, name, [])
     file = cut_file.CutFile(tmp_path)
     cuts = cut_file.Cuts(delays=[(A, B, 0.2), (A, B, 0.1), (B, A, inf), (B, A, 0.1)])

@@ -95,6 +95,7 @@ async def test_a_stop_is_orderly_a_kill_is_not_and_a_power_cut_is_silent(shardkv
             return not cluster._world._machine(A).up
         monkeypatch.setattr(cut_file, "CUT_RULES", rules := [])
         monkeypatch.setattr(cut_file, "OBSERVERS", [])
+        monkeypatch.setattr(cut_file, "ON_STARTED", [])
         monkeypatch.setattr(cut_file, "SEEMS_FULL", [])
         assert cut_file.obey_cuts(cluster.folder, "server-0-0", print)
         return rules[0](cluster.addresses()[A], False) == inf
