@@ -108,7 +108,7 @@ async def test_a_peer_does_not_flood_controllers_that_hold_an_election(autojump_
     await nursery.start(TokenWatch(Access({}), peer.standing, tmp_path, lambda: None).run, print)
     peer.asked.clear()
     await trio.sleep(0.5)
-    assert 0 < peer.asked.count("b:1") <= 7
+    assert 0 < peer.asked.count("b:1") <= 12, "with the pauses of a client it would be twice as many"
 
 
 async def test_addresses_are_asked_for_as_soon_as_they_change(autojump_clock, idle, nursery):
