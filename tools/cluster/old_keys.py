@@ -89,18 +89,21 @@ def refuse_half_restored(manifest: Manifest) -> None:
         raise Refused(PENDING_WORK_TEXT["restore"])
 
 
-def in_process_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
+def in_process_controller(rpc: RpcClient, manifest: Manifest, *, waits_for_space: bool = False) -> Controller:
     """Return a controller in this process that works on the records of the cluster's controllers. `rpc` must have the
-    cluster's secret. Its calls wait forever, also for disk space."""
+    cluster's secret. Its calls wait forever for an answer. If the controllers are short of disk space, a write raises
+    `Unavailable`, or with `waits_for_space` waits for that too."""
     from shardkv.client.api import make_group_client
+    from shardkv.ctrler.config_store import RemoteStore
     from shardkv.ctrler.controller import Controller
     from shardkv.ctrler.service import group_clients
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.patient_store import PatientStore
 
     rng = SystemRandom()
+    store_type = PatientStore if waits_for_space else RemoteStore
     return Controller(
-        PatientStore(make_group_client(rpc, manifest.controllers, rng)),
+        store_type(make_group_client(rpc, manifest.controllers, rng)),
         group_clients(rpc),
         nonce=rng.randbytes(12),
         shards=manifest.shards,

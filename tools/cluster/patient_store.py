@@ -1,4 +1,4 @@
-"""The controllers' records, as a command sees them that gives a new cluster its keys: `PatientStore`."""
+"""The controllers' records, as a restore writes them: `PatientStore`."""
 
 from __future__ import annotations
 

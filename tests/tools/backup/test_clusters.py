@@ -263,6 +263,10 @@ async def test_each_put_of_a_restore_waits_for_the_controllers_disk_space(
             else:
                 with pytest.raises(ClusterError, match="the controllers have not taken note of the restore in 1 s"):
                     await new.up(layout)
+                # Other commands have no deadline for such a put, so they must not wait.
+                async with network(new.manifest.cluster, new.manifest.secret) as rpc:
+                    with trio.fail_after(60), pytest.raises(Unavailable):
+                        await in_process_controller(rpc, new.manifest).records.store.put("key", b"", 0)
     assert "the controllers are short of disk space" in capsys.readouterr().err
 
 

@@ -98,8 +98,9 @@ class Restore(KeySource):
         """`restore.announce_restore`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""
         if level < features.DUE_WORK:
             return groups
+        controller = in_process_controller(rpc, manifest, waits_for_space=True)
         with trio.move_on_after(self._deadline_s):
-            return await announce_restore(in_process_controller(rpc, manifest), self.hash, groups)
+            return await announce_restore(controller, self.hash, groups)
         raise ClusterError(f"the controllers have not taken note of the restore in {self._deadline_s:g} s")
 
     async def fill(
@@ -116,7 +117,7 @@ class Restore(KeySource):
             targets = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in groups.items()}
             source = ShardSource(self._keys, self.floor, lambda size: self._progress("writing", size))
             await Installer(config, level, self._deadline_s).install_all(source, targets)
-        controller = in_process_controller(rpc, manifest)
+        controller = in_process_controller(rpc, manifest, waits_for_space=True)
         with trio.move_on_after(self._deadline_s) as waiting:
             if self.grants and unfinished:  # later they may have been removed
                 await change_tokens(
