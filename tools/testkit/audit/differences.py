@@ -14,14 +14,15 @@ from shardkv.raftlog.storage import hard_copies, read_boot, read_intent
 from shardkv.raftlog.types import ZERO, Entry, LogId
 from shardkv.store.engine import ReadTxn
 from shardkv.tools.inspect.text.formatting import format_position
-from shardkv.tools.testkit.audit.facts import Facts, format_membership, format_voting_mode, vote_facts
+from shardkv.tools.testkit.audit.facts import Facts, contrast, format_membership, format_voting_mode, vote_facts
 
 
 def fact_differences(found: Facts, expected: Facts) -> Iterator[str]:
     """Describe the facts that both sides have, with different values."""
     for name, words in expected.items():
         if found.get(name, words) != words:
-            yield f"its {name} would be {found[name]}, not {words}"
+            wrong, right = contrast(found[name], words)
+            yield f"its {name} would be {wrong}, not {right}"
 
 
 def entries_between(log: LogView, above: int, upto: int) -> Sequence[Entry]:
@@ -46,7 +47,9 @@ def core_differences(restarted: CoreState, live: CoreState) -> Iterator[str]:
         pairs = zip(entries_between(restarted.log, base, last), entries_between(live.log, base, last), strict=True)
         yield from (f"its entry {format_position(known.id)} would differ" for stored, known in pairs if stored != known)
         if _is_saved(live) and restarted.membership != live.membership:
-            yield f"its members would be {format_membership(restarted.membership)}, not {format_membership(live.membership)}"
+            yield from fact_differences(
+                *({"members": format_membership(core.membership)} for core in (restarted, live))
+            )
 
 
 def record_differences(log: ReadTxn, live: CoreState, highest: LogId) -> Iterator[str]:

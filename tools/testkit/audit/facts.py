@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from itertools import groupby
 from typing import NamedTuple
 from zlib import crc32
 
@@ -16,6 +18,10 @@ from shardkv.store.engine import ReadTxn
 from shardkv.tools.inspect.text.formatting import format_position
 
 Facts = dict[str, str]
+SHORT = 50
+"""Two values of up to so many characters can be compared at a glance."""
+_LIST = re.compile(r"(?P<name>\w+ \[|\()(?P<items>(?:'[^']*'|[^]')])*)")
+"""A list in brackets with the word before it, or one in parentheses. A quoted address may have brackets of its own."""
 
 
 class RaftFields(NamedTuple):
@@ -107,3 +113,22 @@ def format_membership(members: Membership) -> str:
 
 def _format_peers(members: Sequence[Member]) -> str:
     return f"[{', '.join(f'{one.id} on disk {one.incarnation}' for one in members)}]"
+
+
+def contrast(first: str, second: str) -> tuple[str, str]:
+    """Shorten two long descriptions to what differs: "..." replaces the items that both have in the same list."""
+    if min(len(first), len(second)) <= SHORT:
+        return first, second
+    common = _list_items(first) & _list_items(second)
+
+    def without_common(listed: re.Match[str]) -> str:
+        items = ["..." if (listed["name"], item) in common else item for item in listed["items"].split(", ")]
+        return f"{listed['name']}{', '.join(item for item, _ in groupby(items))}"
+
+    shortened = _LIST.sub(without_common, first), _LIST.sub(without_common, second)
+    # They may differ only in their order.
+    return (first, second) if shortened[0] == shortened[1] else shortened
+
+
+def _list_items(description: str) -> set[tuple[str, str]]:
+    return {(name, item) for name, items in _LIST.findall(description) for item in items.split(", ")}

@@ -25,6 +25,7 @@ from shardkv.tools.inspect.text.formatting import format_position
 from shardkv.tools.testkit.audit.facts import (
     Facts,
     RaftFields,
+    contrast,
     format_voting_mode,
     new_machine_like,
     state_facts,
@@ -172,7 +173,8 @@ class _RestartAudit:
     def _record_differences(self, disk: Facts, peer: Facts, disk_has: str = "the disk had") -> None:
         for name, words in disk.items():
             if peer[name] != words:
-                self._differences.setdefault(name, f"{disk_has} {words}, but the peer has {peer[name]}")
+                stored, recovered = contrast(words, peer[name])
+                self._differences.setdefault(name, f"{disk_has} {stored}, but the peer has {recovered}")
 
     def _report_result(self, gap: str = "") -> None:
         gap = self._gap or gap
