@@ -51,7 +51,7 @@ class Network(Links):
         if closed := self._blocked.mend(
             (self._check_host_name(source), self._check_host_name(target)) for source, target in links
         ):
-            self._note(f"open again: {describe(closed)}")
+            self._note(f"this cut ends: {describe(closed)}")
 
     def block(self, source: str, target: str) -> None:
         """Packets from one host to another disappear. The other direction stays as it is."""
