@@ -22,6 +22,7 @@ from shardkv.tools.common.failure import NEGATIVE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.demos.demo import DemoResult
+    from shardkv.tools.inspect.cluster.scenario_record import KnownExit
 
 WIDTH = 100
 INTRODUCTION = (
@@ -97,6 +98,7 @@ def _run_once(
     folder = Path(tempfile.mkdtemp(prefix="shardkv-demo-"))
     disk = folder / "killed"
     steps: list[tuple[int, str]] = []
+    kills: list[KnownExit] = []
 
     def tell(line: str) -> None:
         steps.append((time.time_ns() // 1_000_000, line))
@@ -109,14 +111,14 @@ def _run_once(
     how: dict[str, Any] = {"peers": peers, "store": store, "down": down, "lease_reads": lease_reads, "tell": tell}
     try:
         # The copy of the killed peer's disk is for the command that `_print_result` suggests, which JSON lacks.
-        outcome = run(lambda: run_demo(folder / "cluster", copy_to=None if as_json else disk, **how))
+        outcome = run(lambda: run_demo(folder / "cluster", copy_to=None if as_json else disk, kills=kills, **how))
     except KeyboardInterrupt:  # the run has not failed, so there is nothing to look into
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
         raise
     # The page is made from the directories, so it comes before their removal.
     if html is not None:
-        _write_html(html, folder / "cluster", steps, outcome)
+        _write_html(html, folder / "cluster", steps, kills, outcome)
     if outcome.passed and not keep:
         shutil.rmtree(folder / "cluster", ignore_errors=True)
         with suppress(OSError):  # then the copy stays where it is, and so does its folder
@@ -136,7 +138,9 @@ def _run_once(
     return outcome
 
 
-def _write_html(html: Path, cluster: Path, steps: list[tuple[int, str]], outcome: DemoResult) -> None:
+def _write_html(
+    html: Path, cluster: Path, steps: list[tuple[int, str]], kills: list[KnownExit], outcome: DemoResult
+) -> None:
     """Write the page of a run. If that fails, mark `outcome` as failed."""
     from shardkv.tools.demos.demo import write_page
 
@@ -144,7 +148,7 @@ def _write_html(html: Path, cluster: Path, steps: list[tuple[int, str]], outcome
     if not outcome.passed:
         problems = [*filter(None, [outcome.error]), *outcome.findings] or ["the peer did not recover"]
     try:
-        write_page(html, cluster, steps, problems)
+        write_page(html, cluster, steps, kills, problems)
     except OSError as error:
         outcome.findings.append(f"{html} cannot be written: {error.strerror}")
         outcome.passed = False

@@ -53,6 +53,7 @@ function search(changes) {
 }
 
 function selectionOf(card) {
+  if (card.view) return { item: card.item, around: card.item, zoom: card.view[0] ? rangeText(card.view) : "", tab: card.tab };
   const ends = card.during ?? card.within, whole = axis.end - axis.begin;
   const margin = ends && Math.max((ends[1] - ends[0]) / 4, Math.min(whole / 15, 10));
   const range = ends && ends[1] - ends[0] < whole ? rangeText([ends[0] - margin, ends[1] + margin]) : "";
@@ -117,6 +118,12 @@ function drawTables() {
   });
   for (const table of all(".events")) {
     table.caption.textContent = `${all("tbody tr:not([hidden])", table).length} of ${table.tBodies[0].rows.length} events`;
+  }
+  /* Such a card filters no events, so the table opens at the card's time instead. */
+  const card = selectedCard();
+  if (card?.view && !words.length) {
+    const row = all(".events tr.bad").findLast((one) => one.dataset.at <= card.during[1] + 1e-6), panel = row?.closest(".panel");
+    if (row) panel.scrollTop += row.getBoundingClientRect().bottom - panel.getBoundingClientRect().bottom + panel.clientHeight / 5;
   }
 }
 

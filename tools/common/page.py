@@ -71,13 +71,14 @@ def _format_utc(zero_ms: int, after_s: float) -> str:
 @dataclass(frozen=True)
 class Axis:
     """Maps values to places between 0 and 1. `unit` is "s" for times, or the name of what is counted ("shard").
-    With `zero_ms`, the wall time of the value 0, times are shown in UTC."""
+    With `zero_ms`, the wall time of the value 0, times are shown in UTC. `is_virtual`: a simulation has invented them."""
 
     begin: float
     end: float
     log: bool = False
     unit: str = ""
     zero_ms: int = 0
+    is_virtual: bool = False
 
     @classmethod
     def over(cls, values: Iterable[float], log: bool = False, room: float = 1.0) -> Axis:
@@ -456,8 +457,8 @@ class Card(NamedTuple):
     """Something to select beside the chart. `tone` is "bad", "warn" or empty, and a `doubt` makes it dashed.
 
     On the chart's axis, it is known to cover `during`, and lies `within` wider bounds. It is drawn across its `groups`
-    with its `label`. Selecting it flags its `lanes`, opens its `tab`, and shows its `details` and `commands`, each with a
-    caption.
+    with its `label`. Selecting it flags its `lanes`, opens its `tab`, and shows its `details`, `excerpts` and
+    `commands`, each with a caption. With a `view`, it also zooms the chart to that range.
     """
 
     title: str
@@ -473,10 +474,12 @@ class Card(NamedTuple):
     details: Sequence[tuple[str, str]] = ()
     commands: Sequence[tuple[str, str]] = ()
     doubt: str = ""
+    excerpts: Sequence[tuple[str, str]] = ()
+    view: tuple[float, float] | None = None
 
     def for_script(self) -> dict[str, Any]:
         """What the script needs to draw and select it."""
-        names = ("tone", "during", "within", "label", "groups", "lanes", "tab")
+        names = ("tone", "during", "within", "label", "groups", "lanes", "tab", "view")
         return {name: getattr(self, name) for name in names} | {"doubt": bool(self.doubt)}
 
 
@@ -502,6 +505,7 @@ class Page:
     headline: str = ""
     incidents: Sequence[Card] = ()
     lists: Mapping[str, Sequence[Card]] = field(default_factory=dict)
+    incidents_heading: str = ""
 
     def html(self) -> str:
         """The file."""

@@ -44,10 +44,11 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.common.failure_page import Step
 from shardkv.tools.common.page import Card
 from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
+from shardkv.tools.inspect.cluster.scenario_record import ORDERED, RECORD_FILE, KnownExit, ScenarioRecord
 from shardkv.tools.inspect.report.verdict_page import Report, traces_of
-from shardkv.tools.inspect.timeline.merge_events import Event, set_crash_time
 from shardkv.tools.inspect.verdict.run_checks import findings, judge
 from shardkv.tools.testkit.harness.snapshots import snapshot_processes
 from shardkv.user_files import write_private
@@ -120,6 +121,12 @@ class DemoRun:
     uncounted_requests: int = 0
     copy_to: Path | None = None
     """Where to put a copy of the killed peer's directory, as the kill left it."""
+    kills: list[KnownExit] = field(default_factory=list)
+
+    async def kill(self, peer: str) -> None:
+        """Kill a peer, and record when: its disk shows only its last sign of life."""
+        self.kills.append(KnownExit(time.time_ns() // 1_000_000, peer, "the demo killed it (kill -9)", ORDERED))
+        await self.cluster.kill(peer)
 
     async def request_counts(self) -> dict[str, int]:
         """How many requests each running peer has sent. This question itself is not counted."""
@@ -169,10 +176,12 @@ async def run_demo(
     tell: Tell,
     lease_reads: bool = False,
     copy_to: Path | None = None,
+    kills: list[KnownExit] | None = None,
 ) -> DemoResult:
     """Run the scenario once, in a new directory. Does not raise if the scenario fails; the result says so.
 
-    `tell` gets each step as text for the user. `copy_to` is a new directory for a copy of the killed peer's disk."""
+    `tell` gets each step as text for the user. `copy_to` is a new directory for a copy of the killed peer's disk.
+    The kills are appended to `kills`, for the page."""
     outcome = DemoResult(peers=peers, store=store, down=down, lease_reads=lease_reads)
     began = time.monotonic()
     share_token()
@@ -181,6 +190,7 @@ async def run_demo(
         tell(f"Starting {peers} controller{'s' * (peers > 1)}, and groups 1 and 2 with 3 processes each.")
         async with demo_cluster(folder, layout, tell, outcome) as at:
             at.copy_to = copy_to
+            at.kills = [] if kills is None else kills
             first = await at.ctl.query()
             shards = first.shards
             if set(shards) != {1}:
@@ -210,34 +220,18 @@ def _verify_disks(folder: Path, outcome: DemoResult, tell: Tell) -> None:
     tell(f"Stopped the cluster, checked all {len(directories)} disks, and {result}.")
 
 
-class _KillMessage(str):
-    """The line that tells of a kill."""
-
-    peer: str
-
-
-def _kill_message(peer: str, more: str) -> _KillMessage:
-    line = _KillMessage(f"Killed {peer} with kill -9. {more}")
-    line.peer = peer
-    return line
-
-
-def _with_steps(found: list[Event], told: Sequence[tuple[int, str]]) -> list[Event]:
-    """Add the steps of the scenario to the events that were found on the disks."""
-    for time_ms, line in told:
-        found.append(Event(time_ms, "clients", 0, "client", 0, line))
-        if isinstance(line, _KillMessage):  # the disks show only the last sign of life
-            text = "is killed by the test (kill -9)"
-            if not set_crash_time(found, line.peer, time_ms, text):  # a kvsrv keeps no journal
-                found.append(Event(time_ms, line.peer, 0, "crash", 0, text))
-    return sorted(found, key=Event.sort_time)
-
-
-def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], problems: Sequence[str] = ()) -> None:
+def write_page(
+    file: Path, folder: Path, told: Sequence[tuple[int, str]], kills: Sequence[KnownExit], problems: Sequence[str] = ()
+) -> None:
     """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
-    with their times in unix ms. It has passed if there are no `problems`."""
+    with the times in unix ms at which they were `told`. It has passed if there are no `problems`."""
+    # A step is told when it is done, so it began when the one before was told. The first one is told at once.
+    begins_ms = [time_ms for time_ms, _ in (*told[:1], *told)]
+    steps = [Step(begin_ms, line) for begin_ms, (_, line) in zip(begins_ms, told, strict=False)]
+    record = ScenarioRecord(time.time_ns() // 1_000_000, steps=steps, exits=list(kills))
+    write_private(folder / RECORD_FILE, record.as_json())
     verdict = judge([folder])
-    page = Report(verdict, traces_of(verdict)).page(amend=lambda found: _with_steps(found, told))
+    page = Report(verdict, traces_of(verdict)).page(record=record)
     failures = [Card("The demo failed", text, tone="bad", details=[("Problem", text)]) for text in problems]
     page = replace(
         page,
@@ -350,14 +344,10 @@ async def _raft_scenario(at: DemoRun) -> None:
     async with _pause_measuring(at):
         await _snapshot_and_change(at)
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
-    await cluster.kill(victim)
+    await at.kill(victim)
     outcome.killed = victim
-    tell(
-        _kill_message(
-            victim,
-            "It was the controllers' leader." if victim == leader else "It was a controller, but not their leader.",
-        )
-    )
+    role = "the controllers' leader" if victim == leader else "a controller, but not their leader"
+    tell(f"Killed {victim} with kill -9. It was {role}.")
     await join_and_leave(at)
     await ready.record_totals(at, last_count)
     await _recover(at, victim)
@@ -389,9 +379,10 @@ async def _recover(at: DemoRun, victim: str) -> None:
     tell(f"{victim} caught up to configuration {num}, and now has the same state as the other controllers.")
     others = [n for n in cluster.running(0) if n != victim][: (at.outcome.peers - 1) // 2]
     for other in others:
-        await cluster.kill(other)
+        await at.kill(other)
         needed = f", so there is no majority without {victim}" if other == others[-1] else ""
-        tell(_kill_message(other, f"{len(cluster.running(0))} of {at.outcome.peers} controllers are left{needed}."))
+        left = f"{len(cluster.running(0))} of {at.outcome.peers} controllers are left"
+        tell(f"Killed {other} with kill -9. {left}{needed}.")
     await at.ctl.query(deadline_s=20)
     if await at.ctl.join({1: list(cluster.addresses(1).values())}) != num + 1:
         raise DemoFailed("the change after the recovery is not the next configuration")
@@ -445,9 +436,9 @@ async def _kvsrv_scenario(at: DemoRun) -> None:
     ready = await Baseline.now(at)
     await spread_puts(at)
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
-    await cluster.kill(victim)
+    await at.kill(victim)
     outcome.killed = victim
-    tell(_kill_message(victim, "It was the only controller, so the next change has to wait for its restart."))
+    tell(f"Killed {victim} with kill -9. It was the only controller, so the next change has to wait for its restart.")
     restart_at = trio.current_time() + KVSRV_DOWN_S
 
     async def come_back() -> None:

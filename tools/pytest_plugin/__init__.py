@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 from shardkv.tools.pytest_plugin.bytecode import use_installed_bytecode
+from shardkv.tools.pytest_plugin.failure_pages import add_failure_pages, note_failure, stop_timeout
 from shardkv.tools.pytest_plugin.fixtures import FIXTURES, add_fixtures
 from shardkv.tools.pytest_plugin.fixtures import shardkv_both as shardkv_both
 from shardkv.tools.pytest_plugin.fixtures import shardkv_cluster as shardkv_cluster
@@ -29,6 +30,7 @@ from shardkv.tools.pytest_plugin.fixtures import shardkv_sim as shardkv_sim
 from shardkv.tools.pytest_plugin.fixtures import world as world
 from shardkv.tools.pytest_plugin.items import is_simulated, seed_id, state_if_any, uses_fixture
 from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_of, seeds_to_run
+from shardkv.tools.pytest_plugin.replay import is_soft_failure
 
 pytest_plugins = (
     "shardkv.tools.pytest_plugin.audit",  # the restarts of peers
@@ -68,7 +70,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the markers."""
+    """Register the markers, and the plugin that writes pages."""
+    add_failure_pages(config)
     config.addinivalue_line(
         "markers",
         "sim_cluster_sweep(*peers_or_groups, points='*', most=100, down_s=0): rerun a test for each crash of its cluster",
@@ -103,14 +106,33 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("shardkv_seed", seeds, ids=[seed_id(seed) for seed in seeds], indirect=True)
 
 
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+    """Note when the test's function runs."""
+    if (state := state_if_any(item)) is not None:
+        state.is_in_call = True
+    yield
+    if state is not None:
+        state.is_in_call = False
+
+
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)  # outside of the sweep's, which may make it a failure
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Add a section to the report of a failed test: what happened, and the command that repeats it."""
+def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
+    """Add to the report of a failed test what happened and the command that repeats it, and prepare its page."""
     outcome = yield
     if (state := state_if_any(item)) is None or outcome.excinfo is not None:
         return
     report = outcome.get_result()
-    if report.failed and state.notes:
-        report.sections.append(("shardkv", "\n".join(line for lines in state.notes for line in lines())))
+    # Nobody reads the other runs of a sweep, and each of their reports would leave a copy of the disks.
+    if report.failed and state.reported:
+        is_over = not state.is_in_call
+        if is_over and call.excinfo is not None:
+            stop_timeout(item)
+        if state.notes:
+            report.sections.append(("shardkv", "\n".join(line for lines in state.notes for line in lines())))
+        if is_over and is_soft_failure(report):  # which a strict XPASS is not
+            note_failure(item, call, report)
     if report.when == "teardown":
-        state.notes.clear()  # they keep whole worlds in memory
+        # They keep whole worlds in memory.
+        state.notes.clear()
+        state.page_subjects.clear()

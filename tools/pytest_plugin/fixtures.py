@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.pytest_plugin.items import (
+    PageSubject,
     both_fixture_error,
     format_repro_hint,
     real_or_sim_case,
@@ -69,6 +70,8 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
     made: list[ProcessCluster] = []
+    seed = seeds_of(request.config)[0]
+    state_of(request.node).page_subjects.append(PageSubject(seed))
 
     def make(*, machine: type[StateMachine] | None = None, **layout: Any) -> ProcessCluster:
         folder = tmp_path / f"cluster-{len(made) + 1}"
@@ -79,7 +82,8 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
 
             cluster = ProcessGroup(folder, machine, **layout)
         made.append(cluster)
-        cluster._ends_with_test, cluster._seed = True, seeds_of(request.config)[0]
+        cluster._ends_with_test, cluster._seed = True, seed
+        state_of(request.node).page_subjects.append(PageSubject(seed, cluster._disks_and_record))
         state_of(request.node).notes.append(cluster._report)
         state_of(request.node).audits.append(cluster._audit.results)
         state_of(request.node).remarks.append(cluster._faults.remarks.copy)
@@ -108,6 +112,7 @@ def shardkv_both(
     # `tmp_path` may go with its test.
     factory._folder = tmp_path_factory.mktemp(f"{real_or_sim_case(item).kind}-cluster-")
     state.notes.append(factory._report)
+    state.page_subjects.append(PageSubject(shardkv_seed, factory._disks_and_record, factory._interrupted_at))
     state.remarks.append(factory._faults.remarks.copy)
     if real_or_sim_case(item).kind == "real":
         state.audits.append(lambda: _real_cluster_audit(factory))
@@ -135,6 +140,7 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     with closing(_new_world(item, shardkv_seed)) as made:
         state_of(item).notes.append(lambda: [*_peers_down(made), *made.report(), format_repro_hint(item, shardkv_seed)])
         state_of(item).remarks.append(lambda: _cluster_remarks(made._guest))
+        state_of(item).page_subjects.append(PageSubject(shardkv_seed, world=made, sweep_run=state_of(item).play))
         yield made
         for text in made.net._blocked.leaks.values():
             warnings.warn(text, stacklevel=1)

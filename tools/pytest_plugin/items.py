@@ -15,8 +15,11 @@ from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.pytest_plugin.options import LIMIT_S, option_name, option_value
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     import pytest
 
+    from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
     from shardkv.tools.testkit.audit.results import AuditResults
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweepRun
@@ -43,6 +46,18 @@ class SweepVerdict:
     causes: Sequence[FailureCause] = ()
 
 
+class PageSubject(NamedTuple):
+    """A cluster or a world that the page of a failed test can show. The functions are called only if the test fails."""
+
+    seed: int
+    cluster: Callable[[], tuple[Path, ScenarioRecord] | None] = lambda: None
+    """It returns the directory of the disks and what the test did, or None if no cluster was started."""
+    interrupted_at: Callable[[], list[tuple[FrameType, int]]] = list
+    """It returns the frames in which the test waited when an error elsewhere ended it."""
+    world: World | None = None
+    sweep_run: SweepRun | None = None
+
+
 @dataclass
 class ItemState:
     """It is an attribute of the test, because pytest 6 has no stash."""
@@ -55,6 +70,9 @@ class ItemState:
     """The restarts of all its runs, counted by how far they were audited, and why not further; also `AuditResults.checks`."""
     remarks: list[Callable[[], list[str]]] = field(default_factory=list)
     """Functions that give the remarks about each of its clusters, for pytest's summary."""
+    page_subjects: list[PageSubject] = field(default_factory=list)
+    is_in_call: bool = False
+    """Whether its function runs now. A report that is made meanwhile is that of a subtest."""
     world: World | None = None
     """Its simulated network, when it has been made."""
     factory: ClusterFactory | None = None

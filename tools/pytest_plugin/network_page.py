@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any
 
+from shardkv.tools.common.cuts import describe
+from shardkv.tools.common.failure_page import (
+    EVENTS_TAB,
+    STEP_KINDS,
+    FailedTest,
+    FailureMoment,
+    Step,
+    show_failure,
+    step_lanes,
+)
 from shardkv.tools.common.page import BAD, Axis, Grid, Lane, Lanes, Page, Span, SpanKind
+from shardkv.tools.testkit.world.base.system import WALL_S
+from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world import Host, World
+    from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 Event = tuple[str, float, str, str, bytes]
 """What a world's trace logs: kind, time, source, target, data. A note has its text as the source, and no target."""
+
+LAST_STEPS = 3
+_STATES = {"off": "is without power", "killed": "is killed", "paused": "is paused"}
 
 KINDS = (
     SpanKind("fault", "a random fault", colour=3, told=True),
@@ -24,23 +42,95 @@ KINDS = (
 
 
 def render_page(test: str, world: World, events: Sequence[Event]) -> str:
-    """The page, as text. `events` are those of the world's trace."""
-    packets = [event for event in events if event[3]]
+    """Return the page of `--sim-events`, as text. `events` are those of the world's trace."""
     axis = Axis(0.0, max(world.now(), 0.001), unit="s")
+    chart = Lanes("Hosts", _host_lanes(world, events, world.now()), KINDS, axis, timed=True)
+    return Page(test, [chart, _event_table("What happened", events)], world.report()[0]).html()
+
+
+def failure_page(test: FailedTest, world: World, sweep_run: SweepRun | None) -> Page:
+    """Return the page of a failed test. It has all notes, but only the last packets, which a world keeps anyway."""
+    end_s, note_count, states = world._at_end or (world.now(), len(world._story), {})
+    axis = Axis(0.0, max(end_s, 0.001), unit="s", is_virtual=True)
+    notes = [
+        Step(1000 * at_s, text, _source_in_program(line))
+        for (at_s, text), line in zip(world._story[:note_count], world._story_sources, strict=False)
+    ]
+    steps = sorted([*notes, *_cluster_steps(world)], key=lambda step: step.time_ms)
+    latest = [(kind, at_s, source, target, data) for at_s, kind, source, target, data in world._trace.latest]
+    packets = [packet for packet in latest if packet[1] <= end_s]
+    events: list[Event] = [*packets, *(("note", step.time_ms / 1000, step.describe(), "", b"") for step in steps)]
+    table = _event_table(EVENTS_TAB, sorted(events, key=lambda event: round(event[1], 9)))
+    table.add(f"{end_s:.4f} s", f"the test fails: {test.headline()}", at=end_s, bad=True)
+    lanes = [*step_lanes(steps, axis), *_host_lanes(world, events, end_s)]
+    chart = Lanes("Hosts", lanes, (*KINDS, *STEP_KINDS), axis, timed=True)
+    page = Page("", [chart, table], f"{world.report()[0]}. This page has the last {len(packets)} packets.")
+    about_faults = " ".join(_describe_faults(world, sweep_run, states, steps, end_s))
+    moment = FailureMoment(1000 * end_s, about_faults=about_faults, lanes=list(states))
+    return show_failure(page, test, f"simulated, seed {world.seed}", steps, moment)
+
+
+def _source_in_program(line: SourceLine | None) -> str:
+    if line is None or is_installed(line.code.co_filename):
+        return ""
+    return f"{PurePath(line.code.co_filename).name}:{line.number}"
+
+
+def _cluster_steps(world: World) -> list[Step]:
+    """Return the test's calls to a simulated cluster in this world, if it has one."""
+    cluster_world: Any = world._guest
+    if cluster_world is None:
+        return []
+    from shardkv.tools.testkit.harness.scenario import steps_of
+
+    return [replace(step, time_ms=step.time_ms - 1000 * WALL_S) for step in steps_of(cluster_world._faults.lines)]
+
+
+def _describe_faults(
+    world: World, sweep_run: SweepRun | None, states: Mapping[str, str], steps: Sequence[Step], end_s: float
+) -> Iterator[str]:
+    """Yield sentences on the sweep's fault, and on the faults in force. Without either, name the last steps."""
+    swept: list[str] = []
+    if sweep_run is not None:
+        swept += filter(None, [sweep_run.fault])
+        swept += (
+            f"{crash.title}, which left: {', '.join(crash.result) or 'all writes'}" for crash in sweep_run.crashes
+        )
+    in_force = [f"{name} {_STATES[state]}" for name, state in states.items()]
+    if world.net._blocked:
+        in_force.append(f"the cut {describe(world.net._blocked)}")
+    in_force += (
+        f"the random fault {kind} of {host}" for kind, host, since, until in world.faults if since <= end_s < until
+    )
+    if swept:
+        yield f"In this run of the sweep, {'; then '.join(swept)}."
+    if in_force:
+        yield f"In force: {'; '.join(in_force)}."
+    if not swept and not in_force:
+        yield "No host was down, and no link was cut."
+        if last := [step.describe() for step in steps[-LAST_STEPS:]]:
+            yield f"The last steps: {'; '.join(last)}."
+
+
+def _host_lanes(world: World, events: Sequence[Event], end_s: float) -> list[Lane]:
+    packets = [event for event in events if event[3]]
     faults = [
-        Span("fault", begin_s, end_s, f"happens: {kind}, {host} ({begin_s} to {end_s} s)", kind)
-        for kind, host, begin_s, end_s in world.faults
+        Span("fault", since_s, until_s, f"happens: {kind}, {host} ({since_s} to {until_s} s)", kind)
+        for kind, host, since_s, until_s in world.faults
     ]
     lanes = [Lane("a random fault", faults, apart=True)] if faults else []
-    lanes += [
-        Lane(host.name, [*_state_spans(host, world.now()), *_packet_spans(host, packets)])
+    return lanes + [
+        Lane(host.name, [*_state_spans(host, end_s), *_packet_spans(host, packets)])
         for host in world.net.hosts.values()
     ]
-    grid = Grid("What happened", ("time", "event"), words=2)
+
+
+def _event_table(title: str, events: Sequence[Event]) -> Grid:
+    grid = Grid(title, ("time", "event"), words=2)
     for kind, now, source, target, data in events:
         text = f"{source} to {target}: {kind} {data.decode()}" if target else source
-        grid.add(f"{now:.4f} s", text.rstrip(), at=now, bad=not target)
-    return Page(test, [Lanes("Hosts", lanes, KINDS, axis, timed=True), grid], world.report()[0]).html()
+        grid.add(f"{now:.4f} s", text.rstrip(), at=now)
+    return grid
 
 
 def _state_spans(host: Host, end_s: float) -> Iterator[Span]:

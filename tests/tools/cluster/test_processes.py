@@ -51,8 +51,10 @@ SMALL = Layout(ctrl_peers=1, groups=1, replicas=1)
 )
 async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: str) -> None:
     told: list[tuple[int, str]] = []
+    kills = []
     outcome = await run_demo(
         tmp_path / "c",
+        kills=kills,
         peers=peers,
         store=store,
         down=down,
@@ -63,10 +65,13 @@ async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: s
     assert outcome.recovered_config == (1 if store == "kvsrv" else 2)  # its own: the others are two further
     assert store == "kvsrv" or outcome.snapshot_index > 0
     assert sum("no majority without" in line for _, line in told) == (store == "kvraft")  # only after the last kill
-    write_page(tmp_path / "run.html", tmp_path / "c", told)
+    write_page(tmp_path / "run.html", tmp_path / "c", told, kills)
     html = (tmp_path / "run.html").read_text(encoding="utf-8")
-    kills = [format_time(time_ms) for time_ms, line in told if line.startswith("Killed ")]
-    assert ">Passed<" in html and re.findall(r"<td>([^<]*)</td>(?:<td>[^<]*</td>){3}<td>is killed", html) == kills != []
+    rows = re.findall(r"<td>([^<]*)</td><td>([^<]*)</td>(?:<td>[^<]*</td>){2}<td>is down: the demo killed it", html)
+    killed = [(time_ms, line.split()[1]) for time_ms, line in told if line.startswith("Killed ")]
+    assert ">Passed<" in html and [peer for _, peer in rows] == [peer for _, peer in killed] != []
+    for (shown, _), kill, (told_ms, _) in zip(rows, kills, killed, strict=True):
+        assert format_time(kill.time_ms) <= shown <= format_time(told_ms)
     page = Seen((tmp_path / "run.html").read_text())
     assert [span.text for span in page.spans if span.lane == "step"] == [
         f"{n}: {line}" for n, (_, line) in enumerate(told, 1)

@@ -19,6 +19,7 @@ What single peers say:
     peer_traces     reads traces, for the timeline and for comparisons
     event_log       reads a peer's log of events: how far it had come, and why it ended
     known_ends      collects what is known, outside a peer's disk, of the ends of its runs
+    scenario_record reads what a failed test has recorded beside the disks
 
 What several peers say together:
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary
+from shardkv.tools.inspect.cluster.scenario_record import ERROR, ORDERED, PLANNED, read_record
 
 
 @dataclass(frozen=True)
@@ -31,4 +34,18 @@ class KnownEnd:
 def known_ends(place: Path, events: EventLogSummary | None) -> list[KnownEnd]:
     """Return the known ends of the peer in the directory `place`, whose log of events says `events`."""
     deaths = events.deaths if events else ()
-    return [KnownEnd("error", one.time_ms, one.why, one.is_exact, one.launched_ms, one.ran) for one in deaths]
+    logged = [KnownEnd("error", one.time_ms, one.why, one.is_exact, one.launched_ms, one.ran) for one in deaths]
+    return [*logged, *_recorded_ends(canonical_peer_path(place))]
+
+
+def _recorded_ends(place: Path) -> Iterator[KnownEnd]:
+    """Yield the ends in the record that a failed test has left beside the directory."""
+    if (record := read_record(place.parent)) is None:
+        return
+    for known in record.exits:
+        if known.peer == place.name and known.how in (ORDERED, PLANNED):
+            yield KnownEnd("kill", known.time_ms, f"is down: {known.why}")
+        elif known.peer == place.name and known.how == ERROR and record.is_virtual:  # a real peer logs its errors
+            yield KnownEnd("error", known.time_ms, known.why.removeprefix("it ended with "))
+    if place.name in record.running:
+        yield KnownEnd("teardown", record.end_ms, "still runs when its test ends")

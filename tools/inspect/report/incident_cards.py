@@ -1,4 +1,4 @@
-"""What the page lists beside its chart: the incidents, the other failures, the changes, and the steps of a test."""
+"""What the page lists beside its chart: the incidents, the other failures, and the changes."""
 
 from __future__ import annotations
 
@@ -132,10 +132,9 @@ class CardBuilder:
 
     def other_card_sections(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
         """Return the cards that are no incidents, under their headings."""
-        steps = list(self._test_step_cards())
         failures = [*self._crash_cards(incidents), *self._deposed_leader_cards(incidents)]
         found: dict[str, Sequence[Card]] = {}
-        for noun, cards in (("step", steps), ("lesser failure", failures), ("change", list(self._change_cards()))):
+        for noun, cards in (("lesser failure", failures), ("change", list(self._change_cards()))):
             last = f": the last {LISTED_MAX}" if len(cards) > LISTED_MAX else ""
             found[pluralize(len(cards), noun) + last] = sorted(cards, key=lambda card: card.during or ())[-LISTED_MAX:]
         return found
@@ -149,15 +148,6 @@ class CardBuilder:
             lanes=[event.peer],
             details=[("Time, UTC", format_time(event.time_ms)), ("Event", event.text)],
         )
-
-    def _test_step_cards(self) -> Iterator[Card]:
-        """Yield the steps of a test. Each was told when it was done."""
-        before_ms = None
-        for number, event in enumerate((event for event in self.events if event.kind == "client"), 1):
-            during, before_ms = self._chart_span(before_ms, event.time_ms), event.time_ms
-            yield Card(
-                event.text, when=f"{number}.", during=during, details=[("Done, UTC", format_time(event.time_ms))]
-            )
 
     def _crash_cards(self, incidents: Sequence[Incident]) -> Iterator[Card]:
         crashes = Crashes(self.events)

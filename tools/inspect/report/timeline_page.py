@@ -9,6 +9,7 @@ from math import inf
 
 from shardkv.places import peer_name
 from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.common.failure_page import EVENTS_TAB, STEP_KINDS, step_lanes
 from shardkv.tools.common.page import (
     BAD,
     QUIET,
@@ -28,12 +29,13 @@ from shardkv.tools.common.page import (
 )
 from shardkv.tools.inspect.cluster.group_history import Fork, GroupHistory, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.inspect.history.write_activity import TICK_MS, WriteActivity
 from shardkv.tools.inspect.incidents.correlated_stops import IN_TURN_MS
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.json_lines import MembersChanged
-from shardkv.tools.inspect.report.crash_table import crash_table
+from shardkv.tools.inspect.report.crash_table import crash_table, time_of_day
 from shardkv.tools.inspect.report.incident_cards import FORK_TAB
 from shardkv.tools.inspect.text.formatting import (
     escape_unprintable,
@@ -45,6 +47,7 @@ from shardkv.tools.inspect.text.formatting import (
 )
 from shardkv.tools.inspect.timeline.event import Event, last_event_time
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY
+from shardkv.tools.inspect.timeline.scenario_events import FAILED_CHECK, NO_GROUP, STEP, TEST, WIPE, was_started_again
 
 CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""
@@ -84,8 +87,10 @@ KINDS = (
     SpanKind("silent", "keeps no journal", "dashed", QUIET, minor=True),
     SpanKind("gone", "has no directory that can be read", "faint", BAD, minor=True),
     SpanKind("removed", "is no member any more", "faint", QUIET, minor=True),
-    SpanKind("client", "a step of the test", "faint", 4, told=True, minor=True),
+    *STEP_KINDS,
 )
+FAILS = "fails"
+"""The kind of the row for a test's error."""
 SIDES = (3, 4, 6, 7)
 """The colours of the sides of a fork."""
 FATES = {"yes": "committed", "no": "never committed", "unknown": "not known to be committed"}
@@ -107,22 +112,25 @@ def page(
     old: Sequence[PeerTrace] = (),
     forks: Mapping[int, Sequence[Fork]] | None = None,
     activity: WriteActivity | None = None,
+    record: ScenarioRecord | None = None,
 ) -> Page:
     """Build the page, without a verdict.
 
     Events without a time are only in the list. `old` are further disks, whose events are among those `found`. `forks` are
-    those of each group.
+    those of each group. If there is a `record`, its events are merged into those `found` already.
     """
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
-    axis = time_axis(found, traces)
+    axis = time_axis(found, traces, record)
     begin, end = _time_range(found, traces)
     text = f"{_crash_summary(found, traces)} {len(shown)} events in {format_duration(end - begin)}."
     if len(shown) < len(found):
         text += f" Without a time: {len(found) - len(shown)} more."
-    lanes = list(_config_lanes(configs, begin, axis.end))
-    if steps := [event for event in shown if event.kind == "client"]:
-        lanes.append(_draw_test_steps(steps, begin))
+    lanes = list(step_lanes(record.steps, axis)) if record else []
+    if offending := [event for event in shown if (event.kind, event.gid) == (FAILED_CHECK, NO_GROUP)]:
+        marks = [Span(one.kind, (one.time_ms - begin) / 1000, None, f"{one.peer}: {one.text}") for one in offending]
+        lanes.append(Lane("clients", marks))
+    lanes += _config_lanes(configs, begin, axis.end)
     lanes += _peer_lanes(traces, configs, list(_charted_events(found)), begin, axis.end)
     rates = _write_rates(activity, begin) if activity and any(activity.ticks.values()) else None
     blocks: list[Block] = [
@@ -133,7 +141,7 @@ def page(
     groups = group_histories(traces)
     for gid, its_forks in sorted((forks or {}).items()):
         blocks += (_fork_table(groups[gid], fork) for fork in its_forks)
-    blocks.append(_event_table([event for event in found if event.kind != "client"], begin))
+    blocks.append(_event_table(found, axis, record))
     if (crashes := crash_table(found)).rows:
         blocks.append(crashes)
     if configs:
@@ -158,9 +166,12 @@ def _time_range(found: Sequence[Event], traces: Sequence[PeerTrace]) -> tuple[in
     return begin, max([last_event_time(shown), *(run["to_ms"] for run in runs)])
 
 
-def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace]) -> Axis:
-    """Return the chart's axis, with room for the last crash that no start follows."""
+def time_axis(found: Sequence[Event], traces: Sequence[PeerTrace], record: ScenarioRecord | None = None) -> Axis:
+    """Return the chart's axis. It ends with the test of the `record`, or else has room for the last crash that no start
+    follows."""
     begin, end = _time_range(found, traces)
+    if record and not was_started_again(found, record):
+        return Axis(0.0, max(record.end_ms - begin, 1) / 1000, unit="s", zero_ms=begin, is_virtual=record.is_virtual)
     open_ms = max((event.time_ms for event in found if event.is_interval and event.until_ms is None), default=0)
     is_running = any(trace.head.running for trace in traces)  # then a longer chart would show the future
     edge = end if is_running else max(end, open_ms + round(OPEN_END * (end - begin)))
@@ -300,7 +311,8 @@ def _lifetime_spans(events: Sequence[Event], begin: int, end: float) -> list[Spa
     def at(time_ms: int | None) -> float:
         return end if time_ms is None else (time_ms - begin) / 1000
 
-    signs = {kind.name for kind in SIGNS}
+    signs = {FAILED_CHECK, *(kind.name for kind in SIGNS)}
+    starts_ms = [event.time_ms for event in events if event.kind == "start"]
     bars: list[Span] = []
     marks: list[Span] = []
     role_changes: list[tuple[float, str, int]] = []
@@ -332,22 +344,17 @@ def _lifetime_spans(events: Sequence[Event], begin: int, end: float) -> list[Spa
                 bars.append(Span("down", missed, until, "is probably down, unless it is cut off"))
             if event.likely_until_ms or event.until_ms:
                 marks.append(Span("crash", missed, None, event.text))
+        elif event.kind == WIPE:
+            bars.insert(0, Span("silent", 0.0, since, event.text, "its journal was wiped"))
         elif event.kind in signs:
+            if event.kind == "crash":
+                restart_ms = next((time_ms for time_ms in starts_ms if time_ms >= event.time_ms), None)
+                bars.append(Span("down", since, at(restart_ms), "is down"))
             marks.append(Span(event.kind, since, None, event.text))
     # An empty lane would look like a peer that never ran.
     if not role_changes:
         bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
     return [*role_spans(role_changes, end, begin), *bars, *marks]
-
-
-def _draw_test_steps(steps: Sequence[Event], begin: int) -> Lane:
-    """Draw the steps of a test, as its clients told them. Each was told when it was done."""
-    spans, before = [], 0.0
-    for number, event in enumerate(steps, 1):
-        at = (event.time_ms - begin) / 1000
-        spans.append(Span("client", before, at, f"{number}: {event.text}", str(number)))
-        before = at
-    return Lane("step", spans)
 
 
 def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
@@ -424,14 +431,25 @@ def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
     )
 
 
-def _event_table(shown: Sequence[Event], begin: int) -> Grid:
-    grid = Grid("Events", ["time (UTC)", "peer", "event", "term", "what happened"], 5)
-    for event in shown:
-        cells = (format_time(event.time_ms), event.peer, event.kind, str(event.term or ""), event.text)
+def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | None) -> Grid:
+    """List the events. A failed test's steps are among them with their places, and its error is the last one."""
+    failure = record.failure if record else None
+    sources = {(round(step.time_ms), step.text): step.describe() for step in record.steps} if record else {}
+    if record and failure:
+        end = Event(record.end_ms, TEST, NO_GROUP, FAILS, 0, failure.headline())
+        events = sorted([*events, end], key=Event.sort_time)
+    else:  # the demo tells its steps afterwards, so they have no exact times
+        events = [event for event in events if event.kind != STEP]
+    clock = "virtual" if axis.is_virtual else "UTC"
+    grid = Grid(EVENTS_TAB, [f"time ({clock})", "peer", "event", "term", "what happened"], 5)
+    for event in events:
+        # A test is short, and the date of a simulated one is invented.
+        time = time_of_day(event.time_ms) if failure else format_time(event.time_ms)
+        text = sources[event.time_ms, event.text] if event.kind == STEP else event.text
         grid.add(
-            *cells,
-            at=max((event.time_ms or event.order_ms) - begin, 0) / 1000,
-            bad=event.kind in ("crash", "error"),
-            group=group_name(event.gid),
+            *(time, event.peer, event.kind, str(event.term or ""), text),
+            at=max((event.time_ms or event.order_ms) - axis.zero_ms, 0) / 1000,
+            bad=event.kind in ("crash", "error", FAILED_CHECK, FAILS),
+            group="" if event.gid == NO_GROUP else group_name(event.gid),
         )
     return grid

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from shardkv.tools.common.failure_page import show_failure, step_cards
 from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Verdict
@@ -15,8 +16,10 @@ from shardkv.tools.inspect.cluster.collect_facts import Progress
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces, readable_traces
+from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord, read_record
 from shardkv.tools.inspect.history.write_activity import read_activity
 from shardkv.tools.inspect.incidents.unusual_writes import mass_write_incidents
+from shardkv.tools.inspect.report.failed_test_page import failure_moment
 from shardkv.tools.inspect.report.incident_cards import CardBuilder
 from shardkv.tools.inspect.report.log_browser import log_browser
 from shardkv.tools.inspect.report.log_excerpt import read_excerpt
@@ -34,6 +37,7 @@ from shardkv.tools.inspect.report.verdict_text import (
 )
 from shardkv.tools.inspect.text.formatting import escape_unprintable
 from shardkv.tools.inspect.timeline.merge_events import Event, configurations, timeline_events
+from shardkv.tools.inspect.timeline.scenario_events import merge_scenario
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
@@ -68,10 +72,28 @@ class Report:
         self.limits = [*self._activity.limits, *limits]
         self.verdict = replace(verdict, incidents=rank_incidents([*verdict.incidents, *mass]))
 
-    def page(self, *, redact: bool = False, amend: Callable[[list[Event]], list[Event]] = list) -> Page:
-        """Build the page. `amend` adds what a test knows to the events. `redact` replaces each value by a salted hash."""
+    def page(
+        self, *, redact: bool = False, record: ScenarioRecord | None = None, hide: Callable[[str], str] = str
+    ) -> Page:
+        """Build the page, with what a test has recorded: by default the record beside the disks, if there is one.
+
+        `redact` replaces each value by a salted hash. `hide` removes secrets from the text of an entry, which the page
+        has only in packed form.
+        """
+        # A test's message and code may quote values.
+        if record is None and len(self._paths) == 1 and not redact:
+            record = read_record(self._paths[0])
+        events = timeline_events(self._traces, self._old)
+        if record:
+            events = merge_scenario(events, record)
+        whole = self._timeline(events, record, redact, hide) if self._traces else Page("What happened", [])
+        whole = self._with_verdict(whole)
+        if record and record.failure:
+            return show_failure(whole, record.failure, record.run, record.steps, failure_moment(record, events))
+        return whole
+
+    def _with_verdict(self, whole: Page) -> Page:
         verdict = self.verdict
-        whole = self._timeline(redact, amend) if self._traces else Page("What happened", [])
         peers = Grid("Peers", COLUMNS, 2)
         for peer in verdict.peers:
             peers.add(*peer_table_row(peer, verdict), bad=peer.name in verdict.suspects)
@@ -96,25 +118,29 @@ class Report:
             blocks=[*whole.blocks, peers],
         )
 
-    def _timeline(self, redact: bool, amend: Callable[[list[Event]], list[Event]]) -> Page:
+    def _timeline(
+        self, found: Sequence[Event], record: ScenarioRecord | None, redact: bool, hide: Callable[[str], str]
+    ) -> Page:
         verdict, traces, old, disks = self.verdict, self._traces, self._old, self._disks
         hidden = {"salt": os.urandom(16).hex(), "keep_keys": True} if redact else {}
         every = [*traces, *old]
         configs = configurations(self._groups)
-        found = amend(timeline_events(traces, old))
         doubts = [
             escape_unprintable(text)
             for text in format_doubts(disks.cluster_doubts() if len(every) > 1 else disks.given_peer_doubts())
         ]
         excerpt = read_excerpt(every, disks, self._activity, verdict.incidents, hidden)
         excerpt.limits += doubts
+        excerpt.entries = list(map(hide, excerpt.entries))
         browser = log_browser(excerpt, every, configs, found, verdict.incidents, self._paths)
-        cards = CardBuilder(time_axis(found, every), found, configs, excerpt.fork_times, self._paths)
+        axis = time_axis(found, every, record)
+        steps = step_cards(record.steps, axis) if record and not record.failure else {}
+        cards = CardBuilder(axis, found, configs, excerpt.fork_times, self._paths)
         return replace(
-            page(traces, found, configs, browser, old, excerpt.forks, self._activity),
+            page(traces, found, configs, browser, old, excerpt.forks, self._activity, record),
             headline=_incident_headline(verdict.incidents),
             incidents=[cards.incident(one) for one in verdict.incidents],
-            lists=cards.other_card_sections(verdict.incidents),
+            lists=steps | cards.other_card_sections(verdict.incidents),
             doubts=doubts,
         )
 

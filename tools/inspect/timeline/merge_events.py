@@ -132,17 +132,6 @@ def _with_configurations(group: GroupHistory, journals: Sequence[Event]) -> list
     return [with_configuration(event) if event.kind == "caught-up" else event for event in journals]
 
 
-def set_crash_time(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
-    """Replace a peer's crash in `found` with its known time and reason. Return False if it has no crash at that time."""
-    for number, event in enumerate(found):
-        if (event.peer, event.kind) == (peer, "crash") and (event.until_ms is None or time_ms <= event.until_ms):
-            starts = (one.time_ms for one in found if (one.peer, one.kind, one.boot) == (peer, "start", event.boot))
-            if next(starts, 0) <= time_ms:
-                found[number] = Event(time_ms, peer, event.gid, "crash", event.term, text, boot=event.boot)
-                return True
-    return False
-
-
 ENDS_LEADERSHIP = ("follow", "step-down", "start", "stop", "crash", "candidate", "pre-candidate")
 """After an event of one of these kinds, its peer does not lead."""
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -97,6 +98,7 @@ def _open_if_intact(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engi
 
 
 def _append_result(path: Path, result: RestartResult | LiveCheck) -> None:
+    result = result._replace(time_ms=int(time.time() * 1000))
     fields = result._asdict() if isinstance(result, LiveCheck) else result
     # One write, because all peers share the file. It is not created again after the test has removed it.
     with suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND), "wb", buffering=0) as file:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
@@ -25,6 +26,8 @@ class RestartResult(NamedTuple):
     differences: Sequence[str] = ()
     start: int = 0
     is_update: bool = True
+    time_ms: int = 0
+    """When a real peer has sent it. Simulated results arrive at once, and need no time."""
 
 
 class LiveCheck(NamedTuple):
@@ -34,6 +37,7 @@ class LiveCheck(NamedTuple):
     subject: Subject
     skipped: str = ""
     difference: str = ""
+    time_ms: int = 0
 
 
 ReportResult = Callable[[RestartResult | LiveCheck], None]
@@ -46,6 +50,8 @@ class AuditResults:
         self.restarts: list[RestartResult] = []
         self.checks: Counter[tuple[str, str]] = Counter()
         """By ("checked", subject) and ("skipped", reason)."""
+        self.failures: dict[tuple[str, str], int] = {}
+        """For each peer and difference, the wall time in ms at which it was first found."""
         self._failed_checks: list[LiveCheck] = []
         self._latest: dict[str, int] = {}
         self._reported: set[int] = set()
@@ -57,6 +63,9 @@ class AuditResults:
     def add(self, result: RestartResult | LiveCheck) -> None:
         """Record a check or a new restart, or update the latest restart of its peer."""
         peer = result.peer
+        differences = [result.difference] if isinstance(result, LiveCheck) else result.differences[:1]
+        for difference in filter(None, differences):
+            self.failures.setdefault((peer, difference), result.time_ms or int(time.time() * 1000))
         if isinstance(result, LiveCheck):
             self._add_check(result)
         elif result.is_update and peer in self._latest:

@@ -37,5 +37,6 @@ The report of a test:
     disk_verdict        finds the faults on the disks that the test has not ordered
     fault_log           records the faults of a test, and finds those that had no effect
     peer_exits          finds in a peer's log file why it exited, and whether a bug was the cause
-    timeline            merges the test's faults and the peers' events into one timeline
+    scenario            turns the fault log into the record that a failed test leaves beside its disks
+    timeline            prints that record and the peers' events as one timeline
 """

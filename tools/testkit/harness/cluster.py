@@ -34,8 +34,10 @@ from shardkv.tools.inspect.api import Disks, Peer
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
 from shardkv.tools.testkit.harness.churn import churn
 from shardkv.tools.testkit.harness.crash_points import (
+    KILLED,
     OCCURRENCE_MAX,
     POLL_S,
+    POWER_CUT,
     REACH_S,
     CrashTrap,
     crash_point_descriptions,
@@ -273,6 +275,7 @@ class Cluster(ABC):
         """Kill one peer, as `kill -9` does. The other peers see its connections close."""
         __tracebackhide__ = True
         with self._injecting_fault("kill", name, is_up=True):
+            self._faults.record_kill([name], KILLED)
             await self._kill(name)
 
     async def stop(self, name: str) -> None:
@@ -286,6 +289,7 @@ class Cluster(ABC):
         write to the peer's log or state is torn or undone."""
         __tracebackhide__ = True
         with self._injecting_fault("power_cut", name, is_up=True):
+            self._faults.record_kill([name], POWER_CUT)
             await self._power_cut(name)
 
     async def crash_group(self, gid: int) -> list[str]:
@@ -296,6 +300,7 @@ class Cluster(ABC):
         if not (names := [name for name in self.addresses(gid) if self._state(name) != "down"]):
             raise ClusterError(f"no peer of group {gid} runs")
         with self._injecting_fault(f"crash_group {gid}", names[0], named=False):
+            self._faults.record_kill(names, POWER_CUT)
             await self._power_cut(*names)
         return names
 

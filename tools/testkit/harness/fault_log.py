@@ -8,25 +8,52 @@ import warnings
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from pathlib import PurePath
+from types import FrameType
 from typing import TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
+from shardkv.tools.inspect.cluster.scenario_record import ORDERED, KnownExit
 from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
 
 T = TypeVar("T")
 
+_CALLED_THROUGH = (__name__.partition(".")[0], "contextlib", "trio", "outcome")
+"""The packages whose frames can lie between a test and the record of its call."""
+_RUNNERS = ("pytest_trio", "_pytest", "pluggy", "threading", "concurrent", "asyncio")
+"""Frames of these packages lie above a test or a task, so the search for its line has failed there."""
+
+
+def now_ms() -> int:
+    """Return the wall time in ms. In a simulation (`World`), that time is virtual."""
+    return int(time.time() * 1000)
+
+
+def calling_source() -> str:
+    """Return the place in the test that has led to this call, such as "test_a.py:12", or "" in a task of our own."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in _CALLED_THROUGH:
+            return "" if package in _RUNNERS else f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
+        frame = frame.f_back
+    return ""
+
 
 class TimedLines(list[str]):
-    """A list of lines that keeps, in `times_ms`, when each was appended. A line that is replaced keeps its time."""
+    """A list of lines that keeps when each was appended, in `times_ms`, and from which place in the test, in `sources`. A
+    line that is replaced keeps both."""
 
     def __init__(self) -> None:
         super().__init__()
         self.times_ms: list[int] = []
+        self.sources: list[str] = []
 
     def append(self, line: str) -> None:
-        """Add a line, and record the present wall time for it. In a simulation (`World`), that time is virtual."""
+        """Add a line, with the current time and the test's place."""
         super().append(line)
-        self.times_ms.append(int(time.time() * 1000))
+        self.times_ms.append(now_ms())
+        self.sources.append(calling_source())
 
 
 class FaultLog:
@@ -43,7 +70,9 @@ class FaultLog:
         self.ended = 0
         """How often the test has ended a fault, for example with `start` or `heal`."""
         self.events: list[tuple[int, str, str]] = []
-        """Further events for the timeline of a failed test: the wall time in ms, the peer or client, and the text."""
+        """The offending operations of a workload: the wall time in ms, the client, and the text."""
+        self.kills: list[KnownExit] = []
+        """The peers that the test has killed, or whose power it has cut."""
         self.remarks: list[str] = []
         """Sentences for the summary of the test, whether it passes or fails."""
         self.checks: list[Callable[[], Iterable[str]]] = []
@@ -53,6 +82,10 @@ class FaultLog:
         """Mistakes that could not be raised where they were noticed. `take_unreported_mistakes` reports them."""
         self._blocks: dict[object, str] = {}
         self.awaits = ForgottenAwaits(self.missed.append)
+
+    def record_kill(self, peers: Iterable[str], why: str) -> None:
+        """Record that the latest line ends these peers now."""
+        self.kills += (KnownExit(self.lines.times_ms[-1], peer, why, ORDERED, self.lines.sources[-1]) for peer in peers)
 
     def report_mistakes(self, mistakes: Iterable[str]) -> None:
         """Report the mistakes, if any, one sentence each: raise `WrongCall` if the log is strict, and warn otherwise."""

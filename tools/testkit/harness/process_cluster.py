@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from functools import cached_property
+from itertools import chain
 from math import inf
 from pathlib import Path
 from types import TracebackType
@@ -23,7 +24,7 @@ from shardkv.errors import KvError
 from shardkv.peer.members import find_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file
+from shardkv.places import MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.store.data_file import table_names
@@ -45,6 +46,7 @@ from shardkv.tools.cluster.remote.peer_calls import POLL_S, network, peer_status
 from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, fatal_failpoint
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
+from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.legacy.names import layout_fields, with_old_members
 from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
@@ -60,8 +62,11 @@ from shardkv.tools.testkit.harness.crash_points import (
     format_down_peers,
 )
 from shardkv.tools.testkit.harness.damage import Chooser
+from shardkv.tools.testkit.harness.fault_log import now_ms
 from shardkv.tools.testkit.harness.kept_connections import connections_to, keeping_connections
+from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.progress import Progress
+from shardkv.tools.testkit.harness.scenario import complete_record
 from shardkv.tools.testkit.harness.snapshots import Compact, compacting, snapshot_processes
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.harness.watchdog import KILL_S, Watchdog, kill_peers, peers_in
@@ -106,6 +111,8 @@ class ProcessCluster(Cluster):
         self._ended_by_test: dict[tuple[str, int], str] = {}
         """How the test has ended each process, by the peer's name and the size of its log file at that process's start."""
         self._down_at_end: dict[str, str] | None = None
+        self._ready_ms = self._end_ms = 0
+        """The wall times at which its block began and ended, or 0 before that."""
         self.folder = self._local.folder
         """The cluster's directory. Pass it to the option `--dir` of a `shardkv` command."""
         self.layout = Layout(**layout_fields(layout))
@@ -388,6 +395,22 @@ class ProcessCluster(Cluster):
         down = self._down() if self._down_at_end is None else self._down_at_end
         return [*format_down_peers(down), *self._log_lines()]
 
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord] | None:
+        """Return None if the cluster was never started, or the test has deleted it."""
+        return (self.folder, self._record()) if (self.folder / MANIFEST_FILE).exists() else None
+
+    def _record(self, exits: Sequence[PeerExit] | None = None) -> ScenarioRecord:
+        """Return what the test has done up to the cluster's end, or up to now if it still runs. `exits` are those that the
+        test has not ordered."""
+        down = self._down() if self._down_at_end is None else self._down_at_end
+        if exits is None:  # the other kinds cannot be told from the teardown any more, and the disks show the errors
+            logged = (unexpected_exits(process, self._ended_by_test) for process in self._local.processes.values())
+            exits = [end for end in chain.from_iterable(logged) if end.is_planned]
+        running = [folder.name for folder in self.folder.glob(f"{PEER_PREFIX}*") if folder.name not in down]
+        running = [name for name in running if split_name(name)]
+        record = ScenarioRecord(self._end_ms or now_ms(), self._ready_ms, sorted(running), run="real processes")
+        return complete_record(record, self._faults, exits, self._audit.results())
+
     def _check_audit(self) -> None:
         __tracebackhide__ = True
         self._audit.results().check()
@@ -430,7 +453,7 @@ class ProcessCluster(Cluster):
                 "real processes cannot run in the virtual time of `world`, `shardkv_sim` or a mock clock that "
                 "jumps at once or never: the fixture shardkv_both runs one test on real and on simulated peers"
             )
-        self._down_at_end, self._failing = None, {}
+        self._down_at_end, self._failing, self._end_ms = None, {}, 0
         self._ends_with_test = True
         try:
             if (self.folder / MANIFEST_FILE).exists():
@@ -445,6 +468,7 @@ class ProcessCluster(Cluster):
                 self._cut_file = CutFile(self.folder)
                 self._cut(Cuts())
             await self.up(self.layout)
+            self._ready_ms = self._ready_ms or now_ms()
         except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
             self.end()
             raise
@@ -454,7 +478,7 @@ class ProcessCluster(Cluster):
         # No event loop here: after a timeout has broken one off, Trio may be unable to run another.
         try:
             if self._down_at_end is None:
-                self._down_at_end = self._down()
+                self._down_at_end, self._end_ms = self._down(), now_ms()
         finally:
             left = self._kill_processes()
             self._port_locks.release()

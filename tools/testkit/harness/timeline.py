@@ -3,46 +3,54 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.peer_traces import old_disk_traces, readable_traces
+from shardkv.tools.inspect.cluster.scenario_record import ERROR, ScenarioRecord
 from shardkv.tools.inspect.report.timeline_text import timeline_lines
 from shardkv.tools.inspect.timeline.merge_events import Event, timeline_events
+from shardkv.tools.inspect.timeline.scenario_events import FAILED_CHECK, STEP, UNORDERED, WIPE, merge_scenario
 
 DETAILS = ("pre-candidate", "candidate", "vote", "follow", "move", "compaction", "request")
 """The timeline leaves out these kinds of events, because they would drown the others. `shardkv inspect timeline` shows
 them."""
-ENDS = ("crash", "stop", "error")
-"""The kinds of events that are not taken from the disks: the test knows better when and why a peer has exited."""
+ENDS = ("crash", "stop", "error", WIPE)
+"""These kinds of events are left out too, unless the test has not ordered them: its step says the same."""
 SET_UP = ("leader", "in-force")
 """Only these kinds of events are shown from the time before the cluster was ready."""
 
 
-def format_test_timeline(folder: Path, own: Iterable[tuple[int, str, str]], ready_ms: int) -> list[str]:
-    """Return the lines of a failed test's timeline, which merges what the test did with what its peers have recorded,
-    such as elections.
-
-    `folder` holds the peers' directories, from which their events are read. `own` are the test's events, each with the
-    wall time in ms, who acted, and the text. `ready_ms` is the wall time at which the test got its cluster; most earlier
-    events are left out.
-    """
-    timeline = [Event(time_ms, who, 0, "test", 0, text) for time_ms, who, text in own]
+def format_test_timeline(folder: Path, record: ScenarioRecord) -> list[str]:
+    """Return the lines of a failed test's timeline, which has what the test did and what its peers have recorded, such as
+    elections. `folder` holds the peers' directories."""
+    disk_events: list[Event] = []
     try:
         scope = discover_peers([folder])
         traces = readable_traces(scope.places)
         unread = sorted({place.name for place in (*scope.places, *scope.lost)} - {trace.name for trace in traces})
         gaps = [f"the story lacks what only these disks knew: {', '.join(unread)}"] if unread else []
-        timeline += (
-            event
-            for event in timeline_events(traces, old_disk_traces(readable_traces(scope.aside), traces))
-            if event.kind not in (*DETAILS, *ENDS)
-            and (event.time_ms or event.kind != "members")  # without a time it would stand too early
-            and (event.sort_time() >= ready_ms or event.kind in SET_UP)
-        )
+        disk_events = timeline_events(traces, old_disk_traces(readable_traces(scope.aside), traces))
     except (Failure, OSError) as error:
         gaps = [f"the story lacks the events of the peers: {error}"]
-    lines = timeline_lines(sorted(timeline, key=Event.sort_time), sys.maxsize)
-    return ["what happened, in order:", *(f"  {line}" for line in lines), *gaps]
+    events = [
+        replace(event, term=0) if event.cause == UNORDERED else event
+        for event in merge_scenario(disk_events, record)
+        if _is_shown(event, record)
+    ]
+    return ["what happened, in order:", *(f"  {line}" for line in timeline_lines(events, sys.maxsize)), *gaps]
+
+
+def _is_shown(event: Event, record: ScenarioRecord) -> bool:
+    if event.kind == FAILED_CHECK:  # the line of a peer's exit names its bug already
+        return all(
+            (known.peer, known.time_ms, known.how) != (event.peer, event.time_ms, ERROR) for known in record.exits
+        )
+    if event.kind == STEP or event.cause == UNORDERED:
+        return True
+    # Without a time, a change of members would stand too early.
+    if event.kind in (*DETAILS, *ENDS) or (event.kind == "members" and not event.time_ms):
+        return False
+    return event.sort_time() >= record.ready_ms or event.kind in SET_UP

@@ -5,11 +5,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING
 
 import trio
@@ -18,14 +19,16 @@ from shardkv.config import NSHARDS
 from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.local import Layout
+from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.cluster import Cluster
 from shardkv.tools.testkit.harness.crash_points import format_down_peers
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
-from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.harness.fault_log import FaultLog, now_ms
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.harness.progress import Progress, format_stored_progress
+from shardkv.tools.testkit.harness.scenario import complete_record, format_bug_exit
 from shardkv.tools.testkit.harness.timeline import format_test_timeline
 
 if TYPE_CHECKING:
@@ -53,6 +56,10 @@ class ClusterFactory:
         """At the end of the block. Of a peer that did not answer, only its state."""
         self._ready_ms = 0
         """The wall time at which the cluster was ready and was given to the test, or 0 before that."""
+        self._end_ms = 0
+        """The wall time at which the test has left its block, or 0 before that."""
+        self._exits: list[PeerExit] = []
+        """The exits of peers that the test has not ordered, as of the end of the block."""
         self._simulated_half: SimulatedHalf | None = None
 
     def __call__(
@@ -84,10 +91,11 @@ class ClusterFactory:
             else self._run_simulated_cluster(self._world, layout) as cluster
         ):
             self._faults.awaits.watch(cluster)
-            self._ready_ms = int(time.time() * 1000)
+            self._ready_ms = now_ms()
             try:
                 yield cluster
             finally:
+                self._end_ms = now_ms()
                 cluster._has_ended, self._down = True, dict(cluster._down())
                 with trio.CancelScope(shield=True):
                     progress = await cluster._progress(cluster._running())
@@ -97,10 +105,10 @@ class ClusterFactory:
     def _judge_peer_exits(self, cluster: Cluster) -> None:
         """Record each peer's unrequested exit for the test's report. An exit that a bug has caused fails the test. Any
         other is at most a remark, because a test can also send signals or delete files on purpose."""
-        for end in sorted(self._collect_peer_exits(cluster)):
-            self._faults.events.append((end.time_ms, end.peer, f"is down: {end.why}"))
+        self._exits = sorted(self._collect_peer_exits(cluster))
+        for end in self._exits:
             if end.traceback:
-                self._faults.missed.append(_format_bug_exit(end))
+                self._faults.missed.append(format_bug_exit(end.peer, end.traceback))
             elif not (end.is_planned or {f"disk_error {end.peer}", f"damage {end.peer}"} & {*self._faults.lines}):
                 self._faults.remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
 
@@ -144,17 +152,44 @@ class ClusterFactory:
         self._cluster.end()
         return self._cluster._local._failed_requests()
 
+    @cached_property
+    def _kept_disks(self) -> Path:
+        """The directory that a failed test leaves. Simulated disks are copied there once."""
+        assert self._cluster is not None
+        return self._cluster._all_disks()
+
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord] | None:
+        return None if self._cluster is None else (self._kept_disks, self._record())
+
+    def _interrupted_at(self) -> list[tuple[FrameType, int]]:
+        """Return the frames in which the test waited when a simulated peer's bug ended it."""
+        return [] if self._simulated_half is None else self._simulated_half._test_was_at
+
+    def _record(self) -> ScenarioRecord:
+        """Return what the test has done to its cluster, which it must have asked for."""
+        if isinstance(self._cluster, ProcessCluster):
+            return replace(self._cluster._record(self._exits), ready_ms=self._ready_ms)
+        assert self._simulated_half is not None and self._world is not None
+        # The block has no end if the cluster did not start, or if a timeout has broken the event loop off.
+        end_ms = self._end_ms or int(self._world.here._system.wall_s() * 1000)
+        exits = [*self._exits, *filter(None, [self._simulated_half._fatal_bug])]
+        running = [name for name in self._simulated_half.addresses() if name not in self._down]
+        record = ScenarioRecord(end_ms, self._ready_ms, running, is_virtual=True, run=f"simulated, seed {self._seed}")
+        return complete_record(record, self._faults, exits, self._simulated_half._world._audit)
+
     def _report(self) -> list[str]:
         """For the report of a failed test."""
         lines = [*self._faults.take_unreported_mistakes(), *format_down_peers(self._down)]
         if self._cluster is None:
             return lines
         if not self._ready_ms:  # the start has failed, so nobody has judged the ends
-            lines += [_format_bug_exit(end) for end in self._collect_peer_exits(self._cluster) if end.traceback]
-        folder = self._cluster._all_disks()
-        calls = zip(self._faults.lines.times_ms, self._faults.lines, strict=True)
-        own = [*((time_ms, "the test", line) for time_ms, line in calls), *self._faults.events]
-        lines += format_test_timeline(folder, own, self._ready_ms)
+            lines += [
+                format_bug_exit(end.peer, end.traceback)
+                for end in self._collect_peer_exits(self._cluster)
+                if end.traceback
+            ]
+        folder = self._kept_disks
+        lines += format_test_timeline(folder, self._record())
         lines += [*self._format_peer_states(self._cluster, folder), *self._faults_on_disks]
         logs = self._cluster._log_lines() if isinstance(self._cluster, ProcessCluster) else []
         return [*lines, f"their disks: {command('shardkv inspect', folder)}", *logs]
@@ -167,7 +202,3 @@ class ClusterFactory:
         # A timeout can break the event loop off before the block's end has asked the peers.
         for name, state in (self._peers or dict.fromkeys(cluster.addresses(), "not asked")).items():
             yield f"  {name}: {format_stored_progress(state, folder / name) if isinstance(state, str) else state}"
-
-
-def _format_bug_exit(end: PeerExit) -> str:
-    return f"{end.peer} died of a bug:\n{end.traceback}"

@@ -8,7 +8,12 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
+from types import FrameType
 
+import trio
+
+from shardkv.errors import leaves
+from shardkv.places import split_name
 from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
@@ -38,12 +43,17 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
         self._copies = DiskCopies(inner, folder)
         self._layout = layout
         self._peer_ends: list[PeerExit] = []
+        self._fatal_bug: PeerExit | None = None
+        """The error of a peer that has ended the whole simulation."""
+        self._test_was_at: list[tuple[FrameType, int]] = []
+        """The frames in which the test waited at that moment."""
 
     @asynccontextmanager
     async def _started(self) -> AsyncIterator[None]:
         """Run the peers for the duration of the block."""
         __tracebackhide__ = True
         self._world._trace.log = partial(self._record_peer_exit, set())
+        self._world._on_bug = partial(self._record_fatal_bug, trio.lowlevel.current_task())
         try:
             await self._begin(self._layout.groups, join=self._layout.join)
             yield
@@ -67,6 +77,13 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
         bugs = (error for error in died if not isinstance(error, StoreError | OSError))
         text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
         self._peer_ends.append(PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died))
+
+    def _record_fatal_bug(self, test: trio.lowlevel.Task, host: str, error: Exception) -> None:
+        if self._fatal_bug is None and split_name(host):
+            bug = leaves(error)[0]
+            why = f"it ended with {type(bug).__name__}: {bug}".partition("\n")[0]
+            self._fatal_bug = PeerExit(int(time.time() * 1000), host, why, "".join(traceback.format_exception(bug)))
+            self._test_was_at = list(test.iter_await_frames())
 
     def _final_disks(self) -> AbstractContextManager[Path]:
         """Copy the disks only for the duration of a block: a sweep would otherwise leave a copy for each of its runs."""

@@ -110,8 +110,15 @@ class TcpHost(SimHost):
             if self.alive:
                 await program()
 
-        with suppress(HostCrashed):
-            await self.machine.run(unless_dead)
+        try:
+            with suppress(HostCrashed):
+                await self.machine.run(unless_dead)
+        except Exception as error:  # tidy: raises it again
+            # It ends the whole world, and its traceback does not say whose it was.
+            cluster_world: Any = self.machine._world._guest
+            if cluster_world is not None:
+                cluster_world._on_bug(self.name, error)
+            raise
 
     def serve(self, gid: int, requests: RequestSink) -> None:
         """See `SimHost.serve`. A real peer opens its port itself."""

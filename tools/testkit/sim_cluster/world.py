@@ -84,6 +84,8 @@ class SimWorld:
         """The peer whose start is running now."""
         self._on_prepared: Callable[[], None] = lambda: None
         """See `SimCluster.sweep_from_here`."""
+        self._on_bug: Callable[[str, Exception], None] = lambda host, error: None
+        """It is told of an error that a program on a host has not caught, before that ends the world."""
         self._after_start: list[Callable[[], None]] = []
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""

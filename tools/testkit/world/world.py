@@ -7,6 +7,7 @@ import gc
 import os
 import random
 import shutil
+import sys
 import tempfile
 import threading
 import weakref
@@ -30,6 +31,7 @@ from shardkv.tools.testkit.world.base.current import HOST, active
 from shardkv.tools.testkit.world.base.seeds import Trace, sub_rng
 from shardkv.tools.testkit.world.base.system import Simulation, System
 from shardkv.tools.testkit.world.base.time_calls import patch_datetime
+from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_line
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.testkit.world.faults import (
     FAULTS,
@@ -171,6 +173,10 @@ class World:
         self._trace = _EventTrace()
         self._story: list[tuple[float, str]] = []
         """What happened to hosts and links, for people: (time, text)."""
+        self._story_sources: list[SourceLine | None] = []
+        """The program's line behind each note. The trace must not have it, or an edit of a test would change its hash."""
+        self._at_end: tuple[float, int, dict[str, str]] | None = None
+        """When the main function ended: the time, the number of notes, and the state of each host that was not up."""
         self._clock = _Clock()
         self._clock.on_standstill = self._fail_on_livelock
         self.net = Network(self.rng("net"), self._clock, self._trace, conditions or LinkConditions(), self.note)
@@ -201,6 +207,7 @@ class World:
     def note(self, text: str) -> None:
         """Something that the report of a failure should tell."""
         self._story.append((self._clock.now, text))
+        self._story_sources.append(calling_line(sys._getframe(1)))
         self._trace.add("note", self._clock.now, text, "")
 
     # --- hosts ---------------------------------------------------------------------------------------------------------
@@ -440,6 +447,7 @@ class World:
                     found.append(await main())
                     await self._let_hosts_react()
                 finally:
+                    self._note_end()
                     if self._sweep is not None:
                         self._sweep.end(self._disks)
                     elif self._made:
@@ -452,6 +460,10 @@ class World:
                     self._simulation.nursery.cancel_scope.cancel()
             clockwork.cancel_scope.cancel()
         active.world = None  # the rest of the run is Trio's own business
+
+    def _note_end(self) -> None:
+        states = {name: host._states[-1][1] for name, host in self.net.hosts.items() if host._states}
+        self._at_end = self.now(), len(self._story), {name: state for name, state in states.items() if state != "up"}
 
     def _fail_on_livelock(self, task: trio.lowlevel.Task) -> None:
         where = hangs.format_task_location(task)

@@ -1,0 +1,232 @@
+"""What all pages of failed tests have in common: the failure as the headline, and the test's calls as steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from shardkv.tools.common.page import BAD, Axis, Card, Lane, Lanes, Page, Span, SpanKind
+
+HEADLINE_MAX = 190
+"""So many characters fill two lines of the header."""
+STEPS_MAX = 100
+"""The list beside the chart has the last steps, this many."""
+EVENTS_TAB = "Events"
+STEP_KINDS = (
+    SpanKind("step", "a step of the test", "faint", 4, told=True, minor=True),
+    SpanKind("failed-check", "failed check", "sign", BAD, "▲"),
+)
+
+
+@dataclass(frozen=True)
+class Step:
+    """One call of a test, at the time when it began. `source` is its place, such as "test_a.py:12", if that is known.
+
+    `depth` is 0 for the test's own call, 1 for an episode of a churn, and 2 for a call that an episode makes. A fault of a
+    link, a disk or a paused process has the time `until_ms` at which the test ended it, which may be after the test's end.
+    """
+
+    time_ms: float
+    text: str
+    source: str = ""
+    depth: int = 0
+    is_fault: bool = False
+    until_ms: float = 0
+
+    def describe(self) -> str:
+        """Return the call with its place."""
+        return f"{self.text} ({self.source})" if self.source not in self.text else self.text
+
+
+@dataclass(frozen=True)
+class FailedTest:
+    """What pytest knows about a failure.
+
+    `name` is the test's id, and `error` the class of its exception. `source` is the test's line that has failed, and
+    `excerpt` shows the code up to there; both are empty if the error did not pass through the test. `raised_at` is the
+    line that has raised the error, if that is elsewhere. `command` runs the test again.
+    """
+
+    name: str
+    error: str
+    message: str
+    command: str
+    source: str = ""
+    excerpt: str = ""
+    raised_at: str = ""
+
+    def headline(self) -> str:
+        """Return the message's first line, with the error's class if that says more than that the test has failed."""
+        first = self.message.strip().partition("\n")[0]
+        first = first.removesuffix(":")
+        if not first or self.error not in ("AssertionError", "Failed"):
+            first = f"{self.error}: {first}".removesuffix(": ")
+        return _shortened(first)
+
+
+@dataclass(frozen=True)
+class FailureMoment:
+    """When a test has gone wrong, which can be before it raised its error.
+
+    `what` names the check or the peer that has failed then, and is empty if the moment is simply the test's end.
+    `faults` are those in force that no step shows, and `about_faults` replaces all that the page would say of faults.
+    `groups` and `lanes` are flagged on the chart, and `since_ms` is the first time that is worth showing.
+    `headline` replaces the error's own.
+    """
+
+    time_ms: float
+    what: str = ""
+    faults: Sequence[str] = ()
+    groups: Sequence[str] = ()
+    lanes: Sequence[str] = ()
+    since_ms: float = 0
+    about_faults: str = ""
+    headline: str = ""
+
+
+def _shortened(text: str, most: int = HEADLINE_MAX) -> str:
+    return text if len(text) <= most else f"{text[: most - 3]}..."
+
+
+def _place(axis: Axis, time_ms: float) -> float:
+    return min(max((time_ms - axis.zero_ms) / 1000, 0.0), axis.end)
+
+
+def _with_ends(steps: Sequence[Step], depth: int, axis: Axis) -> Iterator[tuple[Step, float, float]]:
+    """Yield each step of this depth with its places on the axis. It lasts until the next step that is no part of it."""
+    outer = [step for step in steps if step.depth <= depth]
+    ends = [*(_place(axis, step.time_ms) for step in outer[1:]), axis.end]
+    for step, end in zip(outer, ends, strict=False):
+        if step.depth == depth:
+            yield step, _place(axis, step.time_ms), end
+
+
+def _short_source(step: Step, main_file: str) -> str:
+    """Return "line 12" for a step in the test's own file, and the whole place for another."""
+    file, _, number = step.source.rpartition(":")
+    return f"line {number}" if file and file == main_file else step.source
+
+
+def _main_file(steps: Sequence[Step]) -> str:
+    return next((step.source.rpartition(":")[0] for step in steps if step.source), "")
+
+
+def step_lanes(steps: Sequence[Step], axis: Axis) -> Iterator[Lane]:
+    """Yield a lane for the test's own calls, and one for the episodes of its churns."""
+    main_file = _main_file(steps)
+    for depth, name in enumerate(("step", "churn episode")):
+        spans = []
+        for number, (step, begin, end) in enumerate(_with_ends(steps, depth, axis), 1):
+            if depth:
+                spans.append(Span("step", begin, end, step.text, step.text))
+            else:
+                label = f"{_short_source(step, main_file)}: {step.text}" if step.source else str(number)
+                spans.append(Span("step", begin, end, f"{number}: {step.describe()}", label))
+        if spans:
+            yield Lane(name, spans)
+
+
+def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) -> dict[str, Sequence[Card]]:
+    """Return the cards of the steps and episodes under their heading. An episode that has `failed` is marked."""
+    main_file, cards = _main_file(steps), []
+    for number, (step, begin, end) in enumerate(_with_ends(steps, 0, axis), 1):
+        when = _short_source(step, main_file) or f"{number}."
+        details = [("Source", step.source)] if step.source else []
+        cards.append(Card(step.text, when=when, during=(begin, end), details=details, tab=EVENTS_TAB))
+    for step, begin, end in _with_ends(steps, 1, axis):
+        tone = "bad" if step is failed else ""
+        cards.append(Card(step.text, tone=tone, during=(begin, end), tab=EVENTS_TAB))
+    cards.sort(key=lambda card: (card.during or (0,))[0])
+    heading = f"{len(cards)} step{'s' * (len(cards) != 1)}"
+    return {f"{heading}: the last {STEPS_MAX}" if len(cards) > STEPS_MAX else heading: cards[-STEPS_MAX:]}
+
+
+def _last_step(steps: Sequence[Step], time_ms: float, fits: Callable[[Step], bool]) -> Step | None:
+    return next((step for step in reversed(steps) if step.time_ms <= time_ms and fits(step)), None)
+
+
+def _failing_step(test: FailedTest, steps: Sequence[Step], time_ms: float) -> Step | None:
+    """Return the last call or episode before the failure."""
+    # Another task of the test may have made calls during an episode, but the error then comes from the churn's line.
+    if (episode := _last_step(steps, time_ms, lambda step: step.depth == 1)) is not None:
+        churn = _last_step(steps, episode.time_ms, lambda step: step.depth == 0 and step.source == test.source)
+        if churn is not None and test.source:
+            return episode
+    return _last_step(steps, time_ms, lambda step: step.depth < 2)
+
+
+def show_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], moment: FailureMoment) -> Page:
+    """Return the page with the failure as its headline and its first card. `run` says what kind of run it was."""
+    chart = next((block for block in page.blocks if isinstance(block, Lanes) and block.timed), None)
+    if chart is None:  # the frame shows cards only beside a chart
+        chart = Lanes("Nothing was recorded", [], (), Axis(0.0, 1.0), timed=True)
+        page = replace(page, blocks=[chart, *page.blocks])
+    card = _failure_card(test, steps, moment, chart.axis)
+    # The disks' "Fine" must not stand beside a failure.
+    disks = "Its disks show no loss." if page.bad is False else f"Its disks: {page.verdict}."
+    disks = disks if page.verdict else ""
+    return replace(
+        page,
+        title=f"{test.name} · {run}",
+        headline=_shortened(moment.headline) or test.headline(),
+        subject="Test:",
+        verdict="FAILED",
+        bad=True,
+        text=f"{card.title}. {disks}\n{page.text}",
+        incidents=[card, *page.incidents],
+        incidents_heading="What went wrong" if page.incidents else "The failure",
+        lists={**step_cards(steps, chart.axis, _failing_step(test, steps, moment.time_ms)), **page.lists},
+    )
+
+
+def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment, axis: Axis) -> Card:
+    at = _place(axis, moment.time_ms)
+    step = _failing_step(test, steps, moment.time_ms)
+    if source := test.source or test.raised_at:
+        title = f"{test.error} at {source}"
+    else:
+        title = f"{test.error} after {step.source}" if step and step.source else test.error
+    faults = _shortened(moment.about_faults or _describe_faults(steps, moment), 1000)
+    episode = step.text if step and step.depth else ""
+    when = f"{axis.end - at:.3f} s before the test ended" if axis.end - at >= 0.0005 else "at the test's end"
+    details = [
+        ("When", f"{when}: {moment.what}" if moment.what else when),
+        ("In the churn", episode),
+        ("Last step", step.describe() if step and not episode else ""),
+        ("Faults", faults),
+        ("Raised at", test.raised_at if test.source else ""),
+    ]
+    # An episode is short beside its churn, so the chart opens on it and on what came just before.
+    begin = _place(axis, moment.since_ms)
+    if step and episode:
+        begin = max(begin, at - 3 * (axis.end - _place(axis, step.time_ms)))
+    # A little room, so that a step at the very beginning does not lie on the edge.
+    begin = max(begin - (axis.end - begin) / 20, 0.0)
+    return Card(
+        title,
+        f"In the churn's {episode}. {faults}" if episode else faults,
+        when,
+        "bad",
+        (at, at),
+        label="the test fails" if not moment.what else "it goes wrong here",
+        groups=moment.groups,
+        lanes=moment.lanes,
+        tab=EVENTS_TAB,
+        details=[(word, text) for word, text in details if text],
+        commands=[("Run it again", test.command)],
+        excerpts=[
+            (caption, text) for caption, text in ((test.source, test.excerpt), ("Message", test.message)) if text
+        ],
+        view=(begin, axis.end),
+    )
+
+
+def _describe_faults(steps: Sequence[Step], moment: FailureMoment) -> str:
+    """Name the faults that were in force, or else the last one before the failure."""
+    lasting = [step.describe() for step in steps if step.time_ms <= moment.time_ms < step.until_ms]
+    if in_force := [*moment.faults, *lasting]:
+        return f"In force: {'; '.join(in_force)}."
+    if last := _last_step(steps, moment.time_ms, lambda step: step.is_fault):
+        ago_s = (moment.time_ms - last.time_ms) / 1000
+        return f"None of the test's faults was in force. The last one, {ago_s:.3f} s earlier: {last.describe()}."
+    return "No fault was recorded before it."

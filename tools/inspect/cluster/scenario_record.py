@@ -1,0 +1,107 @@
+"""The record that a failed test leaves beside the disks of its cluster: what it did, and when and how it ended.
+
+The file is private to shardkv, and may change with each release. **The rule**: a record that cannot be read counts as
+missing.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field, is_dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, get_args, get_origin, get_type_hints
+
+from shardkv.tools.common.failure_page import FailedTest, Step
+from shardkv.user_files import read_text
+
+RECORD_FILE = "test.json"
+RECORD_BYTES = 32 << 20
+LAST_MS = 253_402_300_799_000
+"""The end of the year 9999. No number in a record is greater."""
+ORDERED, PLANNED, ERROR, UNEXPLAINED = "ordered", "planned", "error", "unexplained"
+"""How a peer can end: at once by a step such as `kill`, at a crash point, by an error of its own, or in another way."""
+
+
+@dataclass(frozen=True)
+class KnownExit:
+    """The end of a peer's process, which a test knows better than the disk does. `why` continues "is down: ".
+
+    `how` is `ORDERED`, `PLANNED`, `ERROR` or `UNEXPLAINED`. `source` is the place of the step that has ordered it."""
+
+    time_ms: int
+    peer: str
+    why: str
+    how: str
+    source: str = ""
+
+
+@dataclass(frozen=True)
+class FailedCheck:
+    """Something wrong that a peer or a client has met. With `is_cause`, the test's error is about it."""
+
+    time_ms: int
+    who: str
+    text: str
+    is_cause: bool = False
+
+
+@dataclass(frozen=True)
+class ScenarioRecord:
+    """What a test or the demo has done to a cluster. All times are wall times in ms, which a simulation invents.
+
+    The test got its cluster at `ready_ms`. At `end_ms` it was over, and the teardown killed the peers that were still
+    `running`. `run` says what kind of run it was. `wipes` are the moments at which the test erased a disk.
+    """
+
+    end_ms: int
+    ready_ms: int = 0
+    running: list[str] = field(default_factory=list)
+    steps: list[Step] = field(default_factory=list)
+    exits: list[KnownExit] = field(default_factory=list)
+    wipes: list[KnownExit] = field(default_factory=list)
+    checks: list[FailedCheck] = field(default_factory=list)
+    is_virtual: bool = False
+    run: str = ""
+    failure: FailedTest | None = None
+
+    def as_json(self) -> str:
+        """Return the text of the file."""
+        return json.dumps(asdict(self))
+
+
+def read_record(folder: Path) -> ScenarioRecord | None:
+    """Return the record in a cluster's directory, or None if it has no readable one."""
+    file = folder / RECORD_FILE
+    try:
+        # To open a pipe of that name would block.
+        return _read_file(file.absolute(), file.stat().st_mtime_ns) if file.is_file() else None
+    except OSError:
+        return None
+
+
+@lru_cache(maxsize=4)
+def _read_file(file: Path, modified_ns: int) -> ScenarioRecord | None:
+    """Parse a record. `modified_ns` keeps the cache from returning an older one."""
+    try:
+        record: ScenarioRecord = _checked(ScenarioRecord, json.loads(read_text(file, RECORD_BYTES)))
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return None
+    return record
+
+
+_field_types = lru_cache(get_type_hints)
+
+
+def _checked(kind: Any, value: Any) -> Any:
+    """Build a value of this type from its JSON. Raises `ValueError`, `TypeError` or `KeyError` if it does not fit."""
+    if isinstance(kind, type) and is_dataclass(kind):
+        return kind(**{name: _checked(hint, value[name]) for name, hint in _field_types(kind).items()})
+    if get_origin(kind) is list and type(value) is list:
+        return [_checked(get_args(kind)[0], item) for item in value]
+    if type(None) in get_args(kind):
+        return None if value is None else _checked(get_args(kind)[0], value)
+    is_right_type = type(value) is kind or (kind, type(value)) == (float, int)
+    if not is_right_type or (kind in (int, float) and not 0 <= value <= LAST_MS):
+        raise ValueError(f"{value!r:.40} is no {kind}")
+    return value

@@ -1,0 +1,84 @@
+"""Merge what a test or the demo has recorded with the events on the disks. The terminal and the pages share this merge."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from shardkv.places import split_name
+from shardkv.tools.inspect.cluster.scenario_record import ORDERED, KnownExit, ScenarioRecord
+from shardkv.tools.inspect.timeline.event import Event
+from shardkv.tools.inspect.timeline.peer_runs import EXIT_MS, PeerRun
+
+TEST = "the test"
+"""Who takes the steps."""
+NO_GROUP = -1
+"""The `gid` of a step, and of a client's event."""
+STEP, FAILED_CHECK, WIPE = "step", "failed-check", "wipe"
+"""The kinds of events that only a record has."""
+UNORDERED = "unordered"
+"""The `cause` of a crash that the record knows, and that no step has caused at once."""
+
+
+def merge_scenario(disk_events: Sequence[Event], record: ScenarioRecord) -> list[Event]:
+    """Return the events of the disks and of the record in one order.
+
+    Within one millisecond, the steps come first and keep their order: the rest is their effect.
+    """
+    events = list(disk_events)
+    if not was_started_again(events, record):
+        # The teardown kills one peer after the other, and the last ones may still react to that.
+        events = [event for event in events if event.time_ms <= record.end_ms and not is_teardown(event)]
+    _explain_crashes(events, record.exits)
+    steps = [Event(round(step.time_ms), TEST, NO_GROUP, STEP, 0, step.text) for step in record.steps]
+    events += (_record_event(wipe.time_ms, wipe.peer, WIPE, wipe.why) for wipe in record.wipes)
+    events += (_record_event(check.time_ms, check.who, FAILED_CHECK, check.text) for check in record.checks)
+    return sorted([*steps, *events], key=Event.sort_time)
+
+
+def was_started_again(events: Sequence[Event], record: ScenarioRecord) -> bool:
+    """Return whether somebody has used the cluster after the test."""
+    return any(event.kind == "start" and event.time_ms > record.end_ms for event in events)
+
+
+def is_teardown(event: Event) -> bool:
+    """Return whether an event only says that a peer still ran when its test ended."""
+    return event.run is not None and event.run.ending == "teardown"
+
+
+def peer_of_disk(name: str) -> str:
+    """Return the peer's name in that of its disk, which has a suffix if it was replaced or removed."""
+    return name.partition(".")[0]
+
+
+def _record_event(time_ms: int, who: str, kind: str, text: str) -> Event:
+    gid, _ = split_name(who) or (NO_GROUP, 0)
+    return Event(time_ms, who, gid, kind, 0, text)
+
+
+def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
+    """Say why a peer has ended without an order, and add the exits that no disk shows."""
+    unmatched: dict[str, list[tuple[int, PeerRun]]] = {}
+    for index, event in enumerate(events):
+        if event.kind == "crash" and event.run is not None:
+            unmatched.setdefault(peer_of_disk(event.peer), []).append((index, event.run))
+    for known in sorted(exits, key=lambda known: known.time_ms):
+        text, cause = f"is down: {known.why}", None if known.how == ORDERED else UNORDERED
+        crashes = unmatched.get(known.peer, [])
+        crash = next((crash for crash in crashes if _may_end_at(crash[1], known.time_ms)), None)
+        if crash is None:  # its journal is wiped, or it is a kvsrv, which keeps none
+            events.append(replace(_record_event(known.time_ms, known.peer, "crash", text), cause=cause))
+            continue
+        crashes.remove(crash)
+        if cause:
+            event = events[crash[0]]
+            # A traceback is dated by the end of its output, and by then the others may have missed the peer.
+            time_ms = min(known.time_ms, event.likely_until_ms or known.time_ms)
+            exact = replace(event, time_ms=time_ms, order_ms=0, until_ms=None, likely_until_ms=None, is_interval=False)
+            events[crash[0]] = replace(exact, text=text, cause=cause)
+
+
+def _may_end_at(run: PeerRun, time_ms: int) -> bool:
+    # The last run on a replaced disk has no next start, but the record has dated it.
+    last_ms = run.alive_ms + EXIT_MS if run.is_end_exact else run.restart_ms
+    return run.started_ms <= time_ms <= min(last_ms, run.restart_ms)

@@ -1,0 +1,162 @@
+"""Gather what the page of a failed test shows, without its secrets. It is imported only when a test has failed."""
+
+from __future__ import annotations
+
+import linecache
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from textwrap import dedent
+from traceback import walk_tb
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from shardkv.places import SECRET_FILE, TOKEN_FILE
+from shardkv.raftlog.net.access import HIDDEN, LIKE_A_TOKEN
+from shardkv.tools.common.failure_page import FailedTest, FailureMoment, show_failure
+from shardkv.tools.common.page import Page
+from shardkv.tools.pytest_plugin.items import PageSubject, file_of, repro_command
+from shardkv.user_files import TOKEN_FILE_BYTES, read_text, write_private
+
+if TYPE_CHECKING:
+    import pytest
+
+    from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
+
+MESSAGE_MAX = 6000
+EXCERPT_LINES = 4
+LINE_MAX = 200
+PART_DIGITS = 8
+"""So many digits of a secret in a row are hidden. pytest shortens a long value to a dozen characters at each end."""
+
+
+class Secrets:
+    """The tokens of a test's clusters, and whatever looks like one in its error's `message`."""
+
+    def __init__(self, folders: Iterable[Path], message: str) -> None:
+        texts = [message, os.environ.get("SHARDKV_TOKEN", "")]
+        for file in (folder / name for folder in folders for name in (SECRET_FILE, TOKEN_FILE)):
+            with suppress(OSError, ValueError):  # copies of simulated disks have none
+                texts.append(read_text(file, TOKEN_FILE_BYTES))
+        parts = (part for text in texts for token in LIKE_A_TOKEN.findall(text) for part in _parts(token))
+        # The tokens of a simulation repeat one byte, and so do many innocent numbers.
+        self._parts = {part for part in parts if len(set(part)) > 2}
+
+    def hide(self, text: str) -> str:
+        """Replace each token in a text, and each part of a known one."""
+
+        def checked(digits: re.Match[str]) -> str:
+            # A short number may be a time in the page's data, which must stay a number.
+            is_number = digits[0].isdecimal() and len(digits[0]) <= 14
+            is_known = not is_number and not self._parts.isdisjoint(_parts(digits[0]))
+            return HIDDEN if is_known or LIKE_A_TOKEN.match(digits[0]) else digits[0]
+
+        return re.sub(f"[0-9a-fA-F]{{{PART_DIGITS},}}", checked, text)
+
+
+def _parts(digits: str) -> Iterator[str]:
+    return (digits[at : at + PART_DIGITS].lower() for at in range(len(digits) - PART_DIGITS + 1))
+
+
+def prepare_page(
+    item: pytest.Item, call: Any, report: pytest.TestReport, subjects: Sequence[PageSubject]
+) -> Callable[[], str]:
+    """Write a record beside the disks of each cluster. Return the function that draws the page, which keeps no cluster or
+    world in memory. Of several clusters, it shows the last one."""
+    clusters = [cluster for subject in subjects if (cluster := subject.cluster()) is not None]
+    error = call.excinfo.value if call.excinfo is not None else None
+    message = report.longreprtext if error is None else _message_of(error)
+    secrets = Secrets((folder for folder, _ in clusters), message)
+    test = _failed_test(item, error, secrets.hide(message), subjects[-1])
+    draw: Callable[[], Page] = partial(show_failure, Page("", []), test, "no cluster", [], FailureMoment(0))
+    if (world := subjects[-1].world) is not None:
+        from shardkv.tools.pytest_plugin.network_page import failure_page
+
+        page = failure_page(test, world, subjects[-1].sweep_run)
+        draw = lambda: page  # noqa: E731
+    for folder, record in clusters:
+        from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE
+        from shardkv.tools.testkit.harness.scenario import with_failure
+
+        record = with_failure(record, test)
+        write_private(folder / RECORD_FILE, secrets.hide(record.as_json()))
+        draw = partial(_cluster_page, folder, record, secrets)
+    return lambda: secrets.hide(draw().html())
+
+
+def _cluster_page(folder: Path, record: ScenarioRecord, secrets: Secrets) -> Page:
+    from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+    from shardkv.tools.inspect.verdict.run_checks import judge
+
+    verdict = judge([folder])
+    return Report(verdict, traces_of(verdict)).page(record=record, hide=secrets.hide)
+
+
+def _chain_to_first_leaf(error: BaseException) -> list[BaseException]:
+    """Return the exception groups around the first plain error, from the outside in, and then that error."""
+    chain = [error]
+    while isinstance(chain[-1], BaseExceptionGroup):
+        chain.append(chain[-1].exceptions[0])
+    return chain
+
+
+def _message_of(error: BaseException) -> str:
+    """Return the text of the first error with its notes, and a line for each other error of its group."""
+    from shardkv.errors import leaves
+
+    first, *others = leaves(error)
+    notes = [str(note) for one in _chain_to_first_leaf(error) for note in getattr(one, "__notes__", ())]
+    return "\n".join([str(first), *notes, *(f"Also raised: {other!r}" for other in others)])
+
+
+def _failed_test(item: pytest.Item, error: BaseException | None, message: str, subject: PageSubject) -> FailedTest:
+    if len(message) > MESSAGE_MAX:  # the end of a traceback says the most
+        message = f"{message[: MESSAGE_MAX // 2]}\n...\n{message[-MESSAGE_MAX // 2 :]}"
+    chain = [] if error is None else _chain_to_first_leaf(error)
+    frames = [frame for one in chain for frame in walk_tb(one.__traceback__)]
+    # A bug of a simulated peer does not pass through the test, but cancels it.
+    in_test = _last_in_test(item, frames) or _last_in_test(item, subject.interrupted_at())
+    raised_at = _place(frames[-1]) if frames and _is_worth_naming(frames[-1][0]) else ""
+    source = _place(in_test) if in_test else ""
+    return FailedTest(
+        item.nodeid,
+        type(chain[-1]).__name__ if chain else "Failed",
+        re.sub(r"\x1b\[[0-9;]*m", "", message),  # pytest colours the differences for a terminal
+        repro_command(item, subject.seed),
+        source,
+        _excerpt(*in_test) if in_test else "",
+        "" if raised_at == source else raised_at,
+    )
+
+
+def _last_in_test(item: pytest.Item, frames: Sequence[tuple[FrameType, int]]) -> tuple[FrameType, int] | None:
+    """Return the innermost frame in the test's file, or in that of its function if the test is inherited or imported."""
+    code = getattr(getattr(item, "function", None), "__code__", None)
+    files = {str(file_of(item))}
+    if code is not None and not hasattr(getattr(item, "function", None), "__wrapped__"):
+        files.add(code.co_filename)
+    return next((frame for frame in reversed(frames) if frame[0].f_code.co_filename in files), None)
+
+
+def _is_worth_naming(frame: FrameType) -> bool:
+    """Return whether a frame that has raised is the place of the trouble, and not only a check that reports it."""
+    module = str(frame.f_globals.get("__name__"))
+    ours = __name__.partition(".")[0]
+    return not module.startswith(("_pytest.", "trio.", f"{ours}.tools.", f"{ours}.client.", f"{ours}.errors"))
+
+
+def _place(frame: tuple[FrameType, int]) -> str:
+    return f"{Path(frame[0].f_code.co_filename).name}:{frame[1]}"
+
+
+def _excerpt(frame: FrameType, number: int) -> str:
+    """Return the lines of a function up to this one, numbered."""
+    numbers = range(max(number - EXCERPT_LINES + 1, frame.f_code.co_firstlineno), number + 1)
+    code = dedent("\n".join(linecache.getline(frame.f_code.co_filename, at).rstrip()[:LINE_MAX] for at in numbers))
+    return "\n".join(
+        f"{'>' if at == number else ' '} {at:>{len(str(number))}} {line}"
+        for at, line in zip(numbers, code.split("\n"), strict=False)
+    )

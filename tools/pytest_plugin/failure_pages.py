@@ -1,0 +1,172 @@
+"""One HTML page for a failed test, in the folder `shardkv-pages` of pytest's temporary directory.
+
+    1. `note_failure` keeps what a page needs, while the test's cluster or world still exists.
+    2. The process that ran the test draws the page when it logs the report. Sweeps and `--shrink` log few of their runs.
+    3. The page travels on the report, and the process in which pytest was started writes it.
+
+**The rule**: a page that cannot be made costs one line. It never raises, warns or changes an outcome.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+import threading
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import pytest
+
+from shardkv.tools.pytest_plugin.items import real_or_sim_case, state_of
+from shardkv.tools.pytest_plugin.options import option_value
+
+FOLDER = "shardkv-pages"
+SECTION = "shardkv page"
+PAGES_MAX = 20
+"""One bug can fail hundreds of tests, and each page takes about half a second."""
+LIMIT_S = 20.0
+"""How long one page may take."""
+PAGE = "shardkv_page"
+"""The attribute of a report with its page: a dict with the `key` of its test function, and the `html` or a `problem`. It has
+neither if the process has left the page out."""
+_PLUGIN = "shardkv-failure-pages"
+
+
+class _TooSlow(BaseException):
+    """The time for a page is over. It is no `Exception`, so that no reader of disks takes it for damage."""
+
+
+def add_failure_pages(config: pytest.Config) -> None:
+    """Register the plugin that draws and writes the pages of this run."""
+    config.pluginmanager.register(_FailurePages(config), _PLUGIN)
+
+
+def stop_timeout(item: pytest.Item) -> None:
+    """Stop pytest-timeout for a test that has raised. That plugin does so itself, but only after the report, and a timeout
+    that strikes in a report's hook ends all of pytest."""
+    if (cancel := getattr(item.config.hook, "pytest_timeout_cancel_timer", None)) is not None:
+        cancel(item=item)
+
+
+def note_failure(item: pytest.Item, call: Any, report: pytest.TestReport) -> None:
+    """Write the records of a failed test's clusters, and keep what its page needs."""
+    state, pages = state_of(item), item.config.pluginmanager.get_plugin(_PLUGIN)
+    # The first failure has the page: one in the teardown would only replace it.
+    subjects, state.page_subjects = state.page_subjects, []
+    if not subjects or pages is None:
+        return
+    page = {"key": f"{item.nodeid.partition('[')[0]} {real_or_sim_case(item).kind}"}
+    setattr(report, PAGE, page)
+    with _at_most_one_line(page):
+        from shardkv.tools.pytest_plugin.failure_facts import prepare_page
+
+        pages.waiting[report] = prepare_page(item, call, report, subjects)
+
+
+@contextmanager
+def _at_most_one_line(page: dict[str, str]) -> Iterator[None]:
+    """Run a block for a limited time, and put whatever goes wrong in it into the page's `problem`."""
+    try:
+        with warnings.catch_warnings(action="ignore"), _time_limit():
+            yield
+    except _TooSlow:
+        page["problem"] = f"it took more than {LIMIT_S:g} s"
+    except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # tidy: see the module's rule
+        page["problem"] = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+
+
+@contextmanager
+def _time_limit() -> Iterator[None]:
+    """Raise `_TooSlow` in the block after `LIMIT_S`. Another alarm, such as pytest-timeout's, is suspended meanwhile."""
+    if threading.current_thread() is not threading.main_thread():  # only that one gets signals
+        yield
+        return
+
+    def interrupt(*_: object) -> None:
+        raise _TooSlow
+
+    other_timer = signal.setitimer(signal.ITIMER_REAL, 0)
+    other_handler = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        # It repeats, because the cleanup of an interrupted question waits for the reader, which may hang.
+        signal.setitimer(signal.ITIMER_REAL, LIMIT_S, 1.0)
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, signal.SIG_DFL if other_handler is None else other_handler)
+        signal.setitimer(signal.ITIMER_REAL, *other_timer)
+
+
+class _FailurePages:
+    """The pages of one run of pytest, or of one of its workers."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        self.waiting: WeakKeyDictionary[pytest.TestReport, Callable[[], str]] = WeakKeyDictionary()
+        """The function that draws the page, for each report that may still be logged."""
+        self._drawn: set[str] = set()
+        self._written: dict[str, Path] = {}
+        self._left_out = 0
+
+    @pytest.hookimpl(tryfirst=True)  # before a worker sends the report
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Draw the page of a failure that has happened here, and write it unless this is a worker."""
+        if (page := getattr(report, PAGE, None)) is None:
+            return
+        draw = self.waiting.pop(report, None)
+        if not report.failed:  # a plugin has changed its mind, and will run the test again
+            delattr(report, PAGE)
+            return
+        if draw is not None and page["key"] not in self._drawn and len(self._drawn) < PAGES_MAX:
+            self._drawn.add(page["key"])
+            with _at_most_one_line(page):
+                page["html"] = draw()
+        if not (hasattr(self._config, "workerinput") or option_value(self._config, "--sim-reports")):
+            delattr(report, PAGE)
+            report.sections.append((SECTION, self._publish(report.nodeid, page)))
+
+    def _publish(self, test: str, page: dict[str, str]) -> str:
+        """Write a page if it is within the limits, and return the line for its report."""
+        key = page["key"]
+        if "html" in page and key not in self._written and len(self._written) < PAGES_MAX:
+            with _at_most_one_line(page):
+                self._written[key] = self._write(test, page["html"])
+                return str(self._written[key])
+        self._left_out += 1
+        if "problem" in page:
+            return f"no page: {page['problem']}"
+        if key in self._written:
+            return f"no page: an earlier failure of this test has {self._written[key]}"
+        if len(self._written) >= PAGES_MAX:
+            return f"no page: a run writes at most {PAGES_MAX}"
+        return "no page: an earlier one could not be made"
+
+    def _write(self, test: str, html: str) -> Path:
+        from shardkv.user_files import write_private
+
+        folder: Path = self._config._tmp_path_factory.getbasetemp() / FOLDER  # type: ignore[attr-defined]
+        folder.mkdir(mode=0o700, exist_ok=True)
+        stem = re.sub(r"[^A-Za-z0-9_]+", "-", test.partition("::")[2]).strip("-")[:100] or "test"
+        names = (f"{stem}-{number}.html" if number > 1 else f"{stem}.html" for number in count(1))
+        file = next(folder / name for name in names if not (folder / name).exists())
+        try:
+            write_private(file, html)
+        except OSError:
+            with suppress(OSError):  # half a page would pass for a whole one
+                file.unlink()
+            raise
+        return file
+
+    def pytest_terminal_summary(self, terminalreporter: Any) -> None:
+        """Name the folder, because options such as `--tb=line` hide the reports."""
+        if self._written:
+            folder = next(iter(self._written.values())).parent
+            line = f"shardkv: the pages of failed tests are in {folder}"
+            if self._left_out:
+                line += f" ({len(self._written)} written, {self._left_out} left out)"
+            terminalreporter.write_line(line)
