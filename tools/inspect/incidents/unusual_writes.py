@@ -1,13 +1,16 @@
 """Find the deletes and overwriting loads that stand out from their client's usual work.
 
-The counts of requests give *bursts*: a client's deletes, or its batches of puts, up to a pause. A burst that is large and
-not steady is a *suspect*, and so is a spike within a burst. Only suspects are replayed, to see what they have destroyed.
+The counts of requests give *bursts*: a writer's deletes, or its batches of puts, up to a pause. A large burst is a
+*suspect*, unless it is a steady load, and so is a spike within a burst. Only suspects are replayed, to see what they have
+destroyed. Steady deletes may be a queue that is busy all day, so a long burst of them is first judged by a sample.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
 from itertools import islice, pairwise
 from operator import itemgetter
 from os.path import commonprefix
@@ -26,11 +29,13 @@ from shardkv.tools.inspect.history.write_runs import (
     LOAD_PAUSE_MS,
     PAUSE_MS,
     LoggedWrite,
+    RunList,
     WriteRun,
     list_runs,
 )
+from shardkv.tools.inspect.history.writers import Writer
 from shardkv.tools.inspect.incidents.correlated_stops import split_at_pauses
-from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, pluralize, quote_bytes
+from shardkv.tools.inspect.text.formatting import format_duration, format_numbered, format_time, pluralize, quote_bytes
 
 KEYS_MIN = 100
 """Fewer destroyed values are no incident."""
@@ -44,16 +49,19 @@ SPIKE = 10
 """A second stands out from steady work if it has so many times the usual keys."""
 REPLAYS_MAX = 4
 """Each replay must first restore an old state, so close suspects share one."""
+SAMPLE_KEYS = 200
+"""The sample of a burst of steady deletes has this many keys."""
 
 
 class _Burst:
-    """Requests of one kind and client, each with the time of its tick, and what the replay has shown of them."""
+    """Requests of one kind and writer, each with the time of its tick, and what the replay has shown of them."""
 
     def __init__(self, requests: Sequence[tuple[int, BulkRequests]], whole: _Burst | None = None) -> None:
         self.requests = requests
         self.whole = whole
         """The burst in which this is a spike."""
-        self.kind, self.client, self.token = requests[0][1][:3]
+        self.kind, client, self.token = requests[0][1][:3]
+        self.writer = Writer.of(client, self.token)
         self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TICK_MS - 1
         self.keys = sum(one.keys for _, one in requests)
         bounds = [bytes.fromhex(key) for _, one in requests for key in (one.lowest, one.highest)]
@@ -63,12 +71,13 @@ class _Burst:
         self.created: Counter[int] = Counter()
         """By time: the keys that anybody has created in its range."""
 
+    @cached_property
     def spikes(self) -> list[_Burst]:
-        """Return the parts with far more keys a second than the rest."""
+        """Its parts with far more keys a second than the rest. A spike has none of its own."""
         seconds: Counter[int] = Counter()
         for time_ms, one in self.requests:
             seconds[time_ms // 1000] += one.keys
-        if len(seconds) < HABIT:
+        if self.whole or len(seconds) < HABIT:
             return []
         usual = median(seconds.values())
         # The lower bound also catches the ends of a spike that began or ended within a second.
@@ -88,7 +97,7 @@ class _Burst:
         is_paced = sum(b - a for a, b in pairwise(times) if b - a >= PACE_MS) > 0.8 * lasted_ms
         is_paced &= sum(b - a >= PACE_MS for a, b in pairwise(times)) >= HABIT - 1  # one pause may be an election
         is_slow = lasted_ms >= SLOW_MS and 1000 * self.keys < KEYS_MIN * lasted_ms
-        # Deletes cannot go on for ever unless keys are created too, which the replay will show.
+        # Fast deletes cannot go on forever unless keys are created too, which the replay will show.
         return is_paced or is_slow or (self.kind == "load" and whole_ms is not None and lasted_ms > 0.75 * whole_ms)
 
     def count_write(self, run: WriteRun, write: LoggedWrite) -> None:
@@ -97,14 +106,40 @@ class _Burst:
         margin_ms = BESIDE_MS if write.kind != run.kind else 0
         if not self.first_ms - margin_ms <= write.time_ms <= self.last_ms + margin_ms:
             return
-        if (run.kind, run.client) == (self.kind, self.client):
-            self.run = self.run or WriteRun(
-                run.kind, run.is_batch, run.client, run.by, write.time_ms, write.time_ms, write.lowest, write.highest
-            )
+        # A running peer of 0.11.0 does not tell the replay's tokens.
+        is_own = run.writer == self.writer or (run.writer.lacks_token and not self.writer.client)
+        if is_own and run.kind == self.kind:
+            self.run = self.run or replace(WriteRun.starting_at(write), kind=run.kind, is_batch=run.is_batch)
             self.run.add(write)
             self.first_keys[write.lowest] += 1
         elif write.created and write.lowest.startswith(self.range.hex()):
             self.created[write.time_ms] += write.created
+
+    def is_queue(self) -> bool:
+        """Tell whether the replay has shown that about as many keys were created in its range as it deleted."""
+        if self.kind != "delete" or (run := self.run) is None:
+            return False
+        created = sum(count for time_ms, count in self.created.items() if run.first_ms < time_ms < run.last_ms)
+        # A spike is judged by itself.
+        in_spikes = sum(spike.run.removed for spike in self.spikes if spike.run)
+        return 2 * created >= run.removed - in_spikes
+
+    def sample(self, written: Mapping[int, int]) -> _Burst | None:
+        """Return the part to judge first, if this burst is long and may serve a queue. `written` counts puts by tick."""
+        beside = {ms: keys for ms, keys in written.items() if keys and self.first_ms <= ms <= self.last_ms}
+        if self.keys < HABIT * SAMPLE_KEYS or 2 * sum(beside.values()) < self.keys:
+            return None
+        # A late part is the cheapest to replay. After the last put, a queue is only being drained.
+        last_put_ms = max(beside)
+        requests: list[tuple[int, BulkRequests]] = []
+        keys = 0
+        for time_ms, one in reversed(self.requests):
+            if keys >= SAMPLE_KEYS and requests[0][0] - time_ms > STEADY_MS:
+                break
+            if time_ms <= last_put_ms:
+                requests.append((time_ms, one))
+                keys += one.keys
+        return _Burst(requests[::-1])
 
     def destructive_run(self) -> WriteRun | None:
         """Return its writes, unless they destroyed little, served a queue, or wrote the same keys again and again."""
@@ -112,19 +147,17 @@ class _Burst:
             return None
         if self.whole and self.whole.destructive_run():  # which includes this spike
             return None
-        created = sum(count for time_ms, count in self.created.items() if run.first_ms < time_ms < run.last_ms)
-        is_queue = self.kind == "delete" and 2 * created >= run.removed
         is_refresh = self.kind == "load" and self.first_keys.total() >= HABIT * len(self.first_keys)
-        return None if is_queue or is_refresh else run
+        return None if self.is_queue() or is_refresh else run
 
 
 def _suspect_bursts(activity: WriteActivity) -> list[_Burst]:
-    series: dict[tuple[str, int], list[tuple[int, BulkRequests]]] = defaultdict(list)
+    series: dict[tuple[str, Writer], list[tuple[int, BulkRequests]]] = defaultdict(list)
     times = [tick.time_ms for ticks in activity.ticks.values() for tick in ticks]
     for ticks in activity.ticks.values():
         for tick in ticks:
             for one in tick.bulk:
-                series[one.kind, one.client].append((tick.time_ms, one))
+                series[one.kind, Writer.of(one.client, one.token)].append((tick.time_ms, one))
     # A large load may have pushed everything else off the disks.
     whole_ms = max(times) - min(times) if times and not activity.compacted else None
     bursts: list[_Burst] = []
@@ -132,19 +165,19 @@ def _suspect_bursts(activity: WriteActivity) -> list[_Burst]:
         for burst in map(
             _Burst, split_at_pauses(requests, itemgetter(0), LOAD_PAUSE_MS if kind == "load" else PAUSE_MS)
         ):
-            bursts += burst.spikes() + ([] if burst.is_steady(whole_ms) else [burst])
+            bursts += burst.spikes + ([] if kind == "load" and burst.is_steady(whole_ms) else [burst])
     # Up to half of a small load may be single puts.
     return [one for one in bursts if one.keys >= KEYS_MIN // (2 if one.kind == "load" else 1)]
 
 
 def _is_routine(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
-    """Tell whether about as much was destroyed several times: in the same keys, or by this client under one prefix."""
+    """Tell whether about as much was destroyed several times: in the same keys, or by this writer under one prefix."""
 
     def first_like_it(belongs: Callable[[_Burst, WriteRun], bool]) -> list[WriteRun]:
         found = (its for other, its in accidents.items() if other.kind == burst.kind and belongs(other, its))
         return list(islice((its for its in found if 2 * its.destroyed >= run.destroyed), HABIT))
 
-    if len(first_like_it(lambda other, _: other.client == burst.client and other.range == burst.range != b"")) == HABIT:
+    if len(first_like_it(lambda other, _: other.writer == burst.writer and other.range == burst.range != b"")) == HABIT:
         return True
     # A job that is started again is a new client with the same token.
     repeats = first_like_it(
@@ -179,25 +212,49 @@ def mass_write_incidents(
     """Return the incidents, and what the search may have missed. `directory` is the cluster's, for the undo command."""
     if not (suspects := _suspect_bursts(activity)):
         return [], []
-    limits: list[str] = []
-    for some in _batch_bursts_for_replay(suspects):
-        around = some[0].first_ms - BESIDE_MS, max(one.last_ms for one in some) + BESIDE_MS
-        written = {gid: groups[gid] for gid, ticks in activity.ticks.items() if ticks}
-        limits += list_runs(
-            written, peers.shards, names=peers.token_names, around=around, watcher=_BurstObserver(some)
-        ).limits
-    known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
-    limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(limits)]
+    written_groups = {gid: groups[gid] for gid, ticks in activity.ticks.items() if ticks}
+
+    def replay(bursts: Sequence[_Burst]) -> Iterator[RunList]:
+        for some in _batch_bursts_for_replay(bursts):
+            around = some[0].first_ms - BESIDE_MS, max(one.last_ms for one in some) + BESIDE_MS
+            watcher = _BurstObserver(some)
+            yield list_runs(written_groups, peers.shards, names=peers.token_names, around=around, watcher=watcher)
+
+    samples = _samples_of_steady_deletes(suspects, activity)
+    listings = list(replay(list(samples.values())))
+    queues = [burst for burst, sample in samples.items() if sample.is_queue()]
+    suspects = [burst for burst in suspects if burst not in queues]
+    listings += replay(suspects)
+
     accidents = {suspect: run for suspect in suspects if (run := suspect.destructive_run())}
-    found = [
-        _make_incident(run, directory, known_ms)
-        for one, run in accidents.items()
-        if not _is_routine(one, run, accidents)
-    ]
-    if usual := len(accidents) - len(found):
+    unusual = [run for burst, run in accidents.items() if not _is_routine(burst, run, accidents)]
+    unknown = [limit for listing in listings for limit in listing.limits]
+    unknown += listings[-1].commit_limits(unusual)
+    limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(unknown)]
+    limits += map(_describe_passed_over, queues)
+    if usual := len(accidents) - len(unusual):
         history = command("shardkv inspect history", directory)
         limits.append(f"taken for usual work: {pluralize(usual, 'repeated mass write')}, which `{history}` lists")
-    return found, limits
+    known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
+    return [_make_incident(run, directory, known_ms) for run in unusual], limits
+
+
+def _samples_of_steady_deletes(suspects: Sequence[_Burst], activity: WriteActivity) -> dict[_Burst, _Burst]:
+    """Return a sample for each long burst of steady deletes that may serve a queue."""
+    written: Counter[int] = Counter()
+    for ticks in activity.ticks.values():
+        for tick in ticks:
+            written[tick.time_ms] += tick.written
+    steady = (burst for burst in suspects if burst.kind == "delete" and burst.is_steady(None))
+    return {burst: sample for burst in steady if (sample := burst.sample(written))}
+
+
+def _describe_passed_over(burst: _Burst) -> str:
+    where = f" under {quote_bytes(burst.range)}" if burst.range else ""
+    return (
+        f"taken for usual work, because a sample looks like a queue: {burst.keys:,} delete requests{where} "
+        f"in {format_duration(burst.last_ms - burst.first_ms)}, from {format_time(burst.first_ms)}"
+    )
 
 
 def _batch_bursts_for_replay(suspects: Sequence[_Burst]) -> Iterator[list[_Burst]]:
@@ -208,20 +265,23 @@ def _batch_bursts_for_replay(suspects: Sequence[_Burst]) -> Iterator[list[_Burst
 def _make_incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
     prefix = trim_to_separator(run.prefix)
     where = f"all under {quote_bytes(prefix)}" if prefix else f"in {format_numbered('group', run.groups)}"
-    author = f"By {run.by}" if run.by else f"By client {run.client:016x}"
+    writer = f"client {run.writer}" if run.client else "writers without a session"
+    verb = "deleted" if run.kind == "delete" else "overwrote"
+    # Several programs may write with one token and no session, or through one client of the Redis port.
+    title = f"{'One or more clients' if run.is_shared else 'One client'} {verb} {run.destroyed:,} keys"
     is_whole = known_ms <= run.first_ms - PAUSE_MS
     lowest, highest = (quote_bytes(bytes.fromhex(key)) for key in (run.lowest, run.highest))
     return Incident(
         "mass-delete" if run.kind == "delete" else "mass-overwrite",
-        f"One client {'deleted' if run.kind == 'delete' else 'overwrote'} {run.destroyed:,} keys",
-        f"{author}, {where}, within {format_duration(max(run.last_ms - run.first_ms, 1))}.",
+        title,
+        f"By {run.by or writer}, {where}, within {format_duration(max(run.last_ms - run.first_ms, 1))}.",
         tuple(sorted(run.groups)),
         since_ms=run.first_ms,
         until_ms=run.last_ms,
         earliest_ms=run.first_ms if is_whole else None,
         latest_ms=run.last_ms,
         doubt="" if is_whole else "It may have begun earlier: the entries before it are compacted.",
-        evidence=(f"client {run.client:016x} changed keys from {lowest} to {highest}",),
+        evidence=(f"{writer} changed keys from {lowest} to {highest}",),
         advice="If that was a mistake, save the old values with the undo command, and give its file to `shardkv load`.",
         keys=run.destroyed,
         undo=undo_command(run, directory),
