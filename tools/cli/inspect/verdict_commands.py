@@ -12,7 +12,7 @@ import click
 from shardkv.shell import command, wrap_paragraph
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import REDACT, path_arguments, progress_bar, write_page
-from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure
 from shardkv.tools.inspect.checks.findings import Verdict
 from shardkv.tools.inspect.checks.incident import MASS_KINDS
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -53,7 +53,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
         raise click.UsageError("--redact-values needs --html")
     with progress_bar("checking") as progress:
         found = judge(directories, progress)
-    report = further = None
+    report = further = unwritten = None
     if html_file is not None:
         from shardkv.tools.inspect.report.verdict_page import Report, traces_of
 
@@ -61,6 +61,13 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
             progress(0, 1)
             report = Report(found, traces_of(found))
         found = report.verdict
+        # The page comes before the text, because a closed pipe, as with `| head`, ends the command.
+        try:
+            with progress_bar("the page") as progress:
+                progress(0, 1)
+                write_page(html_file, report.page(redact=redact_values).html())
+        except Failure as failure:
+            unwritten = failure  # the verdict is still worth printing
     elif any(peer.gid and peer.last for peer in found.peers):  # only the log of a shard group has clients' writes
         further = command("shardkv inspect", *directories, html="verdict.html")
     if as_json:
@@ -72,12 +79,11 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     else:
         for line in verdict_lines(found, further):
             click.echo(_wrap_line(escape_unprintable(line)))
-    if report is not None and html_file is not None:
+    if report is not None:
         for limit in report.limits:
             click.echo(escape_unprintable(limit), err=True)
-        with progress_bar("the page") as progress:
-            progress(0, 1)
-            write_page(html_file, report.page(redact=redact_values).html())
+    if unwritten is not None:
+        raise unwritten
     sys.exit(_exit_code(found, directories))
 
 
