@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,11 +10,14 @@ import pytest
 
 from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, PAUSED, UNREACHABLE, Cause
 from shardkv.raftlog.types import Membership
+from shardkv.tools.cli.inspect import verdict_commands
+from shardkv.tools.common.failure import fail
 from shardkv.tools.demos.stories import write_story
 from shardkv.tools.inspect.checks.disk_runs import runs_by_place
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.history.write_runs import list_runs
 from shardkv.tools.inspect.incidents import unusual_writes
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.report import verdict_page
@@ -34,7 +38,9 @@ def _no_processes():
 
 def titles(folder):
     verdict = judge([folder])
-    return [one.title for one in Report(verdict, traces_of(verdict)).verdict.incidents]
+    incidents = Report(verdict, traces_of(verdict)).verdict.incidents
+    # These writes have no session, so several requests may be of several clients.
+    return [one.title.replace("One or more clients", "One client") for one in incidents]
 
 
 @pytest.mark.slow
@@ -44,8 +50,9 @@ def test_a_plain_verdict_lists_the_outage_and_names_the_command_that_finds_the_d
     code, out, _ = run(folder)
     plain = json.loads(run(folder, "--json")[1])
     listed = plain.pop("incidents")
-    assert out.splitlines()[1:3] == [
-        "incident  Group 1 could take no write for 15.0 s, from 2023-11-14 22:13:30.000",
+    assert out.splitlines()[1:4] == [
+        "incident  Group 1 was down for at least 15.0 s, from 2023-11-14 22:13:30.000",
+        "  cause:        peers did not answer, and no disk says why: they may have been paused, cut off or down",
         f"Not looked for: mass deletes and overwriting loads. `{listed['command']}` finds them.",
     ]
     assert listed["not_looked_for"] == ["mass-delete", "mass-overwrite"]
@@ -57,6 +64,24 @@ def test_a_plain_verdict_lists_the_outage_and_names_the_command_that_finds_the_d
     assert [outage] == listed["found"] and (mass["kind"], mass["keys"]) == ("mass-delete", 300)
     run(*shlex.split(mass["undo"])[2:])
     assert (tmp_path / "undo.jsonl").read_text().count("secret") == 300
+
+
+@pytest.mark.medium
+def test_the_page_is_written_although_the_output_is_closed_and_the_verdict_although_the_page_fails(
+    tmp_path, monkeypatch
+):
+    def closed_pipe(*args):
+        raise BrokenPipeError
+
+    folder = write_group(tmp_path / "disks")
+    with monkeypatch.context() as patch:
+        patch.setattr(verdict_commands, "write_page", lambda file, html: fail("it cannot be written", 2))
+        code, out, complaint = run(folder, "--html", tmp_path / "page.html")
+    assert code == 2 and "Read 1 peer" in out and "cannot be written" in complaint
+    monkeypatch.setattr(verdict_commands, "verdict_lines", closed_pipe)
+    with suppress(BrokenPipeError):
+        run(folder, "--html", tmp_path / "page.html")
+    assert (tmp_path / "page.html").exists()
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
@@ -79,6 +104,9 @@ WRITES = {
     "99 deletes": ([(LATER, delete(range(99)))], None),
     "deletes of absent keys": ([(LATER, delete(range(550, 750)))], None),
     "a loop of deletes": (every(40, 200, lambda n: p.Delete(b"user/%04d" % n)), "deleted 200"),
+    "a paced wipe": (every(1000, 10, lambda n: delete(range(n, 600, 10))), "deleted 600"),
+    "a wipe with pauses of nine seconds": (every(9000, 10, lambda n: delete(range(n, 600, 10))), "deleted 600"),
+    "a slow wipe": (every(300, 150, lambda n: p.Delete(b"user/%04d" % n)), "deleted 150"),
     "an overwriting load": ([(LATER, load(range(450, 650))), (LATER + 5, p.Put(b"user/0000", b""))], "overwrote 151"),
     "a load of new keys": ([(LATER, load(range(600, 800)))], None),
     "steady puts": (every(5, 200, lambda n: p.Put(b"user/%04d" % n, b"x")), None),
@@ -120,9 +148,37 @@ def test_a_delete_of_the_rest_is_no_repetition_of_narrower_ones(tmp_path):
     assert titles(write_group(tmp_path, writes))[0] == "One client deleted 200 keys"
 
 
-def test_steady_work_is_not_replayed(tmp_path, monkeypatch):
+def test_a_steady_load_is_not_replayed(tmp_path, monkeypatch):
     monkeypatch.delattr(unusual_writes, "list_runs")
-    assert titles(write_group(tmp_path, queue(300) + WRITES["paced batches"][0])) == []
+    assert titles(write_group(tmp_path, WRITES["paced batches"][0])) == []
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_queue", [True, False])
+def test_a_long_burst_of_steady_deletes_is_replayed_unless_a_sample_is_a_queue(tmp_path, monkeypatch, is_queue):
+    def keys(n):
+        return range(20 * n, 20 * n + 20)
+
+    replayed_ms = []
+
+    def list_runs_and_note(*args, around, **options):
+        replayed_ms.append(around[1] - around[0])
+        return list_runs(*args, around=around, **options)
+
+    monkeypatch.setattr(unusual_writes, "list_runs", list_runs_and_note)
+    # Either the keys are created shortly before their deletion, or an application is busy with other keys.
+    writes = every(1000, 50, lambda n: load(keys(n), b"user/" if is_queue else b"order/"), LATER - 500)
+    writes += every(1000, 50, lambda n: delete(keys(n))) + (
+        [] if is_queue else every(1, 50, lambda n: load(keys(n)), 10)
+    )
+    verdict = judge([write_group(tmp_path, writes)])
+    report = Report(verdict, traces_of(verdict))
+    if is_queue:
+        assert not report.verdict.incidents and sum(replayed_ms) < 15_000
+        (limit,) = report.limits
+        assert "1,000 delete requests under" in limit and "user/" in limit
+    else:
+        assert [one.title for one in report.verdict.incidents] == ["One or more clients deleted 1,000 keys"]
 
 
 # --- journals ---------------------------------------------------------------------------------------------------------
@@ -137,18 +193,21 @@ BACK = [
 ASKS = [*FOLLOWS, journal_record(10_000, UNREACHABLE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
 WINS = [journal_record(30_000, "leader", 3, 1), journal_record(31_000, "stop", 3)]
 JOURNALS = {
-    "two are killed": ([LEADS + BACK, ASKS + WINS, FOLLOWS + BACK], "Group 1 probably could take no write for 20.0 s"),
+    "two are killed": (
+        [LEADS + BACK, ASKS + WINS, FOLLOWS + BACK],
+        "Group 1 was probably down for 20.0 s, and up to 30.5 s",
+    ),
     "two go on without the third": (
         [
             [*LEADS, journal_record(27_000, "alive", 2), *BACK],
             ASKS + WINS,
             [*FOLLOWS, journal_record(27_000, "alive", 2), *BACK],
         ],
-        None,
+        "Group 1 was down for up to 3.5 s",
     ),
     "the third has never reached the term": (
         [LEADS + BACK, ASKS + WINS, [FOLLOWS[0], journal_record(29_000, "start", 1, boot=2), *BACK[1:]]],
-        "Group 1 could take no write for 20.0 s",
+        "Group 1 was down for at least 20.0 s, and up to 30.5 s",
     ),
     "only a follower's disk": ([[*ASKS, journal_record(30_000, "follow", 3, 1)]], None),
     "a new leader notes the old one's heartbeat": (
@@ -164,7 +223,7 @@ JOURNALS = {
     ),
     "all are paused": (
         [[*LEADS, journal_record(9000, f"{PAUSED}4000", 2)], FOLLOWS, FOLLOWS],
-        "Group 1 could take no write for 4.0 s",
+        "Group 1 was down for at least 4.0 s",
     ),
 }
 
@@ -173,10 +232,10 @@ JOURNALS = {
 def test_an_outage_needs_evidence(tmp_path, name):
     journals, title = JOURNALS[name]
     found = [one for one in judge([write_group(tmp_path, (), journals)]).incidents if one.kind == "outage"]
-    assert [(one.title, bool(one.doubt)) for one in found] == ([(title, "probably" in title)] if title else [])
+    assert [(one.title, bool(one.doubt)) for one in found] == ([(title, "at least" not in title)] if title else [])
 
 
-@pytest.mark.parametrize(("running", "wanted"), [(0, []), (1, ["Group 1 has no majority now"]), (2, [])])
+@pytest.mark.parametrize(("running", "wanted"), [(0, []), (1, ["Group 1 is down now"]), (2, [])])
 def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_path, running, wanted):
     scope = discover_peers([write_group(tmp_path, (), [LEADS, FOLLOWS, FOLLOWS])])
     disks = read_disk_facts(scope.places)
@@ -189,9 +248,9 @@ def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_pat
 
 def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, monkeypatch):
     monkeypatch.setattr(peer_builder, "MEMBERS", Membership(peer_builder.MEMBERS.voters[:1]))
-    write_group(tmp_path, (), [[*LEADS, BACK[0], journal_record(29_500, "stop", 2, boot=2)]])
+    write_group(tmp_path, (), [[*LEADS, BACK[0], journal_record(29_500, "leader", 3, 0, 2), BACK[2]]])
     (one,) = judge([tmp_path]).incidents
-    assert (one.title, one.since_ms) == ("Group 1 had no running peer for up to 29.0 s", None) and one.doubt
+    assert (one.title, one.since_ms) == ("Group 1 was down for up to 30.0 s", None) and one.doubt
 
 
 @pytest.mark.parametrize(("apart_ms", "wanted"), [(50, [("server-1-1", "server-2-1")]), (5000, [])])

@@ -231,7 +231,7 @@ def test_one_selection_drives_all_panes_and_lives_in_the_url(tab: Tab, tmp_path:
         file = page_of(outage_and_delete(tmp_path, EVIL.encode() + b"/"))
     tab.resize(1440, 900)
     tab.open(file)
-    assert tab.text("h1") == "Group 1 could take no write for 15.0 s. One client deleted 300 keys."
+    assert tab.text("h1") == "Group 1 was down for at least 15.0 s. One or more clients deleted 300 keys."
     assert "at least 15.0 s" in tab.text("#detail") and "steps down" in tab.text("#list")
     assert tab.value("[document.documentElement.scrollWidth, document.documentElement.scrollHeight]") == [1440, 900]
     assert tab.value("all('.pinned path').every((bars) => bars.getBBox().height > 0)")

@@ -1,5 +1,6 @@
 """The timeline, its chart and the incidents, against what the simulator knows to have happened."""
 
+import re
 from collections import Counter
 from itertools import pairwise
 from math import inf
@@ -7,21 +8,26 @@ from math import inf
 import pytest
 
 from shardkv import disks
-from shardkv.tools.inspect.incidents import collect, outages
+from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.inspect.incidents import collect, commit_gaps, crash_causes, outages
+from shardkv.tools.inspect.incidents.crash_causes import ERRORS_MAX
 from shardkv.tools.inspect.report.timeline_page import page
 from shardkv.tools.inspect.timeline import merge_events
 from shardkv.tools.inspect.timeline.peer_runs import _LifeEvidence
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.helpers import read_in_process
-from tests.tools.inspect.true_history import OUTAGES, SAMPLE_S, History
+from tests.tools.inspect.true_history import OUTAGES, SAMPLE_S, History, crash_faults
 
 pytestmark = pytest.mark.virtual
 
 SLACK_MS = 20
 """The record and a peer read the clock at different steps, and the group's time is a little behind the wall clocks."""
+SAMPLED_MS = SLACK_MS + 1000 * SAMPLE_S
+"""The true outages are sampled."""
 IDLE_HEARTBEAT_MS = 1000
-IN_CI = (0, 2, 3, 4)
+IN_CI = (0, 2, 3)
+CRASHES_IN_CI = (1, 3, 5)
 
 
 def compare(history):
@@ -45,22 +51,78 @@ def compare(history):
 
 
 def check_outages(history, listed):
-    slack_ms = SLACK_MS + 1000 * SAMPLE_S
+    assert listed == sorted(listed, key=lambda one: (one.groups == (0,), bool(one.doubt))), "the ranks are wrong"
+    check_shard_outages(history, [one for one in listed if one.groups != (0,)])
+    listed = [one for one in listed if one.groups == (0,)]
     for time_ms in history.shutdowns:
-        assert not any(one.since_ms <= time_ms <= one.until_ms for one in listed), "a shutdown is an incident"
+        assert not any(covers(one, time_ms) for one in listed), "a shutdown is an incident"
+    by_truth = {}
     for one in listed:
-        around = [(a, b) for a, b in history.outages if a - slack_ms <= one.since_ms and one.until_ms <= b + slack_ms]
-        assert around and one.groups == (0,), ("an outage is invented", one, history.outages)
-        ((begin_ms, end_ms),) = around
-        assert one.earliest_ms - slack_ms <= begin_ms and end_ms <= (one.latest_ms or inf) + slack_ms, (one, around)
+        begin_ms, end_ms = true_outage(history, one)
+        assert by_truth.setdefault(begin_ms, one) is one, ("an outage is listed twice", one)
+        assert one.earliest_ms - SAMPLED_MS <= begin_ms and end_ms <= (one.latest_ms or inf) + SAMPLED_MS, (
+            one,
+            begin_ms,
+        )
+        assert one.ongoing == (end_ms == inf)
         assert not any(begin_ms <= time_ms <= end_ms for time_ms in history.shutdowns), "a shutdown is an incident"
+        check_peers_and_cause(history, one, begin_ms, min(end_ms, history.end_ms - 1))
     if all(run.disk for run in history.runs.values()):  # a lost disk takes its evidence with it
-        for time_ms in history.proved:
-            assert sum(one.since_ms <= time_ms <= one.until_ms for one in listed) == 1, ("an outage is missed", time_ms)
+        for time_ms in (*history.proved, *history.blackouts):
+            (begin_ms,) = (a for a, b in history.outages if a - SAMPLED_MS <= time_ms <= b)
+            assert begin_ms in by_truth, ("an outage is missed", time_ms)
+            assert time_ms in history.blackouts or covers(by_truth[begin_ms], time_ms), (
+                "an outage is too short",
+                time_ms,
+            )
+
+
+def covers(outage, time_ms):
+    if outage.since_ms is None:
+        return outage.earliest_ms <= time_ms <= outage.latest_ms
+    return outage.since_ms <= time_ms <= (inf if outage.ongoing else outage.until_ms)
+
+
+def true_outage(history, one):
+    """Return when the outage that is listed as `one` really began and ended."""
+    if one.since_ms:
+        around = [
+            (a, b) for a, b in history.outages if a - SAMPLED_MS <= one.since_ms and one.until_ms <= b + SAMPLED_MS
+        ]
+    else:
+        assert one.doubt and "up to" in one.title
+        around = [(a, b) for a, b in history.outages if one.earliest_ms < b <= one.latest_ms + SAMPLED_MS][-1:]
+    assert around, ("an outage is invented", one, history.outages)
+    return around[0]
+
+
+def check_peers_and_cause(history, one, begin_ms, end_ms):
+    runs = list(history.runs.values())
+    down = []
+    for at, run in enumerate(runs):
+        back_ms = next((later.facts[0].time_ms for later in runs[at + 1 :] if later.peer == run.peer), inf)
+        is_removed = run.disk and run.disk.endswith(REMOVED) and run.facts[-1].time_ms < begin_ms - 2000
+        if run.disk and not is_removed and run.facts[-1].time_ms <= end_ms and back_ms > begin_ms:
+            down.append(run)
+    assert set(one.peers) == {run.disk for run in down}, ("the peers are wrong", one)
+    errors = {run.error for run in down if run.error}
+    quoted = set(re.findall(r'"(.*?)"', one.cause))
+    assert quoted <= errors and len(quoted) == min(len(errors), ERRORS_MAX), ("the cause is wrong", one)
+    was_killed = any(run.facts[-1].kind == "crash" and not run.error for run in down)
+    assert ("kill -9" in one.cause) == was_killed, ("the cause is wrong", one)
+    assert ("stopped" in one.cause) == any(run.facts[-1].kind == "stop" for run in down), ("the cause is wrong", one)
+    assert ("paused" in one.cause) == (len({run.peer for run in down}) < 2), ("the cause is wrong", one)
+
+
+def check_shard_outages(history, listed):
+    assert len(listed) == len(history.shard_outages)
+    for one, (killed_ms, started_ms) in zip(listed, history.shard_outages, strict=True):
+        assert (one.groups, one.peers) == ((1,), ("server-1-0",)) and "kill -9" in one.cause
+        assert one.earliest_ms <= killed_ms and started_ms <= one.latest_ms
 
 
 def check_joint_ends(history, listed):
-    for one in (one for one in listed if not one.ongoing):
+    for one in (one for one in listed if not one.ongoing and one.groups == (0,)):
         ends = [(run.disk, run.facts[-1].time_ms) for run in history.runs.values() if run.facts[-1].kind == "crash"]
         last_ends = [max(ms for disk, ms in ends if disk == name and ms <= one.latest_ms) for name in one.peers]
         assert one.earliest_ms - SLACK_MS <= max(last_ends) <= min(last_ends) + 2000, ("they ended apart", one)
@@ -88,7 +150,9 @@ def check_run(history, run, own):
     assert {its for its, fact in true.items() if fact.saved} <= {*map(key, listed)} <= true.keys()
     for event in listed:
         true_ms = true[key(event)].time_ms
-        if event.kind == "crash":
+        if run.error and event.kind == "crash":
+            assert (event.time_ms, event.text) == (true_ms, f"ends with an error: {run.peer}: {run.error}")
+        elif event.kind == "crash":
             assert event.time_ms <= true_ms + 1 and true_ms <= (event.until_ms or inf), (event, true_ms)
             if run.witnessed and all(other.disk for other in history.runs.values()):
                 assert true_ms - event.time_ms <= IDLE_HEARTBEAT_MS + SLACK_MS, "a crash is listed too early"
@@ -152,9 +216,13 @@ def check_chart(history, chart):
         lives = [(run.facts[0].time_ms - SLACK_MS, run.facts[-1].time_ms + 1) for run in runs]
         for since, until in spans(lane, "leader", "candidate", "follower"):
             assert any(start <= since and until <= end for start, end in lives), f"{name} has a role while it is down"
-        for crash_ms in (fact.time_ms for run in runs for fact in run.facts if fact.kind == "crash"):
+        errors_ms = [run.facts[-1].time_ms for run in runs if run.error]
+        for crash_ms in {fact.time_ms for run in runs for fact in run.facts if fact.kind == "crash"}.difference(
+            errors_ms
+        ):
             assert any(since - 1 <= min(crash_ms, end_ms) <= until for since, until in spans(lane, "unknown", "down"))
         noticed = {span.end for span in lane.spans if span.kind == "unknown"}
+        noticed |= {(time_ms - chart.axis.zero_ms) / 1000 for time_ms in errors_ms}
         assert all(span.begin in noticed for span in lane.spans if span.kind == "crash"), "a crash's time is guessed"
 
 
@@ -167,19 +235,30 @@ def test_the_timeline_of_a_random_history_is_true(tmp_path, monkeypatch, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=() if n in CRASHES_IN_CI else CAMPAIGN) for n in range(50)])
+def test_the_incidents_of_a_crashed_group_are_true(tmp_path, monkeypatch, seed):
+    history = History(tmp_path)
+    history.play(seed, monkeypatch, faults=crash_faults(seed))
+    compare(history)
+
+
+@pytest.mark.slow
 def test_the_comparison_finds_invented_and_missed_outages(tmp_path, monkeypatch):
     history = History(tmp_path)
-    history.play(1, monkeypatch, faults=("stop", *OUTAGES))
+    history.play(1, monkeypatch, faults=("stop", *OUTAGES, "blackout"))
     compare(history)
     for module, name, bug, complaint in (
         (collect, "cluster_shutdowns", lambda groups: [], "a shutdown is an incident"),
         (outages, "LONG_MS", 60_000, "an outage is missed"),
         (
-            outages,
+            commit_gaps,
             "_leader_step_down",
-            lambda term, _: outages._OutageStart(term.lines[0].time_ms),
+            lambda term, _: commit_gaps._OutageStart(term.lines[0].time_ms),
             "an outage is invented",
         ),
+        (outages, "crash_cause", lambda runs: crash_causes.UNKNOWN_CAUSE, "the cause is wrong"),
+        (outages, "_names", lambda runs: (), "the peers are wrong"),
+        (outages, "_unproven_outage", lambda *args: (), "an outage is missed"),
     ):
         with monkeypatch.context() as patch, pytest.raises(AssertionError, match=complaint):
             patch.setattr(module, name, bug)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
+from random import Random
 
 import trio
 
@@ -16,10 +18,26 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor, MonitoredCore
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.tools.testkit.world.base.current import unpatched
+from tests.support.disks import write_event_log
 
 FAULTS = ("restart", "stop", "pause", "cut_off", "kill_unseen", "blackout", "replace", "remove", "kill_successor")
 OUTAGES = ("kill_two", "stop_two", "pause_two", "split", "shut_down")
+GROUP_CRASHES = ("blackout", "kill_in_turn", "crash_loop")
+LAST_OUTAGES = ("kill_two", "pause_two", "split")
+"""The outages in the middle of which a history may end."""
 SAMPLE_S = 0.1
+
+
+def crash_faults(seed: int) -> tuple[str, ...]:
+    """Choose a short history: some fault, the crash of a whole group, and an outage that may last to the end."""
+    rng = Random(seed)
+    before = rng.choice(("restart", "stop", "cut_off", "crash_shard_group", "crash_shard_group", *OUTAGES))
+    ending = [f"end_in:{rng.choice(LAST_OUTAGES)}"] if seed % 2 else []
+    return before, GROUP_CRASHES[seed % 3], *ending
+
+
+class HistoryEnds(Exception):
+    """Ends a history in the middle of an outage."""
 
 
 @dataclass
@@ -47,6 +65,8 @@ class ControllerRun:
     """When its log first ended at each index with an entry of the present term."""
     witnessed: bool = False
     """It was killed while the others ran, and they have written to their disks since."""
+    error: str = ""
+    """What it logged when it ended."""
     recovers: bool = False
     """It has followed a leader after a restart, and has written to its disk since."""
 
@@ -68,6 +88,13 @@ class History:
         self.blackouts: list[int] = []
         self._silent: set[str] = set()
         """The peers that are paused or cut off."""
+        self.event_logs: dict[str, list[dict]] = {}
+        """What real peers would have written to logs/, for those that have ended with an error."""
+        self.shard_outages: list[tuple[int, int]] = []
+        """When the only peer of group 1 was killed, and when it was started again."""
+        self._ends_in_outage = False
+        self.end_ms = inf
+        """When the last controllers were killed."""
 
     def play(self, seed: int, monkeypatch, faults: tuple[str, ...] = ()) -> None:
         """Play five random faults and an outage, or else these `faults`, which strike the leader and lose no disk."""
@@ -148,18 +175,28 @@ class History:
         self.cluster = await start_cluster(world, groups=2, replicas=1, shards=2)
         self.control = self.cluster.controller_client()
         world._nursery.start_soon(self._watch_service)
-        for fault in self.chosen or [*self.rng.sample(FAULTS, 5), world.rng("outage").choice(OUTAGES)]:
+        faults = self.chosen or [*self.rng.sample(FAULTS, 5), world.rng("outage").choice(OUTAGES)]
+        with suppress(HistoryEnds):
+            await self._play_faults(faults)
+            await self._idle()
+        self.end_ms = self._now_ms()
+        for name in self.cluster.addresses(0):
+            if self._run_of(name).facts[-1].kind != "crash":
+                await self._kill(name)
+        with unpatched():
+            write_directories(self.cluster._raft_groups(), self.folder)
+            for name, events in self.event_logs.items():
+                write_event_log(self.folder, name, *events)
+
+    async def _play_faults(self, faults) -> None:
+        for fault in faults:
+            self._ends_in_outage = fault.startswith("end_in:")
             await self.cluster.settle(0)
             await trio.sleep(self.rng.choice((1.5, 4, 15)) + self.rng.random())
             leader = await self.cluster.leader(0)
             victim = leader if self.chosen else self.rng.choice([leader, leader, *self.cluster.addresses(0)])
-            await getattr(self, f"_{fault}")(victim)
+            await getattr(self, f"_{fault.removeprefix('end_in:')}")(victim)
             self._silent.clear()
-        await self._idle()
-        for name in self.cluster.addresses(0):
-            await self._kill(name)
-        with unpatched():
-            write_directories(self.cluster._raft_groups(), self.folder)
 
     async def _idle(self) -> None:
         await trio.sleep(self.rng.uniform(3, 8))
@@ -238,6 +275,8 @@ class History:
         await trio.sleep(4)
         self.proved.append(self._now_ms())
         await self._idle()
+        if self._ends_in_outage:
+            raise HistoryEnds
 
     async def _kill_two(self, name: str) -> None:
         for one in (two := self._pick_two(name)):
@@ -291,6 +330,44 @@ class History:
         await self._idle()
         for name in self.cluster.addresses(0):
             await self.cluster.start(name)
+
+    async def _kill_in_turn(self, _: str) -> None:
+        """The followers die, and then the leader. One peer is back some seconds before the others."""
+        leader = await self.cluster.leader(0)
+        self.blackouts.append(self._now_ms() + 300)
+        names = sorted(self.cluster.addresses(0), key=lambda name: name == leader)
+        for name in names:
+            await self._kill(name)
+            await trio.sleep(0.1)
+        for name in self.rng.sample(names, len(names)):
+            await self._idle()
+            await self.cluster.start(name)
+
+    async def _crash_loop(self, _: str) -> None:
+        """All peers log an error and exit, three times. They may live long enough to elect a leader."""
+        names = self.cluster.addresses(0)
+        for _ in range(3):
+            for name in names:
+                run = await self._kill(name)
+                run.error = f"the disk is on fire at {run.facts[-1].time_ms // 1000}"
+                self.event_logs.setdefault(name, []).extend(
+                    [
+                        {"event": "recovered", "time": run.facts[0].time_ms, "boot": run.boot},
+                        {"event": "error", "time": run.facts[-1].time_ms, "text": f"{name}: {run.error}"},
+                    ]
+                )
+            await self._long_outage()
+            for name in names:
+                self.event_logs[name].append({"event": "imported", "time": self._now_ms()})
+                await self.cluster.start(name)
+            await trio.sleep(self.rng.choice((0.1, 3)))
+
+    async def _crash_shard_group(self, _: str) -> None:
+        killed_ms = self._now_ms()
+        await self.cluster.kill("server-1-0")
+        await self._idle()
+        self.shard_outages.append((killed_ms, self._now_ms()))
+        await self.cluster.start("server-1-0")
 
     async def _kill_successor(self, _: str) -> None:
         """The next leader dies at once, perhaps before it has saved its election."""

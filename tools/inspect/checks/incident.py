@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import Literal
 
 IncidentKind = Literal[
@@ -52,10 +53,34 @@ class Incident:
 
 
 def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
-    """Sort the worst first: by kind, then those without an end, then by keys or duration."""
+    """Sort the worst first: by kind, then those without an end, then by keys or duration.
 
-    def rank(one: Incident) -> tuple[int, bool, int]:
-        lasted_ms = one.until_ms - one.since_ms if one.since_ms and one.until_ms else 0
-        return _RANKS[one.kind], not one.ongoing, -(one.keys or lasted_ms)
+    Among outages, those of shard groups come first, since clients rarely notice one of the controllers. Then come the
+    proven ones.
+    """
+
+    def rank(one: Incident) -> tuple[int, bool, bool, bool, int]:
+        is_outage = _RANKS[one.kind] == _RANKS["outage"]
+        lasted_ms = 0
+        if one.since_ms and one.until_ms:
+            lasted_ms = one.until_ms - one.since_ms
+        elif one.kind == "outage" and one.earliest_ms and one.latest_ms:
+            lasted_ms = one.latest_ms - one.earliest_ms
+        is_of_controllers, is_unproven = is_outage and one.groups == (0,), is_outage and bool(one.doubt)
+        return _RANKS[one.kind], is_of_controllers, is_unproven, not one.ongoing, -(one.keys or lasted_ms)
 
     return tuple(sorted(incidents, key=rank))
+
+
+def distinct_incidents(incidents: Sequence[Incident]) -> list[Incident]:
+    """Return the incidents to show to people. Peers that ended together are left out if outages already name them all."""
+
+    def is_repetition(joint: Incident) -> bool:
+        since_ms, until_ms = joint.earliest_ms or 0, joint.latest_ms or inf
+        outages = (one for one in incidents if one.kind == "outage")
+        at_that_time = (
+            one for one in outages if (one.earliest_ms or 0) <= until_ms and since_ms <= (one.latest_ms or inf)
+        )
+        return {name for one in at_that_time for name in one.peers} >= set(joint.peers)
+
+    return [one for one in incidents if not (one.kind == "ended-together" and is_repetition(one))]

@@ -2,7 +2,8 @@
 
 collect           collects the incidents that the verdict's reading shows
 journal_index     indexes the journals of a group by term and by run
-outages           finds the times in which a group could commit nothing
+commit_gaps       finds the times in which a group could commit nothing
+outages           describes the long ones, with their peers and causes
 correlated_stops  finds orderly shutdowns, and peers that crashed together
 crash_causes      words why runs have ended
 unusual_writes    finds unusual deletes and loads in the entries

@@ -15,7 +15,7 @@ from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.incidents.correlated_stops import cluster_shutdowns, correlated_crashes
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none
-from shardkv.tools.inspect.incidents.outages import find_outages
+from shardkv.tools.inspect.incidents.outages import cluster_state, find_outages
 from shardkv.tools.inspect.text.formatting import format_duration, pluralize
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
@@ -43,11 +43,11 @@ def collect_incidents(
     # A group that has left may be stopped for good.
     needed = [group for group in groups if not group.gid or known is None or group.gid in known.stage.groups]
     end_ms = max((run.alive_ms for group in needed for run in group.runs), default=0)
-    is_up = any(run.is_up for group in needed for run in group.runs)
+    state = cluster_state(needed)
     stops = cluster_shutdowns(needed)
     for group in groups:
         if group.voters:
-            found += find_outages(group, stops, end_ms if group in needed else 0, is_up and group in needed)
+            found += find_outages(group, stops, end_ms if group in needed else 0, state if group in needed else "down")
             found += _disk_full_incidents(group)
             found += _isolated_leader_incidents(group, findings)
     found += correlated_crashes(groups)

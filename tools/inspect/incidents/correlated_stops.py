@@ -9,8 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.incidents.crash_causes import crash_cause
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none
-from shardkv.tools.inspect.incidents.outages import LONG_MS
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, known_time_or_none
 from shardkv.tools.inspect.text.formatting import format_duration
 from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS, PeerRun
 
@@ -87,9 +86,6 @@ def correlated_crashes(groups: Sequence[GroupJournals]) -> Iterator[Incident]:
     for chain in split_at_pauses(blackouts, _first_restart_ms, IN_TURN_MS):
         whole = [one for some in chain for one in some]
         joint += [whole] if _crashes_overlap(whole) else chain
-    yield from (
-        _single_peer_incident(one) for one, *others in joint if not others and one.restart_ms - one.alive_ms >= LONG_MS
-    )
     joint.append([one for one in final if one.missed_ms >= last_ms - TOGETHER_MS])
     joint = [some for some in joint if len(some) > 1]
     # Within one group, crashes that the others have seen are an outage, or were survived.
@@ -124,20 +120,6 @@ def _whole_group_crashes(group: GroupJournals) -> Iterator[list[_Crash]]:
             ]
             if len(crashes) >= max(group.blocking, 1 if group.group.size == len(runs) == 1 else 2):
                 yield crashes
-
-
-def _single_peer_incident(crash: _Crash) -> Incident:
-    """Report the crash of a group of one, which is an outage without a witness."""
-    return Incident(
-        "outage",
-        f"{group_title(crash.gid)} had no running peer for up to {format_duration(int(crash.restart_ms) - crash.alive_ms)}",
-        f"Its only peer, {crash.run.disk.name}, crashed or got killed.",
-        (crash.gid,),
-        (crash.run.disk.name,),
-        earliest_ms=crash.alive_ms,
-        latest_ms=int(crash.restart_ms) + DETECTION_MS,
-        doubt="It may have run for most of that time, with nothing to write.",
-    )
 
 
 def _crash_incident(crashes: Sequence[_Crash], members: set[str]) -> Incident:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 
-from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, Cause
+from shardkv.raftlog.journal_lines import LAST_ANSWER, LAST_HEARTBEAT, LEADERLESS, Cause
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
@@ -89,6 +89,16 @@ class GroupJournals:
     def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:
         """Return the logs whose journals begin in this term, or earlier."""
         return [log for log in logs if (lines := self.in_term_order[log.label]) and lines[0].term <= term]
+
+
+def ends_leaderless(run: PeerRun) -> bool:
+    """Tell whether a run last recorded that it had no leader. It would have written its journal again if it had found one."""
+    for line in reversed(run.lines):
+        if line.name == LEADERLESS:
+            return True
+        if line.name == "leader" or (line.name == "follow" and line.peer is not None):
+            break
+    return False
 
 
 def known_time_or_none(time_ms: float) -> int | None:

@@ -1,285 +1,273 @@
-"""Find the times in which a group could commit nothing.
+"""Describe the long gaps between a group's commits (`commit_gaps`) as outages: their length, their peers and their cause.
 
-Only a leader commits, and one without a majority soon steps down. So an outage is the *gap* between the end of one
-leadership and the next election, or a pause of the leader. That needs no count of the disks that were down, which a replaced
-disk or a change of members would falsify.
-
-**The rule**: silence proves nothing, since an idle group writes nothing, and a crash loses the last lines of a journal.
+A crash writes nothing. If too many voters crash, nobody is left to record when the outage began. It then has only an upper
+bound, which reaches back to their last signs of life.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from math import inf
-from operator import attrgetter
-from typing import NamedTuple
+from typing import Literal
 
-from shardkv.places import peer_name
-from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED, Cause
 from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.checks.replica_group import PeerLog
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, group_title, known_time_or_none
+from shardkv.tools.inspect.incidents.commit_gaps import LONG_MS, CommitGap, commit_gaps
+from shardkv.tools.inspect.incidents.crash_causes import crash_cause
+from shardkv.tools.inspect.incidents.journal_index import (
+    GroupJournals,
+    ends_leaderless,
+    group_title,
+    known_time_or_none,
+)
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
-from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
-from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS
+from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
-LONG_MS = 2000
-"""A shorter gap is an ordinary election."""
-FIRST_COMMIT_MS = 500
-"""The time that is allowed for a leader's first commit, after a majority follows it."""
-_START = "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down."
+ClusterState = Literal["running", "torn down", "down"]
+"""Whether some peer runs now, or else ran until a test's teardown."""
 
-
-class _OutageStart(NamedTuple):
-    """A time from which a leader committed nothing, and how that is known."""
-
-    time_ms: float
-    evidence: str = ""
-    doubt: str = ""
+_ADVICE = (
+    "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down, and see "
+    "`shardkv status` for those that are paused or cut off."
+)
+_OVER = "It is over. The peers' logs may say why they failed."
 
 
-class _CommitGap(NamedTuple):
-    """A time without commits. The times are as in `Incident`, and `end` says what ended it."""
-
-    onset: _OutageStart
-    until_ms: float
-    earliest_ms: float
-    latest_ms: float
-    end: str = ""
+def cluster_state(groups: Iterable[GroupJournals]) -> ClusterState:
+    """Say how the last runs of these groups stand."""
+    endings = {run.ending for group in groups for run in group.runs if run.is_up}
+    if "running" in endings:
+        return "running"
+    return "torn down" if endings else "down"
 
 
 def find_outages(
-    group: GroupJournals, shutdowns: Sequence[tuple[float, float]], end_ms: int, is_due: bool
+    group: GroupJournals, shutdowns: Sequence[tuple[float, float]], end_ms: int, state: ClusterState
 ) -> Iterator[Incident]:
     """Yield the long outages outside of the cluster's `shutdowns`.
 
-    `end_ms` is the last time at which the group was needed, and `is_due` means that it should be running now.
+    `end_ms` is the last time at which the group was needed. For a group that has left, it is 0, and `state` is "down".
     """
-    down = [log.label for log in group.voters if not group.runs_of[log.label][-1].is_up]
-    if len(down) < group.blocking:  # it may have elected a leader while the other groups were being read
+    last_runs = [group.runs_of[log.label][-1] for log in group.voters]
+    # The group may have elected a leader while the other groups were being read.
+    if sum(not run.is_up for run in last_runs) < group.blocking:
         end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
-    for gap in _commit_gaps(group, end_ms):
-        if not gap.end and is_due and len(down) >= group.blocking:
-            yield _ongoing_outage_incident(group, gap, down)
+    for gap in commit_gaps(group, end_ms):
+        if not gap.end and state != "down" and _is_down_at_the_end(group, gap, last_runs):
+            yield _lasting_outage(group, gap, last_runs, state)
             continue
-        since_ms = gap.onset.time_ms
-        for stop_ms, start_ms in (*shutdowns, (inf, inf)):
-            until_ms = min(stop_ms, gap.until_ms)
-            if until_ms - since_ms >= LONG_MS:
-                yield _outage_incident(group, gap, int(since_ms), int(until_ms))
-            since_ms = max(since_ms, start_ms)
+        pending = _pending_shutdowns(group, gap, shutdowns)
+        proven = list(_spans_outside(pending, gap))
+        yield from (_proven_outage(group, gap, *span) for span in proven)
+        # A group that has left was still needed only if it took entries afterwards.
+        was_needed = end_ms or any(log.facts.last_ms > gap.until_ms for log in group.logs)
+        if was_needed and all(since_ms != gap.onset.time_ms for since_ms, _ in proven):
+            yield from _unproven_outage(group, gap, pending)
 
 
-def _commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[_CommitGap]:
-    # Term 1 has only the entry with which each log is created.
-    with_entries = {end.term for log in group.logs for end in log.shape.ends if end.term > 1}
-    led = sorted(with_entries | {number for number, term in group.terms.items() if term.leader is not None})
-    served_ms = 0.0
-    for number, following in pairwise([*led, 0]):
-        term = group.terms[number]
-        served_ms = max(served_ms, _served_until(group, number))
-        if not _are_adjacent_terms(group, number, following):
-            continue
-        until_ms, latest_ms, end = _first_commit_bounds(group, following) if following else (end_ms, inf, "")
-        onset = min(_leader_step_down(term, number), _last_follower_loss(group, number, trusts_crashes=False))
-        for paused_ms, resumed_ms in _pauses(term):
-            pause = _OutageStart(
-                paused_ms, f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}"
-            )
-            if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_MS:
-                onset = min(onset, pause)
-            else:
-                yield _CommitGap(
-                    pause, resumed_ms, paused_ms - DETECTION_MS, resumed_ms + DETECTION_MS, "that leader went on"
-                )
-        likely = _last_follower_loss(group, number, trusts_crashes=True)
-        # A proof is worth more than a slightly earlier beginning.
-        is_proved = until_ms - onset.time_ms >= max(LONG_MS, (until_ms - likely.time_ms) / 2)
-        onset = onset if is_proved else min(onset, likely)
-        first_ms = min(log.facts.journal[0].time_ms for log in group.logs)
-        yield _CommitGap(onset, until_ms, min(max(served_ms, first_ms), onset.time_ms), latest_ms, end)
+def _pending_shutdowns(
+    group: GroupJournals, gap: CommitGap, shutdowns: Sequence[tuple[float, float]]
+) -> Sequence[tuple[float, float]]:
+    """Leave out the shutdowns after which the group had a leader that then vanished. They do not excuse that."""
+    if gap.last_seen_ms == inf:
+        return shutdowns
+    started_ms = max((run.started_ms for run in group.runs if run.started_ms <= gap.last_seen_ms), default=0)
+    return [(stop_ms, start_ms) for stop_ms, start_ms in shutdowns if stop_ms > started_ms]
 
 
-def _are_adjacent_terms(group: GroupJournals, number: int, following: int) -> bool:
-    """Tell whether no leader can have committed unseen between two terms. 0 stands for the end of the journals."""
-    if following == number + 1 or any(
-        log.shape.first.term <= number < following <= log.shape.last.term for log in group.logs
-    ):
-        return True
-    # A majority would have followed it, and a follower saves that line with the leader's first entry.
-    logs = [log for log in group.logs if log.shape.term >= following] if following else group.voters
-    return len({log.shape.peer for log in group.logs_covering_term(logs, number)}) >= group.blocking
+def _spans_outside(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> Iterator[tuple[int, int]]:
+    """Yield the long parts of a gap in which the cluster was not shut down."""
+    since_ms = gap.onset.time_ms
+    for stop_ms, start_ms in (*shutdowns, (inf, inf)):
+        until_ms = min(stop_ms, gap.until_ms)
+        if until_ms - since_ms >= LONG_MS:
+            yield int(since_ms), int(until_ms)
+        since_ms = max(since_ms, start_ms)
 
 
-def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, float, str]:
-    """Return the earliest and the latest time of a term's first commit, and the election in words."""
-    term = group.terms[number]
-    followed = sorted(term.followed.values())
-    votes = [time_ms for peer, time_ms in term.votes if peer == term.leader]
-    if term.causes.get(term.leader) == Cause.HAND_OVER:  # the old leader still ran, whatever the two clocks say
-        elected_ms = 0
-    elif term.lines:
-        elected_ms = term.lines[0].time_ms
-    else:  # a single vote may have come long after the election
-        elected_ms = min(votes) if len(votes) >= group.blocking else 0
-    majority = [elected_ms, *followed][: group.group.size // 2 + 1]
-    has_majority = 2 * len(majority) > group.group.size
-    who = "a peer" if term.leader is None else peer_name(group.gid, term.leader)
-    end = f"{who} was elected in term {number} at {format_time(elected_ms)}"
-    return min([elected_ms, *followed]), max(majority) + FIRST_COMMIT_MS if has_majority else inf, end
+def _is_down_at_the_end(group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun]) -> bool:
+    """Tell whether the last leader has no successor, or too many voters are down or have no leader."""
+    leaderless = {run.disk.peer for run in last_runs if run.is_up and ends_leaderless(run)}
+    return gap.leader in leaderless or len(leaderless) + sum(not run.is_up for run in last_runs) >= group.blocking
 
 
-def _pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
-    for line in term.lines:
-        if line.name.startswith(PAUSED) and (numbers := parse_line_numbers(line.name, PAUSED + "{}")):
-            yield line.time_ms - numbers[0], line.time_ms
+# --- the peers that were down -----------------------------------------------------------------------------------------
 
 
-def _served_until(group: GroupJournals, number: int) -> float:
-    """Return a time before which the outage after this term cannot have begun."""
-    term = group.terms[number]
-    led_ms = term.lines[-1].time_ms if term.lines else 0
-    if term.run and term.lines[-1] is term.run.lines[-1]:
-        led_ms = term.run.alive_ms
-    led_ms = max(led_ms, term.heartbeat_ms)
-    for paused_ms, resumed_ms in reversed(list(_pauses(term))):
-        if led_ms - resumed_ms < DETECTION_MS:  # it had no time to notice that it was alone
-            led_ms = min(led_ms, paused_ms)
-    # A leader outlives its majority by at most `DETECTION_MS`. One that led for less may never have had one.
-    served_ms = led_ms - DETECTION_MS
-    if served_ms < min((time_ms for _, time_ms in term.votes), default=0):
-        served_ms = 0
-    answers = sorted(term.answers.values(), reverse=True)
-    needed = max(group.group.size, len(term.followed) + 1) // 2
-    return max(served_ms, answers[needed - 1] if 0 < needed <= len(answers) else 0)
-
-
-def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
-    """Find the end of a leadership in the leader's own journal."""
-    if term.run is None:
-        return _OutageStart(inf)
-    last, who = term.lines[-1], f"{term.run.disk.name}, the leader of term {number},"
-    if last.name == "stop":
-        return _OutageStart(last.time_ms, f"{who} was stopped at {format_time(last.time_ms)}")
-    if last.name == "follow" or last.term > number:
-        why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD else ""
-        return _OutageStart(last.time_ms, f"{who} stepped down at {format_time(last.time_ms)}{why}")
-    return _OutageStart(
-        term.run.restart_ms, f"{who} crashed before its start at {format_time(known_time_or_none(term.run.restart_ms))}"
+def _runs_down_in(group: GroupJournals, gap: CommitGap, since_ms: float, until_ms: float) -> list[PeerRun]:
+    """Return the runs that had ended by `until_ms`, and whose peers were not back when the outage may have begun."""
+    proven_ms = max(since_ms, gap.onset.time_ms)
+    if since_ms <= gap.onset.time_ms:  # otherwise this is the part after a shutdown
+        since_ms = min(since_ms, gap.last_seen_ms)
+    ended = [run for run in group.runs if not run.is_up and run.started_ms <= until_ms and since_ms < run.restart_ms]
+    # A disk that was replaced long before has no part in it.
+    ended = [run for run in ended if run.disk.name in group.group.labels or run.alive_ms >= gap.earliest_ms]
+    # A peer that ran before the outage and in it would have noticed that others were gone.
+    has_witness = any(
+        run.started_ms < since_ms and (run.is_up or run.alive_ms >= since_ms + LONG_MS) for run in group.runs
     )
 
+    def was_down(run: PeerRun) -> bool:
+        if run.is_end_exact:
+            return run.alive_ms < until_ms
+        if run.restart_ms <= until_ms:
+            return True
+        # It crashed at some time, but it may have been only cut off or paused until after the outage.
+        if run.alive_ms >= until_ms or ends_leaderless(run):
+            return False
+        return run.unreachable_ms <= until_ms or (not has_witness and run.started_ms <= since_ms)
 
-def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bool) -> _OutageStart:
-    """Find when the last follower has left a term's leader for good.
-
-    With `trusts_crashes`, a peer that has crashed counts as gone once another one asks for votes in vain.
-    """
-    term = group.terms[number]
-    followers = [
-        log
-        for log in group.logs_covering_term(group.logs, number)
-        if log.shape.peer != term.leader and (log.shape.term >= number or log.label in group.group.labels)
-    ]
-    if group.group.size < 2 or len({log.shape.peer for log in followers}) < group.blocking:
-        return _OutageStart(inf)
-    absences = {log.label: _follower_absence(group, log, number, trusts_crashes) for log in followers}
-    left_ms = max(since_ms for since_ms, _ in absences.values())
-    if not trusts_crashes:
-        # A leader that went on for longer has had followers whose disks are not here.
-        is_refuted = _served_until(group, number) > left_ms
-        return _OutageStart(
-            inf if is_refuted else left_ms,
-            f"no peer followed a leader from {format_time(known_time_or_none(left_ms))} on",
-        )
-    asked_ms, witness = min((asked_ms, name) for name, (_, asked_ms) in absences.items())
-    # A leader whose journal has the end of its leadership has not crashed before that.
-    if term.run and not (term.run.has_crashed and term.lines[-1] is term.run.lines[-1]):
-        return _OutageStart(inf)
-    alive_ms = term.run.alive_ms if term.run else term.heartbeat_ms
-    if alive_ms > asked_ms + DETECTION_MS and left_ms > asked_ms:  # the others went on without that witness
-        return _OutageStart(inf)
-    evidence = f"{witness} asked for votes in vain from {format_time(known_time_or_none(asked_ms))} on"
-    doubt = f"The peers that crashed may have run for longer, idle and cut off from {witness}."
-    return _OutageStart(max(left_ms, asked_ms, alive_ms), evidence, doubt)
+    down = list(filter(was_down, ended))
+    # A peer that restarts in an idle group saves nothing when it finds its leader. So if its next run is down too, the
+    # earlier one may have nothing to do with this outage.
+    quiet_starts = {(run.disk, run.started_ms) for run in down if not ends_leaderless(run)}
+    return [run for run in down if run.restart_ms > proven_ms or (run.disk, run.restart_ms) not in quiet_starts]
 
 
-def _follower_absence(group: GroupJournals, log: PeerLog, number: int, trusts_crashes: bool) -> tuple[float, float]:
-    """Return since when a peer has not followed the leader of a term, and since when it has asked for votes."""
-    journal = group.in_term_order[log.label]
-    after = bisect_right(journal, number, key=attrgetter("term"))
-    since_ms = asked_ms = inf
-    if after < len(journal):
-        since_ms = journal[after].time_ms
-    elif group.runs_of[log.label][-1].is_up:  # its latest lines may not be on its disk yet
-        return inf, inf
-    if journal[after - 1].term < number:  # a peer saves a new term before it answers that term's leader
-        return min(group.terms[number].followed.values(), default=since_ms), inf
-    for at in reversed(range(after)):
-        line, is_last = journal[at], at + 1 == len(journal)
-        if line.name != "stop" and (is_last or journal[at + 1].name == "start"):
-            if not trusts_crashes:  # a line "follow" may be lost
-                break
-            since_ms = max(line.time_ms, log.facts.last_ms if is_last else 0)
-        if line.name == "leader" or (line.name == "follow" and line.peer is not None):
-            break
-        if line.name in ("pre-candidate", "start", "stop"):
-            since_ms = line.time_ms
-        if line.name == "pre-candidate":
-            asked_ms = line.time_ms
-    return since_ms, asked_ms
+def _count_peers(runs: Iterable[PeerRun]) -> int:
+    return len({run.disk.peer for run in runs})
+
+
+def _names(runs: Iterable[PeerRun]) -> tuple[str, ...]:
+    return tuple(sorted({run.disk.name for run in runs}))
+
+
+def _crashes_began_ms(group: GroupJournals, gap: CommitGap, down: Sequence[PeerRun]) -> int | None:
+    """Return the earliest time at which crashes can have begun this outage, if they took the leader and its majority."""
+    if gap.last_seen_ms == inf or _count_peers(down) < group.blocking or not any(run.has_crashed for run in down):
+        return None
+    alive_by_peer: dict[int, int] = {}
+    for run in down:
+        alive_by_peer[run.disk.peer] = min(run.alive_ms, alive_by_peer.get(run.disk.peer, run.alive_ms))
+    majority_ran_ms = sorted(alive_by_peer.values())[group.blocking - 1]
+    # An idle follower's last sign of life may be very old. `earliest_ms` knows that its leader still had a majority.
+    return int(max(gap.earliest_ms, min(majority_ran_ms, gap.last_seen_ms)))
 
 
 # --- in words ---------------------------------------------------------------------------------------------------------
 
 
-def _describe_impact(gid: int) -> str:
-    return "could take no write" if gid else "could change no configuration"
+def _subject(group: GroupJournals) -> str:
+    return f"{group_title(group.gid)} {'was' if group.gid else 'were'}"
 
 
-def _outage_incident(group: GroupJournals, gap: _CommitGap, since_ms: int, until_ms: int) -> Incident:
-    ended = [run for run in group.runs if not run.is_up and since_ms < run.restart_ms]
-    # A disk that was replaced long before has no part in it.
-    ended = [run for run in ended if run.disk.name in group.group.labels or run.alive_ms >= gap.earliest_ms]
-    stopped = {run.disk.name for run in ended if run.has_stopped and run.alive_ms < until_ms}
-    crashed = {
-        run.disk.name for run in ended if run.has_crashed and min(run.ended_by_ms, run.unreachable_ms) <= until_ms
+def _describe_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
+    fates = {
+        "exited with an error": _names(run for run in down if run.error),
+        "crashed or got killed": _names(run for run in down if run.has_crashed and not run.error),
+        "got stopped": _names(run for run in down if run.has_stopped),
     }
-    fates = ((crashed, "crashed or got killed"), (stopped - crashed, "got stopped"))
-    causes = [f"{join_words(sorted(names))} {fate}." for names, fate in fates if names]
-    end = "the whole cluster was stopped" if until_ms < gap.until_ms else gap.end
-    open_end = ", until the cluster was stopped" if until_ms < gap.until_ms else " or more" * (not gap.end)
-    probably = " probably" if gap.onset.doubt else ""
+    impact = "the group could take no write" if group.gid else "the configuration could not change"
+    sentences = [f"{join_words(names)} {fate}." for fate, names in fates.items() if names]
+    return " ".join([*sentences, f"No leader had a majority, so {impact}."])
+
+
+def _describe_cause(group: GroupJournals, down: Sequence[PeerRun]) -> str:
+    causes = [crash_cause(down)]
+    if stopped := _names(run for run in down if run.has_stopped):
+        causes.append(f"{join_words(stopped)} got stopped")
+    if _count_peers(down) < group.blocking:
+        # These look alike on a disk. So do a peer whose disk is not at hand, and one that died without being missed.
+        who = "other peers" if down else "peers"
+        causes.append(f"{who} did not answer, and no disk says why: they may have been paused, cut off or down")
+    return "; ".join(filter(None, causes))
+
+
+def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms: int) -> Incident:
+    """Describe an outage that the journals show, or make probable, from `since_ms` to `until_ms`."""
+    down = _runs_down_in(group, gap, since_ms, until_ms)
+    lasted = format_duration(until_ms - since_ms)
+    title = f"{_subject(group)} {'probably down for' if gap.onset.doubt else 'down for at least'} {lasted}"
+    earliest_ms = gap.earliest_ms
+    began_ms = _crashes_began_ms(group, gap, down)
+    end = gap.end
+    if until_ms < gap.until_ms:
+        title, end = f"{title}, until the cluster was stopped", "the whole cluster was stopped"
+    elif not gap.end:
+        title, end = f"{title}, with no recovery recorded", "no later election is recorded"
+    # The proof may cover only the end of the outage, after the first peer was back.
+    elif began_ms and since_ms - began_ms >= max(LONG_MS, (until_ms - since_ms) / 4):
+        earliest_ms = began_ms
+        title += f", and up to {format_duration((known_time_or_none(gap.latest_ms) or until_ms) - began_ms)}"
     return Incident(
         "outage",
-        f"{group_title(group.gid)}{probably} {_describe_impact(group.gid)} for "
-        f"{format_duration(until_ms - since_ms)}{open_end}",
-        " ".join([*causes, "No leader had a majority."]),
+        title,
+        _describe_peers(group, down),
         (group.gid,),
-        tuple(sorted(crashed | stopped)),
+        _names(down),
         since_ms,
         until_ms,
-        known_time_or_none(gap.earliest_ms),
+        known_time_or_none(earliest_ms),
         known_time_or_none(gap.latest_ms),
         ongoing=not gap.end,
-        advice="It is over. The peers' logs may say why they failed." if gap.end else _START,
+        advice=_OVER if gap.end else _ADVICE,
         doubt=gap.onset.doubt,
-        evidence=(gap.onset.evidence, end or "no later election is recorded"),
-        cause="" if len(crashed | stopped) >= group.blocking else "peers were paused, or could not reach each other",
+        evidence=(gap.onset.evidence, end),
+        cause=_describe_cause(group, down),
     )
 
 
-def _ongoing_outage_incident(group: GroupJournals, gap: _CommitGap, down: Sequence[str]) -> Incident:
+def _unproven_outage(
+    group: GroupJournals, gap: CommitGap, shutdowns: Sequence[tuple[float, float]]
+) -> Iterator[Incident]:
+    """Yield the outage of a group whose voters crashed without a witness, and came back."""
+    stop_ms = min((stop_ms for stop_ms, _ in shutdowns), default=inf)
+    until_ms = min(stop_ms, gap.until_ms)
+    if not gap.end or until_ms - gap.last_seen_ms < LONG_MS:
+        return
+    down = _runs_down_in(group, gap, gap.last_seen_ms, until_ms)
+    if (began_ms := _crashes_began_ms(group, gap, down)) is None:
+        return
+    latest_ms = known_time_or_none(gap.latest_ms)
+    lasted = format_duration((latest_ms or int(until_ms)) - began_ms)
+    outage = Incident(
+        "outage",
+        f"{_subject(group)} down for up to {lasted}",
+        _describe_peers(group, down),
+        (group.gid,),
+        _names(down),
+        earliest_ms=began_ms,
+        latest_ms=latest_ms or int(until_ms) + LONG_MS,
+        advice=_OVER,
+        doubt="A crash writes nothing, so the group may have run for most of that time, with nothing to write.",
+        evidence=(f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}", gap.end),
+        cause=_describe_cause(group, down),
+    )
+    if stop_ms < gap.until_ms:
+        lasted = format_duration(int(stop_ms) - began_ms)
+        outage = replace(outage, title=f"{_subject(group)} down for up to {lasted}, until the cluster was stopped")
+    yield outage
+
+
+def _lasting_outage(
+    group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun], state: ClusterState
+) -> Incident:
+    """Describe an outage that still lasts, or lasted until a test's teardown."""
+    down = [run for run in last_runs if not run.is_up]
+    leaderless = _names(run for run in last_runs if run.is_up and ends_leaderless(run))
+    states = {"Not running": _names(down), "Without a leader": leaderless}
+    sentences = [f"{words}: {join_words(names)}." for words, names in states.items() if names]
+    since_ms = inf if gap.onset.doubt else gap.onset.time_ms
+    evidence = gap.onset.evidence
+    exact_ends = sorted(run.alive_ms for run in down if run.is_end_exact)
+    if len(exact_ends) >= group.blocking and exact_ends[group.blocking - 1] < since_ms:
+        since_ms = exact_ends[group.blocking - 1]
+        evidence = f"too many voters had ended by {format_time(since_ms)}"
+    # The group still worked when a majority stored its last entry.
+    entry_times = sorted((log.facts.last_ms for log in group.voters), reverse=True)
+    served_ms = next(iter(entry_times[group.group.size // 2 :]), 0)
+    title = f"{group_title(group.gid)} {'is' if group.gid else 'are'} down now"
     return Incident(
         "outage",
-        f"{group_title(group.gid)} {'has' if group.gid else 'have'} no majority now",
-        f"Not running: {join_words(down)}.",
+        title if state == "running" else f"{_subject(group)} down when the test ended",
+        " ".join(sentences),
         (group.gid,),
-        tuple(down),
-        since_ms=None if gap.onset.doubt else known_time_or_none(gap.onset.time_ms),
-        earliest_ms=known_time_or_none(gap.earliest_ms),
+        _names(down),
+        since_ms=known_time_or_none(since_ms),
+        earliest_ms=known_time_or_none(min(max(gap.earliest_ms, served_ms), since_ms)),
         ongoing=True,
-        advice=_START,
+        evidence=(evidence,) if since_ms < inf else (),
+        cause=_describe_cause(group, down),
+        advice=_ADVICE if state == "running" else "",
     )

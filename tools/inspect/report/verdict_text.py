@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator
 from pathlib import Path
 
 from shardkv.tools.inspect.checks.findings import TOGETHER, Finding, InspectedPeer, Verdict, join_words
+from shardkv.tools.inspect.checks.incident import distinct_incidents
 from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
 
 COLUMNS = ("peer", "state", "term", "last entry", "committed")
@@ -119,21 +120,25 @@ def _format_crash_counts(counts: dict[str, int]) -> str:
 
 
 def _incident_lines(verdict: Verdict) -> Iterator[str]:
-    for one in verdict.incidents[:INCIDENTS_MAX]:
+    incidents = distinct_incidents(verdict.incidents)
+    for one in incidents[:INCIDENTS_MAX]:
         when = ""
         if one.since_ms:
             when = f", from {format_time(one.since_ms)}"
         elif one.earliest_ms:
             when = f", {'the last one ' * (one.kind == 'ended-together')}after {format_time(one.earliest_ms)}"
         yield f"incident  {one.title}{when}"
+        # A fault has its cause in its finding, and peers that have not been started again have a note.
+        if one.cause and (one.kind == "outage" or (one.kind == "ended-together" and not one.ongoing)):
+            yield f"  {'cause:':<14}{one.cause}"
         if one.undo:
             yield f"  {'to undo it:':<14}`{one.undo}`"
-    if (more := len(verdict.incidents) - INCIDENTS_MAX) > 0:
+    if (more := len(incidents) - INCIDENTS_MAX) > 0:
         yield f"incident  and {more} more, which --json and --html list"
 
 
 def unseen_outage_warning(verdict: Verdict) -> list[str]:
-    """Warn if peers run: without a majority they save nothing, so their disks look like idle ones."""
+    """Warn if peers run: paused ones write nothing, and the others record a missing leader only after some seconds."""
     is_running = any(peer.running and peer.last for peer in verdict.peers)
     return ["An outage that still goes on may not be on the disks yet: see `shardkv status`."] if is_running else []
 

@@ -1,0 +1,226 @@
+"""Find the times in which a group could commit nothing. `outages` makes incidents of the long ones.
+
+Only a leader commits, and one without a majority soon steps down. So an outage is the *gap* between the end of one
+leadership and the next election, or a pause of the leader. That needs no count of the disks that were down, which a replaced
+disk or a change of members would falsify.
+
+**The rule**: silence proves nothing, since an idle group writes nothing, and a crash loses the last lines of a journal.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from itertools import pairwise
+from math import inf
+from operator import attrgetter
+from typing import NamedTuple
+
+from shardkv.places import peer_name
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED, Cause
+from shardkv.tools.inspect.checks.replica_group import PeerLog
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, ends_leaderless, known_time_or_none
+from shardkv.tools.inspect.text.formatting import format_time
+from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
+from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS
+
+LONG_MS = 2000
+"""A shorter gap is an ordinary election."""
+FIRST_COMMIT_MS = 500
+"""The time that is allowed for a leader's first commit, after a majority follows it."""
+
+
+class _OutageStart(NamedTuple):
+    """A time from which a leader committed nothing, and how that is known."""
+
+    time_ms: float
+    evidence: str = ""
+    doubt: str = ""
+
+
+class CommitGap(NamedTuple):
+    """A time without commits. The times are as in `Incident`, and `end` says what ended it."""
+
+    onset: _OutageStart
+    until_ms: float
+    earliest_ms: float
+    latest_ms: float
+    end: str = ""
+    leader: int | None = None
+    """The peer that led before the gap."""
+    last_seen_ms: float = inf
+    """When that leader was last known to run, if it crashed while it led, or its journal is missing."""
+
+
+def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
+    """Yield a group's gaps, however short. The last one is open, and is counted up to `end_ms`."""
+    # Term 1 has only the entry with which each log is created.
+    with_entries = {end.term for log in group.logs for end in log.shape.ends if end.term > 1}
+    led = sorted(with_entries | {number for number, term in group.terms.items() if term.leader is not None})
+    served_ms = 0.0
+    for number, following in pairwise([*led, 0]):
+        term = group.terms[number]
+        served_ms = max(served_ms, _served_until(group, number))
+        if not _are_adjacent_terms(group, number, following):
+            continue
+        until_ms, latest_ms, end = _first_commit_bounds(group, following) if following else (end_ms, inf, "")
+        onset = min(_leader_step_down(term, number), _last_follower_loss(group, number, trusts_crashes=False))
+        for paused_ms, resumed_ms in _pauses(term):
+            pause = _OutageStart(
+                paused_ms, f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}"
+            )
+            if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_MS:
+                onset = min(onset, pause)
+            else:
+                yield CommitGap(
+                    pause, resumed_ms, paused_ms - DETECTION_MS, resumed_ms + DETECTION_MS, "that leader went on"
+                )
+        likely = _last_follower_loss(group, number, trusts_crashes=True)
+        # A proof is worth more than a slightly earlier beginning.
+        is_proved = until_ms - onset.time_ms >= max(LONG_MS, (until_ms - likely.time_ms) / 2)
+        onset = onset if is_proved else min(onset, likely)
+        first_ms = min(log.facts.journal[0].time_ms for log in group.logs)
+        earliest_ms = min(max(served_ms, first_ms), onset.time_ms)
+        yield CommitGap(onset, until_ms, earliest_ms, latest_ms, end, term.leader, _vanished_leader_ms(term, number))
+
+
+def _vanished_leader_ms(term: TermRecord, number: int) -> float:
+    """Return the last sign of life of a leader that has vanished. Return infinity if it still leads, or ended its lead."""
+    if term.run is None:
+        return term.heartbeat_ms or inf
+    last = term.lines[-1]
+    has_stepped_down = last.name == "follow" or last.term > number
+    return term.run.alive_ms if term.run.has_crashed and not has_stepped_down else inf
+
+
+def _are_adjacent_terms(group: GroupJournals, number: int, following: int) -> bool:
+    """Tell whether no leader can have committed unseen between two terms. 0 stands for the end of the journals."""
+    if following == number + 1 or any(
+        log.shape.first.term <= number < following <= log.shape.last.term for log in group.logs
+    ):
+        return True
+    # A majority would have followed it, and a follower saves that line with the leader's first entry.
+    logs = [log for log in group.logs if log.shape.term >= following] if following else group.voters
+    return len({log.shape.peer for log in group.logs_covering_term(logs, number)}) >= group.blocking
+
+
+def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, float, str]:
+    """Return the earliest and the latest time of a term's first commit, and the election in words."""
+    term = group.terms[number]
+    followed = sorted(term.followed.values())
+    votes = [time_ms for peer, time_ms in term.votes if peer == term.leader]
+    if term.causes.get(term.leader) == Cause.HAND_OVER:  # the old leader still ran, whatever the two clocks say
+        elected_ms = 0
+    elif term.lines:
+        elected_ms = term.lines[0].time_ms
+    else:  # a single vote may have come long after the election
+        elected_ms = min(votes) if len(votes) >= group.blocking else 0
+    majority = [elected_ms, *followed][: group.group.size // 2 + 1]
+    has_majority = 2 * len(majority) > group.group.size
+    who = "a peer" if term.leader is None else peer_name(group.gid, term.leader)
+    end = f"{who} was elected in term {number} at {format_time(elected_ms)}"
+    return min([elected_ms, *followed]), max(majority) + FIRST_COMMIT_MS if has_majority else inf, end
+
+
+def _pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
+    for line in term.lines:
+        if line.name.startswith(PAUSED) and (numbers := parse_line_numbers(line.name, PAUSED + "{}")):
+            yield line.time_ms - numbers[0], line.time_ms
+
+
+def _served_until(group: GroupJournals, number: int) -> float:
+    """Return a time before which the outage after this term cannot have begun."""
+    term = group.terms[number]
+    led_ms = term.lines[-1].time_ms if term.lines else 0
+    if term.run and term.lines[-1] is term.run.lines[-1]:
+        led_ms = term.run.alive_ms
+    led_ms = max(led_ms, term.heartbeat_ms)
+    for paused_ms, resumed_ms in reversed(list(_pauses(term))):
+        if led_ms - resumed_ms < DETECTION_MS:  # it had no time to notice that it was alone
+            led_ms = min(led_ms, paused_ms)
+    # A leader outlives its majority by at most `DETECTION_MS`. One that led for less may never have had one.
+    served_ms = led_ms - DETECTION_MS
+    if served_ms < min((time_ms for _, time_ms in term.votes), default=0):
+        served_ms = 0
+    answers = sorted(term.answers.values(), reverse=True)
+    needed = max(group.group.size, len(term.followed) + 1) // 2
+    return max(served_ms, answers[needed - 1] if 0 < needed <= len(answers) else 0)
+
+
+def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
+    """Find the end of a leadership in the leader's own journal."""
+    if term.run is None:
+        return _OutageStart(inf)
+    last, who = term.lines[-1], f"{term.run.disk.name}, the leader of term {number},"
+    if last.name == "follow" or last.term > number:
+        why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD else ""
+        return _OutageStart(last.time_ms, f"{who} stepped down at {format_time(last.time_ms)}{why}")
+    if term.run.is_up:
+        return _OutageStart(inf)
+    if term.run.has_stopped:
+        words = "was stopped at"
+    else:
+        words = "ended at" if term.run.is_end_exact else "crashed before its start at"
+    return _OutageStart(term.run.ended_by_ms, f"{who} {words} {format_time(known_time_or_none(term.run.ended_by_ms))}")
+
+
+def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bool) -> _OutageStart:
+    """Find when the last follower has left a term's leader for good.
+
+    With `trusts_crashes`, a peer that has crashed counts as gone once another one asks for votes in vain.
+    """
+    term = group.terms[number]
+    followers = [
+        log
+        for log in group.logs_covering_term(group.logs, number)
+        if log.shape.peer != term.leader and (log.shape.term >= number or log.label in group.group.labels)
+    ]
+    if group.group.size < 2 or len({log.shape.peer for log in followers}) < group.blocking:
+        return _OutageStart(inf)
+    absences = {log.label: _follower_absence(group, log, number, trusts_crashes) for log in followers}
+    left_ms = max(since_ms for since_ms, _ in absences.values())
+    if not trusts_crashes:
+        # A leader that went on for longer has had followers whose disks are not here.
+        is_refuted = _served_until(group, number) > left_ms
+        return _OutageStart(
+            inf if is_refuted else left_ms,
+            f"no peer followed a leader from {format_time(known_time_or_none(left_ms))} on",
+        )
+    asked_ms, witness = min((asked_ms, name) for name, (_, asked_ms) in absences.items())
+    # A leader whose journal has the end of its leadership has not crashed before that.
+    if term.run and not (term.run.has_crashed and term.lines[-1] is term.run.lines[-1]):
+        return _OutageStart(inf)
+    alive_ms = term.run.alive_ms if term.run else term.heartbeat_ms
+    if alive_ms > asked_ms + DETECTION_MS and left_ms > asked_ms:  # the others went on without that witness
+        return _OutageStart(inf)
+    evidence = f"{witness} asked for votes in vain from {format_time(known_time_or_none(asked_ms))} on"
+    doubt = f"The peers that crashed may have run for longer, idle and cut off from {witness}."
+    return _OutageStart(max(left_ms, asked_ms, alive_ms), evidence, doubt)
+
+
+def _follower_absence(group: GroupJournals, log: PeerLog, number: int, trusts_crashes: bool) -> tuple[float, float]:
+    """Return since when a peer has not followed the leader of a term, and since when it has asked for votes."""
+    journal = group.in_term_order[log.label]
+    after = bisect_right(journal, number, key=attrgetter("term"))
+    since_ms = asked_ms = inf
+    last_run = group.runs_of[log.label][-1]
+    if after < len(journal):
+        since_ms = journal[after].time_ms
+    elif last_run.is_up and not ends_leaderless(last_run):  # its latest lines may not be on its disk yet
+        return inf, inf
+    if journal[after - 1].term < number:  # a peer saves a new term before it answers that term's leader
+        return min(group.terms[number].followed.values(), default=since_ms), inf
+    for at in reversed(range(after)):
+        line, is_last = journal[at], at + 1 == len(journal)
+        ends_a_run = not last_run.is_up if is_last else journal[at + 1].name == "start"
+        if ends_a_run and line.name != "stop":
+            if not trusts_crashes:  # a line "follow" may be lost
+                break
+            since_ms = max(line.time_ms, log.facts.last_ms if is_last else 0)
+        if line.name == "leader" or (line.name == "follow" and line.peer is not None):
+            break
+        if line.name in ("pre-candidate", "start", "stop"):
+            since_ms = line.time_ms
+        if line.name == "pre-candidate":
+            asked_ms = line.time_ms
+    return since_ms, asked_ms
