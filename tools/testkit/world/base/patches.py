@@ -179,7 +179,11 @@ def refusing_stub(real: Callable[..., Any], what: str, instead: str) -> Callable
     return stand_in
 
 
-_NO_THREADS = "use trio.to_thread.run_sync, or start the thread before the world"
+_NO_THREADS = (
+    "use trio.to_thread.run_sync for work that ends and needs no socket, and a task for a loop or a server. "
+    "If a library starts the thread, use an async one instead. "
+    "To test only the files of a threaded program, call check_crashes(..., folder=tmp_path) outside of a world"
+)
 NO_PROCESSES = "run the other program as a host of its own, or start it before the world"
 _start: Any
 for _start in (_thread.start_new_thread, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
