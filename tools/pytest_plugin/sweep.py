@@ -124,6 +124,7 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
     sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _named_kinds(marker)})
     if points == "all":
         sweep.most = sweep.most_failures = None
+        sweep.takes_shortcuts = False
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
     if option_value(item.config, "--sim-twice"):
         sweep.remarks.append(f"{option_name(item.config, '--sim-twice')} compares only the run without a fault")
@@ -140,6 +141,8 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
         verdict.failures = [f"in the first run: {sweep.first.error}"] if sweep.first.error else []
     if sweep.is_sample:
         verdict.summary += f"; for all points: {option_name(item.config, '--sim-points')} all"
+    elif sweep.has_taken_shortcuts:
+        verdict.summary += f"; for more after a kill or pause: {option_name(item.config, '--sim-points')} all"
     return verdict
 
 

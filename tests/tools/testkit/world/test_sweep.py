@@ -82,7 +82,8 @@ def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, endi
         assert (host.folder / "note").read_text() in ("old", "new")
 
     sweep = run_sweep(test)
-    play = sweep.causes()[0].play
+    assert sweep.causes()[0].play.added_faults == ("crash" not in ending)
+    play = min((play for play, _ in sweep.failures if play.added_faults), key=SweepRun.size)
     assert play.struck[0].where.startswith(" after its file call")
     assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending and how != "run")
     assert parse_crash_points(str(play)).startswith("4:state")

@@ -196,6 +196,26 @@ class DiskStates:
                 self.exact = False
                 return
 
+    def coarse_states(self) -> Iterator[tuple[str, DiskState]]:
+        """Yield the states in which no file is torn, and at most one file or one call about names differs from the rest:
+        all lost, all kept, each file lost, and each call lost or kept alone. They have the same names as in `__iter__`.
+
+        Their number does not depend on the sizes of the files.
+        """
+        lost, kept, calls = self._lost, self._kept, range(len(self._calls))
+        states = [lost, kept]
+        states += [DiskState(kept.lost, {**kept.files, at: file.lost}) for at, file in self._files.items()]
+        states += [DiskState(self._with_dependents([call]), kept.files) for call in calls]
+        states += [DiskState(self._lost_if_keeping([call]), lost.files) for call in calls]
+        missing = set(map(self._key, states))
+        # A name is a position among all states. These come in the first turns of `_single_change_states`.
+        for name, state in self:
+            if (key := self._key(state)) in missing:
+                missing.remove(key)
+                yield name, state
+            if not missing:
+                return
+
     def _with_dependents(self, calls: Iterable[int]) -> frozenset[int]:
         """Return `calls`, and the calls that need them."""
         lost = set(calls)

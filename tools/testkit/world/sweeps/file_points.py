@@ -34,6 +34,8 @@ class FileKillPoints:
         """See `KillSweeper`."""
         if self._play.has_points_now(host) or self._play.sweeps_later_crash(host):
             self._play.offer_crash(host, OWN_CUT)
+        elif "crash" not in self._play.kinds and self._play.targets_host(host.name):
+            self._play.has_unswept_own_cut = True
 
     def offer_kill(self, host: HostFiles, what: str) -> str:
         """See `KillSweeper`."""

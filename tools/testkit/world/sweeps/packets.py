@@ -16,6 +16,7 @@ from shardkv.tools.testkit.world.net.links import Links
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
+from shardkv.tools.testkit.world.sweeps.retry_limit import RetryLimit
 from shardkv.tools.testkit.world.sweeps.sweep_run import FINE, ONLY_BY_NAME, PAUSE_S, SweepRun
 
 IN_PARTS = "TCP may deliver a write in parts. To leave that out: world.net.conditions = LinkConditions(split=0)"
@@ -179,6 +180,7 @@ class PacketPoints:
             afterwards()
         else:
             processes.pause()
+            self._net._packet_watchers.append(RetryLimit(self._play, host, self._net._clock.now + PAUSE_S))
             self._net._clock.later(PAUSE_S, partial(self._end_pause, processes, afterwards))
 
     def _end_pause(self, processes: ProcessControl, afterwards: Callable[[], None]) -> None:

@@ -1,16 +1,18 @@
 """A fault at every point: a test runs once to find its points, and then again for each point and disk state or kind of fault.
 
 The points take turns, each with its next state. So if the runs are used up, all points have had their first states.
+The test's own power cuts go first in each round, because a failure there needs no other fault.
 The fine points get the runs that are left after that. Then come the kills and pauses at file calls, and last the
-states of the power cuts that follow a kill or a pause.
+power cuts that follow a kill or a pause. There is one of those for each kill and pause, so each gets only a few states.
 """
 
 from __future__ import annotations
 
 import traceback
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
 from shardkv.tools.testkit.powercut.rules import TOO_MUCH
@@ -18,6 +20,7 @@ from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
 from shardkv.tools.testkit.world.disk.model import LOSSES
+from shardkv.tools.testkit.world.disk.states import DiskState, DiskStates
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
     AT_FILES,
     FINE,
@@ -35,8 +38,17 @@ MOST_POINTS = 500
 MOST_FAILURES = 20
 RUNS = 1000
 RUNS_PER_POINT = len(LOSSES)
+RUNS_PER_LATER_CUT = 20
+"""Enough for the coarse states of a few unsynced files and names. Most power cuts after a kill or a pause have three."""
 AFTER_A_FAILURE = 30
 """How many more states of a point are tried when one has failed. A smaller one may fail, too."""
+MOST_RETRIES = 80
+"""The `SweepRun.most_retries` of a pause. One client that retries once a second stays below it."""
+MOST_REPEATED_RETRIES = 4
+"""The same when a pause that has passed is repeated for each state of a later power cut."""
+HELD_RETRIES = "all retries during a pause (some clients were held back)"
+TORN_FILES = "most torn files and combined losses after a kill or pause"
+OWN_CUT_ALONE = 'the test\'s own power cut without another fault, which may be enough (add "crash" to `kinds`)'
 UNCAUGHT = (
     "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
     "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
@@ -104,6 +116,7 @@ class _PointProgress:
 
     before: SweepRun
     number: int
+    series: str
     next: PlannedFault | None
     states: Iterator[PlannedFault] = field(default_factory=lambda: iter(()))
     tried: list[str] = field(default_factory=list)
@@ -112,6 +125,13 @@ class _PointProgress:
     loses_later: bool = False
     failed_at: int = 0
     skipped: bool = False
+    limits_retries: bool = True
+    """False once a run has failed with its retries held back."""
+
+    @property
+    def is_own_cut(self) -> bool:
+        """Whether it is a power cut of the test itself, with no fault before it."""
+        return not self.before.cuts and not self.series and self.before.found[self.number - 1].where == OWN_CUT
 
     @classmethod
     def of(cls, before: SweepRun, number: int, series: str) -> _PointProgress:
@@ -120,7 +140,7 @@ class _PointProgress:
         kinds = deque(before.points(series)[number - 1].kinds)
         kinds.rotate(-number)
         cuts = iter([PlannedFault(number, kind, series=series) for kind in kinds or ["lost"]])
-        return cls(before, number, next(cuts), cuts)
+        return cls(before, number, series, next(cuts), cuts)
 
 
 @dataclass
@@ -140,6 +160,7 @@ class _Stage:
         if most is not None and len(points) > (room := most - len(self.chosen)):
             points = _sample(points, room, series)
         new = [_PointProgress.of(play, number, series) for play, number in points]
+        new.sort(key=lambda point: not point.is_own_cut)
         self.chosen += new
         self.waiting.extendleft(reversed(new))
 
@@ -163,6 +184,8 @@ class Sweep:
     injected; one that comes from a name like "connections" need not."""
     most_failures: int | None = MOST_FAILURES
     """It stops when so many points have failed."""
+    takes_shortcuts: bool = True
+    """It limits the retries during a pause, and the disk states after a kill or a pause."""
     failures: list[tuple[SweepRun, RunOutcome]] = field(default_factory=list)
     problem: str = ""
     """Why the sweep is worth nothing, whatever the test says."""
@@ -206,10 +229,13 @@ class Sweep:
             self._try_pending_points(most, play)
         at_files = _Stage("kills or pauses at file calls")
         at_files.add([first], most, series=AT_FILES)
-        self._try_final_stage(at_files, play)
+        self._try_final_stage(at_files, RUNS_PER_POINT, play)
         later_cuts = _Stage("power cuts after a kill or pause")
         later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first
-        self._try_final_stage(later_cuts, play)
+        self._try_final_stage(later_cuts, RUNS_PER_LATER_CUT if self.takes_shortcuts else RUNS_PER_POINT, play)
+        self._look_for_simpler_failures(play)
+        if self.failures and first.has_unswept_own_cut:
+            self.gaps.add(OWN_CUT_ALONE)
         if self._faults["pause"] and not self._outlasts_a_pause and not self.failures:
             self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
 
@@ -223,14 +249,26 @@ class Sweep:
                 stage.add(passed, most)
                 self._run_round_robin(stage, self._run_budget() - self._runs, play)
 
-    def _try_final_stage(self, stage: _Stage, play: Callable[[SweepRun], RunOutcome]) -> None:
+    def _try_final_stage(self, stage: _Stage, runs_per_point: int, play: Callable[[SweepRun], RunOutcome]) -> None:
         """Try a stage that comes after the test's points and their recoveries."""
         __tracebackhide__ = True
         if stage.found:
             self._stages.append(stage)
             # The states of one large write can use up all runs before this stage begins.
-            self._least_bound = max(self._least_bound, self._runs + RUNS_PER_POINT * len(stage.chosen))
+            self._least_bound = max(self._least_bound, self._runs + runs_per_point * len(stage.chosen))
             self._run_round_robin(stage, self._run_budget() - self._runs, play)
+
+    def _look_for_simpler_failures(self, play: Callable[[SweepRun], RunOutcome]) -> None:
+        """Try more states of the test's own power cuts, as long as an added fault gets the blame for a failure.
+
+        Too many failures can stop a sweep in its first round, when those power cuts have had only one state each."""
+        __tracebackhide__ = True
+        waiting = deque(point for point in self._stages[0].waiting if point.is_own_cut)
+        until = min(self._runs + AFTER_A_FAILURE, self._run_budget())
+        while waiting and self._runs < until and not self.problem:
+            if not any(cause.play.added_faults for cause in self.causes()):
+                return
+            self._try_next_fault(waiting, play)
 
     def _kinds_without_points(self, first: SweepRun) -> str:
         found = {kind for point in _main_points(first) for kind in point.kinds or ["crash"]}
@@ -255,35 +293,67 @@ class Sweep:
         __tracebackhide__ = True
         passed, until = [], self._runs + runs
         while stage.waiting and self._runs < until and not self._stopped:
-            point = stage.waiting.popleft()
-            before = point.before
-            assert point.next is not None
-            expected = (*before.expected, before.points(point.next.series))
-            this = SweepRun(self.hosts, (*before.cuts, point.next), expected, before.kinds)
-            ending = play(this)
-            if ending.stops:
-                self.problem = f"The sweep was stopped at {this}: {ending.error}"
-            elif this.miss_reason() and not ending.error and (this.series == AT_FILES or before.fault):
-                # A test of kills and pauses has to be deterministic only in its packets, and only up to its fault.
-                self.gaps.add(DIFFERS)
-                self._runs += 1
-                continue
-            elif missed := this.miss_reason():
-                self.problem = f"{missed}\nThat run has failed: {ending.error}" if ending.error else missed
-            if self.problem:
-                self._stopped = True
-                return []
-            if self.recovery and not before.cuts and ending == RunOutcome() and not point.repeats and not this.fault:
-                passed.append(this)
-            if this.cuts[-1].loss in ONLY_BY_NAME and ending == RunOutcome():
-                # Without `recovery`, a test need not survive a second fault that it does not cause itself.
-                found = enumerate(this.found, 1)
-                self._later_cuts += [(this, at) for at, later in found if self.recovery or later.where == OWN_CUT]
-            self._record_outcome(point, this, ending)
-            if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
-                stage.waiting.append(point)
-            self._stopped = self._failed_points == self.most_failures
+            passed += self._try_next_fault(stage.waiting, play)
         return passed
+
+    def _try_next_fault(self, waiting: deque[_PointProgress], play: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
+        """Run the next fault of the first waiting point, and move the point to the end if it has more.
+
+        Returns that run if its recovery is to be swept."""
+        __tracebackhide__ = True
+        point = waiting[0]
+        before, this = point.before, self._plan_run(point)
+        ending = play(this)
+        if ending.stops:
+            self.problem = f"The sweep was stopped at {this}: {ending.error}"
+        elif this.has_held_retries and self._needs_all_retries(this, ending):
+            point.limits_retries = False
+            if before.cuts:  # with all retries the disk is another one, so its states begin again
+                point.next, point.tried, point.repeats = PlannedFault(point.number, "lost"), [], False
+            return []
+        elif this.miss_reason() and not ending.error and (this.series == AT_FILES or before.fault):
+            # A test of kills and pauses has to be deterministic only in its packets, and only up to its fault.
+            self.gaps.add(DIFFERS)
+            self._runs += 1
+            waiting.popleft()
+            return []
+        elif missed := this.miss_reason():
+            self.problem = f"{missed}\nThat run has failed: {ending.error}" if ending.error else missed
+        if self.problem:
+            self._stopped = True
+            return []
+        has_passed = ending == RunOutcome()
+        has_recovery = self.recovery and not before.cuts and has_passed and not point.repeats and not this.fault
+        if this.cuts[-1].loss in ONLY_BY_NAME and has_passed:
+            # Without `recovery`, a test need not survive a second fault that it does not cause itself.
+            found = enumerate(this.found, 1)
+            self._later_cuts += [(this, at) for at, later in found if self.recovery or later.where == OWN_CUT]
+        self._record_outcome(point, this, ending)
+        waiting.popleft()
+        if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
+            waiting.append(point)
+        self._stopped |= self._failed_points == self.most_failures
+        return [this] if has_recovery else []
+
+    def _plan_run(self, point: _PointProgress) -> SweepRun:
+        """Create the run for the point's next fault."""
+        before = point.before
+        assert point.next is not None
+        expected = [*before.expected, before.points(point.series)]
+        # Another limit on the retries leads to other times and traces after the pause.
+        if self.takes_shortcuts and before.retries > MOST_REPEATED_RETRIES:
+            expected.pop()
+        run = SweepRun(self.hosts, (*before.cuts, point.next), expected, before.kinds)
+        if self.takes_shortcuts and point.limits_retries:
+            run.most_retries = MOST_REPEATED_RETRIES if before.cuts else MOST_RETRIES
+        return run
+
+    def _needs_all_retries(self, run: SweepRun, ending: RunOutcome) -> bool:
+        """Return whether holding retries back may have spoilt this run. A failure that is known already needs no proof."""
+        if run.miss_reason() or ending.skipped:
+            return True
+        known = {failure.cause or failure.error for _, failure in self.failures}
+        return bool(ending.error) and (ending.cause or ending.error) not in known
 
     def _record_outcome(self, point: _PointProgress, this: SweepRun, ending: RunOutcome) -> None:
         """Take the result of a run, and choose the point's next one."""
@@ -299,6 +369,8 @@ class Sweep:
         else:
             self._states += not point.repeats and not ending.skipped
         self.gaps |= this.gaps
+        if this.has_held_retries:
+            self.gaps.add(HELD_RETRIES)
         if this.late_remark and not self._has_late_remark:
             self._has_late_remark = True
             self.remarks.append(this.late_remark)
@@ -317,13 +389,26 @@ class Sweep:
         if (states := first.states) is None:
             self.gaps.add("the disk states of crashes that cannot be simulated")
             return
-        yield from (PlannedFault(point.number, name, (states.shape, state)) for name, state in states if name != "lost")
+        is_bounded = self.takes_shortcuts and bool(point.before.fault)
+        yield from self._few_states(point, states) if is_bounded else _planned_cuts(point, states, states)
         if not states.exact:
             self.gaps.add(TOO_MUCH)
         point.repeats = True
         for loss in LOSSES if point.loses_later else ():
+            if is_bounded and loss in ("torn2", "torn3"):
+                continue
             if loss not in point.tried and (loss == "kept" or len(point.tried) < len(LOSSES)):
                 yield PlannedFault(point.number, loss)
+
+    def _few_states(self, point: _PointProgress, states: DiskStates) -> list[PlannedFault]:
+        """Return the coarse states and a torn one, or all states if they are no more than that."""
+        coarse = list(states.coarse_states())
+        first_states = list(islice(states, len(coarse) + 2))
+        if len(first_states) <= len(coarse) + 1:
+            return list(_planned_cuts(point, states, first_states))
+        self.gaps.add(TORN_FILES)
+        # This loss tears every unsynced file, so a log cannot draw the only tear away from the file that matters.
+        return [*_planned_cuts(point, states, coarse), PlannedFault(point.number, "torn1")]
 
     def causes(self) -> list[FailureCause]:
         """Each way in which the test fails, the smallest first."""
@@ -340,6 +425,11 @@ class Sweep:
         """Whether `most` has left points out."""
         is_lower_limit = self.most is not None and self.most <= (self.runs or self.most)
         return is_lower_limit and any(len(stage.chosen) < stage.found for stage in self._stages)
+
+    @property
+    def has_taken_shortcuts(self) -> bool:
+        """Whether `takes_shortcuts` has left something out."""
+        return not self.gaps.isdisjoint((HELD_RETRIES, TORN_FILES))
 
     @property
     def is_exhaustive(self) -> bool:
@@ -360,6 +450,8 @@ class Sweep:
         has_untried = any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
         # More runs help only if the bound was reached, and the last one did not happen to finish the sweep.
         is_out_of_runs = self._runs == self._run_budget() and has_untried
+        # An earlier stage can use up its runs, although the last one has some left.
+        is_out_of_runs |= not self._stopped and any(stage.waiting for stage in self._stages)
         extent = "all " if self.is_exhaustive else ""
         if is_out_of_runs:
             extent = "a sample of "
@@ -397,6 +489,13 @@ class Sweep:
         left_out = [kind for kind in ONLY_BY_NAME if kind not in self.kinds]
         names_a_group = "all" in self.kinds or "connections" in self.kinds
         return [f"left out unless `kinds` names them: {', '.join(left_out)}"] if left_out and names_a_group else []
+
+
+def _planned_cuts(
+    point: _PointProgress, states: DiskStates, chosen: Iterable[tuple[str, DiskState]]
+) -> Iterator[PlannedFault]:
+    """Yield a power cut for each `chosen` one of the point's `states`, except for "lost", with which each point begins."""
+    return (PlannedFault(point.number, name, (states.shape, state)) for name, state in chosen if name != "lost")
 
 
 def _pluralize(count: int, thing: str) -> str:
@@ -446,5 +545,5 @@ def _sample(points: list[tuple[SweepRun, int]], most: int, series: str) -> list[
     for at in order:
         play, number = points[at]
         seen[place := play.points(series)[number - 1][:2]] += 1
-        turn[at] = seen[place]
+        turn[at] = seen[place], place[1] != OWN_CUT
     return [points[at] for at in sorted(sorted(order, key=turn.__getitem__)[:most])]

@@ -130,6 +130,8 @@ class SweepRun(trio.abc.Instrument):
         """No sweep follows. So the seed decides what the test's own power cuts leave."""
         self.owns_last_cut = False
         """The test makes the point after a program's last call itself."""
+        self.most_retries: int | None = None
+        """How many connections to a paused host it allows before it holds further ones back. See `retry_limit`."""
         self.series = cuts[0].series if cuts else ""
         """That of its first cut. Until then it counts no other points."""
         self.begin(0, [])
@@ -182,6 +184,12 @@ class SweepRun(trio.abc.Instrument):
         self._recovered = self.has_ended = False
         self.outlasts_pause = False
         """The test still ran when the sweep's pause ended."""
+        self.retries = 0
+        """How often its paused host was dialled."""
+        self.has_held_retries = False
+        """It has reached `most_retries`, so the names of its cuts do not repeat it."""
+        self.has_unswept_own_cut = False
+        """The test's own power cut has met unsynced changes, but is no point because "crash" is not among the kinds."""
         self.marked_lines: dict[str, bool] = {}
         """For each line that has begun a marked block: whether such a block has ever waited."""
 
@@ -386,10 +394,16 @@ class SweepRun(trio.abc.Instrument):
             "scope, a real file, an `id()`."
         )
 
+    @property
+    def added_faults(self) -> int:
+        """How many faults the sweep has added. Choosing what the test's own power cut loses adds none."""
+        return sum(point.where != OWN_CUT for point in self.struck)
+
     def size(self) -> tuple[str | int, ...]:
         """Of two failures, the smaller one is easier to understand."""
         lost_calls = sum(crash.lost_calls for crash in self.crashes)
-        return self.series, len(self.crashes), lost_calls, *(cut.number for cut in self.cuts)
+        numbers = (cut.number for cut in self.cuts)
+        return self.has_held_retries, self.added_faults, self.series, len(self.crashes), lost_calls, *numbers
 
     def explanation(self) -> Iterator[str]:
         """Its fault, and its power cuts with the file calls before each."""

@@ -1,0 +1,160 @@
+"""Which run a sweep's report shows, and what keeps a sweep of kills and pauses short."""
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import trio
+
+from shardkv.tools.testkit.world.sweeps import sweep as sweeps
+from shardkv.tools.testkit.world.sweeps.sweep_run import OWN_CUT, PAUSE_S, PlannedFault, SweepRun
+from tests.support.inner_pytest import run_one_play, run_sweep
+from tests.tools.testkit.world.record_servers import NO_DIRECTORY_SYNC, keeps_records
+
+pytestmark = pytest.mark.medium
+ALL_FOUR = ["crash", "kill", "pause", "connections"]
+
+
+def repeat(run, test, *args):
+    """Run the test as the printed command does, which has only the names of the faults."""
+    cuts = [PlannedFault.parse(name) for name in str(run).split(",")]
+    return run_one_play(SweepRun(run.hosts, cuts, kinds=run.kinds), test, *args)
+
+
+async def serve(handle):
+    async def answer(stream):
+        with suppress(trio.BrokenResourceError):
+            if await stream.receive_some():
+                await handle()
+                await stream.send_all(b"+")
+
+    await trio.serve_tcp(answer, 7)
+
+
+async def call(host, timeout_s=1):
+    while True:
+        with trio.move_on_after(timeout_s):
+            with suppress(OSError, trio.BrokenResourceError):
+                async with await trio.open_tcp_stream(host, 7) as stream:
+                    await stream.send_all(b"?")
+                    if await stream.receive_some():
+                        return
+            await trio.sleep_forever()
+
+
+@pytest.mark.parametrize("limits", [{"most_failures": 1}, {"most_failures": 5}, {"most": 1}])
+def test_the_tests_own_power_cut_leads_the_report(limits) -> None:
+    sweep = run_sweep(keeps_records, NO_DIRECTORY_SYNC, kinds=ALL_FOUR, **limits)
+    (cause,) = sweep.causes()
+    assert cause.play is sweep.failures[0][0]
+    assert next(cause.play.explanation()).startswith(f"server crashes{OWN_CUT}")
+    assert repeat(cause.play, keeps_records, NO_DIRECTORY_SYNC).error
+
+
+def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_enough() -> None:
+    async def save():
+        Path("new").write_text("new")
+        Path("new").replace("note")
+
+    async def test(world):
+        host = world.host("server", serve, save)
+        (host.folder / "note").write_text("old")
+        await call("server", 100)
+        host.crash()
+        assert (host.folder / "note").read_text() in ("old", "new"), "torn"
+
+    sweep = run_sweep(test, kinds=ALL_FOUR, most_failures=1)
+    assert sweep.failures[0][0].added_faults == 1
+    (cause,) = sweep.causes()
+    assert cause.play.added_faults == 0 and repeat(cause.play, test).error
+
+
+def test_without_crash_the_own_power_cut_is_no_point_but_the_summary_suspects_it() -> None:
+    def sweep_with(seed):
+        return run_sweep(keeps_records, NO_DIRECTORY_SYNC, kinds=["kill"], most_failures=1, seed=seed)
+
+    sweep = next(sweep for sweep in map(sweep_with, range(1, 20)) if not sweep.first.error)
+    assert sweep.causes()[0].play.fault and sweeps.OWN_CUT_ALONE in sweep.summary()
+
+
+async def logs_a_request(world, size, left):
+    async def handle():
+        for name in "log", "other":
+            Path(name).write_bytes(b"x" * size)
+
+    host = world.host("server", serve, handle)
+    await call("server")
+    host.crash()
+    left[str(world._sweep)] = {path.name: path.read_bytes() for path in host.folder.iterdir()}
+
+
+@pytest.fixture
+def one_later_cut(monkeypatch):
+    """Try the later power cut of only one run, to save time."""
+    choose = sweeps._Stage.choose
+
+    def choose_one(stage, points, most, series=""):
+        choose(stage, points[-1:] if points and points[0][0].cuts else points, most, series)
+
+    monkeypatch.setattr(sweeps._Stage, "choose", choose_one)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [600, 60_000])
+def test_the_states_after_a_kill_are_few_and_keep_their_names(size, one_later_cut) -> None:
+    sweep = run_sweep(logs_a_request, size, few := {}, kinds=["kill"])
+    assert sweep.has_taken_shortcuts and sweeps.TORN_FILES in sweep.summary()
+    states = {name: files for name, files in few.items() if "," in name}
+    (torn,) = (states.pop(name) for name in list(states) if name.endswith("torn1"))
+    assert torn.keys() == {"log", "other"} and not {b"", b"x" * size} & set(torn.values())
+    lengths = [tuple(len(files[name]) if name in files else -1 for name in torn) for files in states.values()]
+    lost_alone, kept_alone = [(0, size), (size, 0), (-1, size), (size, -1)], [(0, -1), (-1, 0)]
+    assert sorted(lengths) == sorted([(-1, -1), (size, size), *lost_alone, *kept_alone])
+
+    sweep = run_sweep(logs_a_request, size, many := {}, kinds=["kill"], takes_shortcuts=False, runs=len(few) + 15)
+    assert not sweep.has_taken_shortcuts and states.items() < many.items()
+
+
+async def forwards_to_a_backend(world, requests, check=lambda world: None):
+    """The server starts a retry loop for each retry of its client."""
+
+    async def handle():
+        requests.append(str(world._sweep))
+
+    world.host("backend", serve, handle)
+    world.host("server", serve, lambda: call("backend"))
+    await call("server")
+    check(world)
+
+
+@pytest.mark.slow
+def test_retries_that_multiply_are_held_back_but_the_pause_keeps_its_length() -> None:
+    ends = []
+    test_args = (requests := [], lambda world: ends.append(world.now()))
+    sweep = run_sweep(forwards_to_a_backend, *test_args, hosts=["backend"], kinds=["pause"], most=3)
+    assert not sweep.failures and sweep.has_taken_shortcuts and sweeps.HELD_RETRIES in sweep.summary()
+    assert max(ends) > PAUSE_S
+    assert sweeps.MOST_RETRIES < max(map(requests.count, set(requests))) < 2 * sweeps.MOST_RETRIES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fails_anyway", [False, True])
+def test_a_failure_with_retries_held_back_counts_only_if_its_command_repeats_it(fails_anyway) -> None:
+    async def test(world):
+        async def handle():
+            Path("log").write_text("x" * 600)
+
+        host = world.host("server", serve, handle)
+        await call("server", 8)
+        host.crash()
+        held.append(world._sweep.has_held_retries)
+        is_lost = len(world._sweep.cuts) == 2 and not (host.folder / "log").exists()
+        assert not (is_lost and world.now() > PAUSE_S and (fails_anyway or held[-1])), "late"
+
+    held = []
+    sweep = run_sweep(test, kinds=["pause"], most=3)
+    assert any(held) and not sweep.problem and bool(sweep.failures) == fails_anyway
+    for cause in sweep.causes():
+        assert re.fullmatch(r"\d+:pause,1:lost", str(cause.play)) and not cause.play.has_held_retries
+        assert repeat(cause.play, test).error

@@ -1,0 +1,42 @@
+"""A limit on the retries during a sweep's pause.
+
+A paused host still accepts connections, and serves all of them when it continues. A client that retries once a second
+leaves it 65 requests. If a server in between starts a retry loop for each of those, its backend gets over 2,000, and the
+run takes seconds instead of milliseconds.
+
+So once a paused host has been dialled too often, every host that opens a connection is held back until shortly before the
+pause ends. The pause keeps its length, and the paused host still finds both abandoned and live requests.
+
+Holding a host back is a fault that the test has not asked for, and `--sim-points` never does it. So the sweep reports a
+failure of such a run only if the test also fails without the limit.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
+from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
+
+LAST_RETRIES_S = 2.0
+"""How long before the end of the pause the hosts continue, so that a live request is waiting when it ends."""
+
+
+@dataclass
+class RetryLimit:
+    """The packet watcher that enforces `SweepRun.most_retries` for a pause that ends at `end_s`."""
+
+    run: SweepRun
+    paused: Ports
+    end_s: float
+
+    def __call__(self, end: TcpEndpoint, when: str, is_arriving: bool) -> None:
+        """Count a packet if it opens a connection, and hold its host back if there were too many."""
+        release_s = self.end_s - LAST_RETRIES_S
+        if end.connected or end.host is self.paused or end.net._clock.now >= release_s:
+            return
+        self.run.retries += end.remote_host is self.paused
+        if self.run.most_retries is not None and self.run.retries > self.run.most_retries:
+            self.run.has_held_retries = True
+            end.host.pace.wait_until(release_s)
