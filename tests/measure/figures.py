@@ -130,6 +130,7 @@ TABLES = {
     "size": Table("shardkv bench scale --quick --parts growth --keys 10000,100000,400000 --json", size),
     "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
+    "failure": Table(f"{MEASURE}failure_picture", page=None),
     # Last, because it takes nearly as long as all others together. It has no wall time, so other work may run meanwhile.
     "most-groups": Table(f"{MEASURE}many_groups 400:16384"),
 }
