@@ -11,7 +11,6 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 from random import Random
-from typing import NamedTuple
 
 import pytest
 import trio
@@ -29,58 +28,21 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
 from shardkv.tools.testkit.sim_cluster.world import WALL_MS
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.helpers import read_in_process, run
-from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, write_fork_side
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.undo_helpers import FILE, PATIENT, Tokens, names, said, show_life, undone
+from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text, write_fork_side
 
 pytestmark = pytest.mark.slow
 
 KEYS = [f"{letter}{number}" for letter in "abc" for number in range(8)]
 ODD = b"\xff$(echo a)\n\x1b[2J"
-FILE = Path("undo.jsonl")
 HOUR_S = 3600
-PATIENT = {"deadline_s": 300}
 
 
 @pytest.fixture(autouse=True)
 def an_hour_later(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(undo_commands, "wall_ms", lambda: WALL_MS + HOUR_S * 1000)
-
-
-class Undone(NamedTuple):
-    rows: list[tuple[bytes, bytes, int | None]]
-    keys: dict[str, dict]
-    end: dict
-
-    @property
-    def values(self) -> dict[str, bytes]:
-        return {key.decode(): value for key, value, _ in self.rows}
-
-    def having(self, outcome: str) -> set[str]:
-        return {key for key, row in self.keys.items() if row["outcome"] == outcome}
-
-
-def said(*arguments: object, code: int = 0) -> str:
-    with read_in_process():
-        found, out, error = run("undo", *arguments)
-    assert found == code, out + error
-    return out if code < 2 else error
-
-
-def undone(*arguments: object, code: int = 0) -> Undone:
-    FILE.unlink(missing_ok=True)
-    *keys, end = map(json.loads, said(*arguments, "--output", FILE, "--json", code=code).splitlines())
-    assert end["complete"] == (code == 0)
-    return Undone(list(map(parse_row, FILE.read_text().splitlines())), {row.get("key"): row for row in keys}, end)
-
-
-def names(folder: Path) -> list[str]:
-    return [one["run"] for one in listed_runs(folder)[0]]
-
-
-async def show_life(cluster) -> None:
-    """Give each group an entry that changes nothing. Otherwise a copy of an idle group looks like an old one."""
-    await cluster.client().delete_many([f"missing/{number}" for number in range(16)], check=True, **PATIENT)
 
 
 class Model:
@@ -119,7 +81,8 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", [seed if seed < 4 else pytest.param(seed, marks=CAMPAIGN) for seed in range(40)])
-def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, seed: int) -> None:
+def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, monkeypatch, seed: int) -> None:
+    tokens, way = Tokens(monkeypatch), ("session", "no session", "session", "port")[seed % 4]
     rng, model, kinds = Random(seed), Model(), ("load", "delete", "put", "append")
 
     async def accident(kv) -> None:
@@ -135,13 +98,14 @@ def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, seed
             await trio.sleep(rng.random())
 
     async def story(world, cluster) -> None:
-        app, control = cluster.client(), cluster.controller_client()
+        app, control = tokens.client(cluster, 0, way), cluster.controller_client()
         await model.write(app, "load", KEYS[2:-2], b"first", is_bad=False)
-        world.net.conditions = UNRELIABLE  # lost replies make the clients repeat operations
+        if way != "no session":
+            world.net.conditions = UNRELIABLE  # lost replies make the clients repeat operations
         async with trio.open_nursery() as nursery:
             nursery.start_soon(busy, app)
             for _ in range(3):
-                nursery.start_soon(accident, cluster.client())
+                nursery.start_soon(accident, tokens.client(cluster, rng.choice((1, 2)), way))
             for shard in rng.sample(range(4), 2):
                 await trio.sleep(rng.uniform(0, 5))
                 await control.move(shard, 3 - (await control.query(**PATIENT)).shards[shard], **PATIENT)
@@ -150,8 +114,9 @@ def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, seed
         await show_life(cluster)
         write_directories(cluster._raft_groups(), folder := tmp_path / "paused")
         runs = listed_runs(folder)[0]
-        found = undone(folder, *(one["run"] for one in reversed(runs) if one["client"] != runs[0]["client"]))
+        found = undone(folder, *(one["run"] for one in reversed(runs) if one["by"] != runs[0]["by"]))
         assert found.values == model.restorable() != {}
+        assert bool(found.end["limits"]) == (way != "session")
         assert found.keys.keys() == {key for key, changes in model.changes.items() if any(bad for bad, _ in changes)}
         assert found.having("changed") == {key for key in found.keys if not model.changes[key][-1][0]}
         await Writer(lambda: world._wall_ms("loader")).write(app, [(1, *row) for row in found.rows])
@@ -287,6 +252,56 @@ def test_a_run_is_undone_from_a_time_on_and_an_outdated_name_is_noticed(tmp_path
     assert undone(folder, name, "--since", f"{name.last_ms}ms").values == {"a0": b"better"}
     assert "after the last write" in said(folder, name, "--since", f"{name.last_ms + 1}ms", code=2)
     assert f"to undo all, give {name}" in said(folder, name._replace(last_ms=name.first_ms), code=1)
+
+
+def test_until_cuts_out_one_write_and_the_later_ones_are_other_writes(tmp_path) -> None:
+    async def work(kv) -> None:
+        for key in ("a0", "a1", "a2", "a1"):
+            await kv.put(key, b"new")
+            await trio.sleep(1)
+
+    folder = played_steps(tmp_path / "data", work)
+    name = RunName.parse(names(folder)[-1])
+
+    def at(seconds: float) -> str:
+        return f"{name.first_ms + int(1000 * seconds)}ms"
+
+    assert undone(folder, name, "--until", at(0)).values == {"a0": b"good"}
+    found = undone(folder, name, "--since", at(0.5), "--until", at(2.5))
+    assert (found.values, found.having("changed"), found.end["limits"]) == ({"a2": b"good"}, {"a1"}, [])
+    assert "after the writes that are undone" in said(folder, name, "--until", at(2.5))
+    outdated = name._replace(last_ms=name.first_ms)
+    assert undone(folder, outdated, "--until", at(0.5)).values == {"a0": b"good"}
+    assert "to undo all" in said(folder, outdated, "--until", at(1.5), code=1)
+    assert "before the first write" in said(folder, name, "--until", at(-0.5), code=2)
+    assert "no write in the chosen time" in said(folder, name, "--since", at(0.3), "--until", at(0.6), code=2)
+    assert "--since is after --until" in said(folder, name, "--since", at(2), "--until", at(1), code=2)
+
+
+def undo_commands_in(output: str) -> list[list[str]]:
+    return [shlex.split(line)[3:] for line in output.splitlines() if line.startswith("shardkv inspect undo")]
+
+
+@pytest.mark.parametrize("size", [8, 2])
+def test_history_and_undo_offer_all_parts_of_a_paused_load(tmp_path, size: int) -> None:
+    async def load(kv) -> None:
+        await kv.put_many(dict.fromkeys(KEYS, b"better"), check=True)
+        await trio.sleep(700)
+        for at in range(0, len(KEYS), size):
+            await trio.sleep(30)
+            await kv.put_many(dict.fromkeys(KEYS[at : at + size], b"bad"), check=True)
+        await kv.delete("b0")
+        await kv.put("b0", b"later")
+
+    folder = played_steps(tmp_path / "data", load)
+    own, together, *_ = undo_commands_in(text(folder, KEYS[-1]))
+    report = said(*own)
+    assert {parse_row(line)[0].decode() for line in FILE.read_text().splitlines()} == {*KEYS[-size:]}
+    assert "same client also" in report and undo_commands_in(report) == [together]
+    assert undone(*own[:-2]).end["limits"] == [] and "same client also" in run("undo", *own, "--json")[2]
+    assert undone(*together[:-2]).values.items() >= dict.fromkeys(KEYS[:8] + KEYS[9:], b"better").items()
+    assert "same client" not in said(*together)
+    assert "same client" not in said(*own, "--since", f"{RunName.parse(own[1]).first_ms}ms")
 
 
 @pytest.fixture(scope="module")

@@ -147,10 +147,11 @@ def test_a_key_names_the_neighbouring_runs_and_leads_to_the_list(accidents) -> N
     lines = text(accidents, "user/15").splitlines()
     runs = [line.split("  ", 1)[1] for line in lines if " keys: user/" in line or " key: user/" in line]
     assert runs == [
+        "delete: removed 10 keys: user/10 to user/19  [this key]",
         "load: overwrote 10 keys, created 1 key: user/20 to user/2x",
         "delete: removed 10 keys: user/00 to user/09",
-        "delete: removed 10 keys: user/10 to user/19  [this key]",
     ]
+    assert "last known" in lines[1] and lines[5] == listed_runs(accidents)[0][4]["undo"]
     assert shlex.split(lines[-1]) == ["shardkv", "inspect", "history", str(accidents), "--prefix", "user/"]
     assert not any("x/$" in line for line in lines if "delete:" in line)
 
@@ -205,6 +206,20 @@ def test_a_run_in_another_range_is_no_neighbour(tmp_path) -> None:
 
     shown = text(run_write_scenario(tmp_path, story), USERS[0])
     assert "overwrote 2 keys: a to z" in shown and "a to b" not in shown
+
+
+def test_a_key_names_every_run_of_an_accident_and_none_from_long_before(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        for value in (b"first", b"good"):
+            await cluster.client().put_many(dict.fromkeys(USERS[2:], value), check=True)
+        await cluster.client().put("user/00", b"good")
+        await trio.sleep(700)
+        for at in range(0, len(USERS), 4):
+            await cluster.client().delete_many(USERS[at : at + 4], check=True)
+
+    folder = run_write_scenario(tmp_path, story)
+    shown = text(folder, "user/00")
+    assert [one["kind"] for one in listed_runs(folder)[0] if one["run"] in shown] == ["delete"] * 8
 
 
 def mass_writes(folder: Path, key: str) -> list[dict]:

@@ -39,7 +39,7 @@ SECTIONS = {
         "timeline": ("group_commands:timeline", "Show what the peers did, and when."),
         "lost": ("lost_commands:lost", "List the committed writes that the cluster has lost."),
     },
-    "One peer": {
+    "Keys and single peers": {
         "info": ("peer_commands:info", "Show who a peer is and where it stands, or what a backup has."),
         "follow": ("peer_commands:follow", "Show new entries of a running peer's log."),
         "get": ("state_commands:get", "Show a key of a peer, of a cluster --at a time, or of a backup."),
@@ -101,7 +101,7 @@ class _InspectGroup(LazyGroup):
     subcommand_metavar="DIR | COMMAND [ARGS]...",
 )
 def inspect() -> None:
-    """Find out what happened, from the peers' disks. The peers may be stopped or running. No existing file is changed.
+    """Find out what happened, from the peers' disks. The peers may be stopped or running. Their files are not changed.
 
     Begin with `shardkv inspect DIR`, for the directory of a cluster, a peer or a folder: it gives a verdict, with causes and
     next steps. It takes --json and --html FILE. Write ./NAME for a directory that is named like a command. Then `log`,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
@@ -19,8 +19,8 @@ from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery
 from shardkv.tools.inspect.history.mass_writes import MassWrite, mass_runs_of_key
-from shardkv.tools.inspect.history.write_run_names import RunName, key_argument, undo_command
-from shardkv.tools.inspect.history.write_runs import RunList, WriteRun
+from shardkv.tools.inspect.history.write_run_names import SHARED_RUN, RunName, key_argument, undo_command
+from shardkv.tools.inspect.history.write_runs import PAUSE_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.text import time_parser
 from shardkv.tools.inspect.text.formatting import (
@@ -34,6 +34,10 @@ from shardkv.tools.inspect.text.formatting import (
 )
 from shardkv.tools.inspect.text.log_table import HEADER, LogTable, TerminalFilter
 from shardkv.tools.legacy.names import with_old_keys
+from shardkv.wire.client_ids import is_shared_client
+
+if TYPE_CHECKING:
+    from shardkv.tools.inspect.history.related_runs import RunsAroundKey
 
 SAVE = " > before.part && mv before.part before.jsonl"
 """The end of a saving command. A rerun fails once the past has expired, and must not destroy the file."""
@@ -80,18 +84,21 @@ def history(
     --since, --until and --group select whole runs, and never cut one.
 
     With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
-    from group to group. If a delete or a batch touched it, the runs around it are named.
+    from group to group. If a delete or a batch touched it, the answer begins with the command that undoes that,
+    and with the runs that may belong to the same accident.
     What an operation did is found by applying the log, and the exports
     that the peer has kept, or the one in --export. For an entry that is not known to be committed, it shows what the entry
     would do.
 
-    The exit code is 1 if something is not known because a log, state or export is corrupt; other gaps leave it at 0.
+    The exit code is 1 if something is not known because a log, state or export is corrupt, or because a group has forked.
+    Other gaps leave it at 0.
 
     \b
     Example: shardkv inspect history shardkv-data greeting
              shardkv inspect history shardkv-data --prefix user/
     --json: without KEY, one object per run: kind (put load delete transaction) by client created overwritten removed
-    prefix (hex) groups first_ms last_ms whole (it did not begin earlier) run (its name) undo (the command that writes
+    prefix (hex) groups first_ms last_ms whole (it did not begin earlier) shared (it may be the work of several programs)
+    run (its name) undo (the command that writes
     undo.jsonl, or null) command (one that saves ALL keys with --prefix, or else with the run's prefix, in before.jsonl; or
     null); last: complete [{gid after_ms
     (0: from the beginning, null: never)}] limits [text] damaged.
@@ -133,6 +140,11 @@ class _RunFilter(NamedTuple):
     def has(self, run: WriteRun) -> bool:
         return run.overlaps(self.since_ms, self.until_ms) and self.gid in (None, *run.groups)
 
+    def is_near(self, time_ms: int) -> bool:
+        """Return whether a write at this time could begin or prolong a selected run."""
+        is_too_early = self.since_ms is not None and time_ms < self.since_ms - PAUSE_MS
+        return not is_too_early and (self.until_ms is None or time_ms <= self.until_ms + PAUSE_MS)
+
 
 def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid: int | None) -> _RunFilter:
     if gid == 0:
@@ -153,18 +165,20 @@ def _show_recent_writes(
     `directory` is the cluster or peer to read. `shards` is the cluster's number of shards, or None to find it on the disk.
     With `in_hex`, keys are shown in hex, and with `as_json` the output is JSON.
     """
-    from shardkv.tools.inspect.history.recent_writes import list_recent_writes  # which takes long to load
+    from shardkv.tools.inspect.checks.doubts import AvailableDisks  # which takes long to load
+    from shardkv.tools.inspect.history.recent_writes import limits_of_list, list_recent_writes
 
+    disks = AvailableDisks(discover_peers([directory]))
     with progress_bar("replaying") as progress:
-        found = list_recent_writes(directory, prefix, shards, progress)
+        found = list_recent_writes(directory, prefix, shards, progress, disks=disks)
     if selection.gid not in (None, *found.complete_after) and not found.damaged:
         fail(f"there is no peer of group {selection.gid} here", USAGE)
     left_out = sum(not selection.has(run) for run in found.runs)
     found.runs = [run for run in found.runs if selection.has(run)]
-    found.limits += found.commit_limits(found.runs)
+    found.limits += limits_of_list(found, disks, prefix, selection.is_near)
     if not in_hex and parse_displayed_key(prefix) != prefix:
         found.limits.append("the writes to binary keys that are shown like this prefix: give --hex for them")
-    is_cluster = bool(discover_peers([directory]).folders)
+    is_cluster = bool(disks.scope.folders)
     source = directory if is_cluster else Path("DIR")
     if as_json:
         complete = [{"gid": gid, "after_ms": ms} for gid, ms in found.complete_after.items()]
@@ -175,7 +189,11 @@ def _show_recent_writes(
         f"-- {pluralize(len(found.runs), 'run')} of writes to {_keys_text(prefix, in_hex)}, oldest first; times are UTC"
     )
     for run in found.runs:
-        click.echo("\n".join([*run_heading(run, in_hex), *_undo_lines(run, undo_command(run, source, prefix))]))
+        click.echo(
+            "\n".join(
+                [*run_heading(run, in_hex), *_shared_lines(run), *_undo_lines(run, undo_command(run, source, prefix))]
+            )
+        )
         # Only for a prefix that the user has chosen: that of a run's keys may be the whole store.
         if prefix and (saving := _save_keys_command(run, source, prefix)):
             click.echo(f"    {_format_whole_prefix(prefix, in_hex)}\n{saving}")
@@ -194,6 +212,7 @@ def _run_row(run: WriteRun, directory: Path, prefix: bytes) -> Row:
     shared = {name: value for name, value in asdict(MassWrite.of(run)).items() if name != "keys"}
     return shared | {
         "by": run.by,
+        "shared": run.is_shared,
         **counts,
         **_undo_fields(run, directory, prefix),
         "command": _save_keys_command(run, directory, prefix),
@@ -218,10 +237,28 @@ def run_heading(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
     took = f", until {format_time(run.last_ms)[11:]} ({format_duration(run.last_ms - run.first_ms)})" * (
         run.last_ms > run.first_ms
     )
+    client = f"client {run.client:016x}" if run.client else "without a session"
     yield escape_unprintable(f"{format_time(run.first_ms)}  {run.kind}: {did}: {' to '.join(ends)}{mark}")
-    yield escape_unprintable(f"    by {run.by}, client {run.client:016x}{took}")
+    yield escape_unprintable(f"    by {run.by}, {client}{took}")
     if not run.whole:
         yield "    it may have begun earlier, or have more writes: the list is not complete for this time"
+
+
+def _shared_lines(run: WriteRun) -> Iterator[str]:
+    if run.is_shared:
+        advice = SHARED_RUN if run.destroyed else "the log cannot tell them apart"
+        yield f"    it may be the work of several programs: {advice}"
+
+
+def describe_parts(parts: Sequence[WriteRun]) -> str:
+    """Introduce the command that also undoes the other parts of a run (see `related_runs`)."""
+    who = "The same token" if any(is_shared_client(run.client) for run in parts) else "The same client"
+    first_ms, last_ms = min(run.first_ms for run in parts), max(run.last_ms for run in parts)
+    return (
+        f"{who} also overwrote or removed {pluralize(sum(run.destroyed for run in parts), 'key')} in "
+        f"{pluralize(len(parts), 'neighbouring run')}, from {format_time(first_ms)} to {format_time(last_ms)[11:]}. "
+        "If that was a mistake too, this saves the old values of all parts:"
+    )
 
 
 def _undo_lines(run: WriteRun, undo: str | None) -> list[str]:
@@ -240,7 +277,8 @@ def _format_whole_prefix(prefix: bytes, in_hex: bool) -> str:
 
 def _completeness_lines(found: RunList) -> Iterator[str]:
     for gid, ms in found.complete_after.items():
-        since = f"only after {format_time(ms)}" if ms else "since the group began"
+        beginning = "the restore from a backup" if gid in found.restored else "the group began"
+        since = f"only after {format_time(ms)}" if ms else f"since {beginning}"
         since += ", up to the end of the disks that were read" if found.limits else ""
         extent = "NOT complete: not all its entries were read" if ms is None else f"complete {since}"
         yield f"-- group {gid}: the list is {extent}"
@@ -289,13 +327,12 @@ def _show_key_history(directory: Path, question: KeyQuery, as_json: bool) -> boo
     `directory` still knows. `question` holds the key and the command's options. Return whether corrupt data on a disk has
     made the history incomplete."""
     from shardkv.tools.inspect.history.key_in_cluster import key_history  # which takes long to load
+    from shardkv.tools.inspect.history.related_runs import runs_around_key
 
     with progress_bar("replaying") as progress:
         found = key_history(directory, question, progress)
-    scope = discover_peers([directory])
-    if unread := [*scope.aside, *scope.beside]:
-        way = "Ask each one separately; `shardkv inspect log DIR --key KEY` includes replaced and removed peers"
-        warn(f"not read: {', '.join(map(str, unread))}. {way}")
+    if unread := discover_peers([directory]).beside:
+        warn(f"not read: {', '.join(map(str, unread))}. Ask each one separately")
     if as_json:
         *rows, end = found.rows()
         mass = mass_runs_of_key(found.writes.runs if found.writes else ())
@@ -308,43 +345,62 @@ def _show_key_history(directory: Path, question: KeyQuery, as_json: bool) -> boo
         print_rows((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
         return found.damaged
     screen = TerminalFilter(whole=question.in_hex, fold=True)
-    for lines in _history_lines(found):
+    around = None if found.writes is None else runs_around_key(found.writes.runs, question.key)
+    # Commands bypass the screen, which would fold them.
+    for line in _state_lines(found):
+        click.echo(screen.text(line))
+    if around and found.writes:
+        for line in _accident_lines(around, found.writes, directory, question.in_hex):
+            click.echo(line)
+    for lines in _operation_lines(found):
         click.echo(screen.text(lines))
-    if found.writes is not None:
-        click.echo("\n".join(_nearby_run_lines(found.writes, directory, question)))
+    if around:
+        click.echo("\n".join(_further_command_lines(around, directory, question.in_hex)))
     return found.damaged
 
 
-def _nearby_run_lines(writes: RunList, directory: Path, question: KeyQuery) -> Iterator[str]:
-    from shardkv.tools.inspect.history.recent_writes import write_runs_to_show
+def _accident_lines(around: RunsAroundKey, writes: RunList, directory: Path, in_hex: bool) -> Iterator[str]:
+    """Yield the runs that have damaged the key with their undo commands, and those that may belong to them."""
+    from shardkv.tools.inspect.history.related_runs import names_of_parts
 
-    runs, left_out, prefix = write_runs_to_show(writes.runs, question.key)
-    is_complete = all(run.whole for run in runs)
-    # The operations above have said who created the key, and there is nothing to restore from before that.
-    mass = set(mass_runs_of_key(runs))
-    runs = [run for run in runs if run.destroyed or run in mass]
-    if runs:
-        yield "-- the runs around this key that may need an undo (a key counts each time that it is written):"
-        for run in runs:
-            yield from run_heading(run, question.in_hex, "  [this key]" * bool(run.to_key))
-            yield from _undo_lines(run, undo_command(run, directory) if run.to_key else None)
-            # Released recipes search for this description, and take the command in the next line.
-            if run in mass and (saving := _save_keys_command(run, directory)):
-                yield f"    The key was part of {MassWrite.of(run).text}. {_format_whole_prefix(run.prefix, question.in_hex)}"
-                yield saving
-        if left_out:
-            yield f"-- not shown: {pluralize(left_out, 'more such run')}"
-    if not is_complete:
+    for run in around.suspects:
+        yield from run_heading(run, in_hex, "  [this key]")
+        yield from _shared_lines(run)
+        yield from _undo_lines(run, undo_command(run, directory))
+        if parts := around.parts[run]:
+            names = names_of_parts(parts, [other for other in writes.runs if other is not run])
+            yield f"    {describe_parts(parts)}"
+            yield undo_command(run, directory, others=names) or ""
+    if around.related:
+        yield "-- these runs may belong to the same accident. Add the name of each one that does to the undo command:"
+    for run in around.related:
+        what, *_ = run_heading(run, in_hex, "  [this key]" * bool(run.to_key))
+        shared = ", perhaps the work of several programs" if run.is_shared else ""
+        yield what
+        yield escape_unprintable(f"    by {run.by}{shared}: {RunName.of(run)}")
+    if len(around.suspects) > 1:
+        yield "-- If an accident has several runs, give all their names to one command: the latest alone restores bad values."
+    shown = [*around.suspects, *around.related, *around.mass_writes]
+    if not all(run.whole for run in shown):
         yield from _completeness_lines(writes)
-    text, in_hex = key_argument(prefix)
-    yield "-- This lists the writes to this key's range, with the commands that undo them:"
-    yield command("shardkv inspect history", directory, prefix=text or None, hex=in_hex)
+    yield from (f"-- not known: {limit}" for limit in writes.commit_limits(around.suspects))
 
 
-def _history_lines(found: KeyHistory) -> Iterable[str]:
+def _further_command_lines(around: RunsAroundKey, directory: Path, in_hex: bool) -> Iterator[str]:
+    for run in around.mass_writes:
+        # Released recipes search for this description, and take the command in the next line.
+        if saving := _save_keys_command(run, directory):
+            yield f"-- The key was part of {MassWrite.of(run).text}. {_format_whole_prefix(run.prefix, in_hex)}"
+            yield saving
+    text, is_hex = key_argument(around.prefix)
+    hidden = f", of which {around.hidden:,} more may belong to the accident" if around.hidden else ""
+    yield f"-- This lists all runs in the key's range{hidden}:"
+    yield command("shardkv inspect history", directory, prefix=text or None, hex=is_hex)
+
+
+def _operation_lines(found: KeyHistory) -> Iterable[str]:
     from shardkv.tools.inspect.history.key_in_cluster import relevant_operations
 
-    yield f"-- {found.head['key']}, shard {found.head['shard']}"
     rows = list(relevant_operations(found.operations))
     yield HEADER if rows else "-- no operation on it was found"
     table, peer = LogTable(), None
@@ -356,6 +412,12 @@ def _history_lines(found: KeyHistory) -> Iterable[str]:
         yield table.lines({**row, "fate": "", "operations": [operation]})
     if hidden := len(found.operations) - len(rows):
         yield f"-- not shown: {pluralize(hidden, 'internal step')} of its shard (--json has all)"
+    if found.is_borrowed:
+        yield "-- not checked: each replica's own state. Equal entries were replayed once; `inspect verify` checks all"
+
+
+def _state_lines(found: KeyHistory) -> Iterator[str]:
+    yield f"-- {found.head['key']}, shard {found.head['shard']}"
     if found.now is None:
         yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
     else:
@@ -364,5 +426,3 @@ def _history_lines(found: KeyHistory) -> Iterable[str]:
         # Not "now": the disks may be old copies, or the group may have gone on without them.
         yield f"-- last known, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
     yield from (escape_unprintable(f"-- not known: {limit}") for limit in found.limits)
-    if found.is_borrowed:
-        yield "-- not checked: each replica's own state. Equal entries were replayed once; `inspect verify` checks all"

@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
+from math import inf
 from pathlib import Path
 from tempfile import mkstemp
 from typing import get_args
@@ -19,13 +20,13 @@ from shardkv.store.directory import sync_descriptor
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect.commands import DIRECTORY, key_hex, progress_bar
-from shardkv.tools.cli.inspect.history_commands import format_key, run_heading
+from shardkv.tools.cli.inspect.history_commands import describe_parts, format_key, run_heading
 from shardkv.tools.cli.inspect.state_commands import SHARDS
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 from shardkv.tools.common.json_rows import json_row, text_fields
 from shardkv.tools.inspect.cluster.reader_client import is_address
-from shardkv.tools.inspect.history.write_run_names import RunName
+from shardkv.tools.inspect.history.write_run_names import UNDO_FILE, RunName, key_argument
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time, pluralize
 from shardkv.tools.inspect.text.time_parser import FORMS
 from shardkv.tools.inspect.undo.plan import KeyUndo, Outcome, UndoPlan, UndoRequest, plan_undo
@@ -59,6 +60,9 @@ def _parse_run_names(context: click.Context, parameter: click.Parameter, texts: 
     help="Write the old values to this file, replacing it. Without this option, only report.",
 )
 @click.option("--since", metavar="TIME", help=f"Undo only the writes at or after this time: {FORMS}.")
+@click.option(
+    "--until", metavar="TIME", help="Undo only the writes at or before this time. Later ones count as other writes."
+)
 @click.option("--prefix", default="", help="Undo only the writes to keys that begin with this.")
 @click.option(
     "--include-overwritten",
@@ -73,6 +77,7 @@ def undo(
     names: list[RunName],
     output: Path | None,
     since: str | None,
+    until: str | None,
     prefix: str,
     include_overwritten: bool,
     in_hex: bool,
@@ -84,6 +89,8 @@ def undo(
     DIR is the directory of a cluster, which is not changed. `inspect history DIR` lists the runs and their names. Give all
     runs of an accident at once: each of their keys is saved as it was before their first write to it. A key is left out, and
     named, if another write has changed it since, if the runs created it, or if its old value has expired.
+    A run from the Redis port, or without a session, may be the work of several programs with one token. The undo then says
+    so in its limits: narrow it with --since, --until or --prefix.
 
     The load overwrites what is written to these keys after this command, so pause their writers first.
     Exit code 1 if the undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an
@@ -99,7 +106,13 @@ def undo(
     if output is not None and (output.is_symlink() or (output.exists() and not output.is_file())):
         fail(f"--output must be a regular file, not {output}", USAGE)
     since_ms = resolve_time_option("--since", since, [directory], bound=True) or 0
-    request = UndoRequest(names, bytes.fromhex(key_hex(prefix, in_hex)), since_ms, wall_ms(), include_overwritten)
+    until_ms = resolve_time_option("--until", until, [directory], bound=True)
+    if until_ms is not None and since_ms > until_ms:
+        fail("--since is after --until", USAGE)
+    wanted = bytes.fromhex(key_hex(prefix, in_hex))
+    request = UndoRequest(
+        names, wanted, since_ms, inf if until_ms is None else until_ms, wall_ms(), include_overwritten
+    )
     with ExitStack() as stack:
         with progress_bar("replaying") as progress:
             found = stack.enter_context(plan_undo(directory, request, shards, progress))
@@ -109,8 +122,29 @@ def undo(
             for row in _json_rows(found):
                 print_json(row)
         else:
-            click.echo("\n".join(map(escape_unprintable, _report_lines(found, output, in_hex))))
+            click.echo("\n".join(map(escape_unprintable, _report_lines(found, request, output, in_hex))))
+        if found.other_parts:  # they may be good writes, so they are neither a gap nor a limit
+            click.echo(f"-- {describe_parts(found.other_parts)}", err=as_json)
+            click.echo(_command_for_all_parts(found, request, directory, shards, output), err=as_json)
     sys.exit(NEGATIVE if found.gaps else 0)
+
+
+def _command_for_all_parts(
+    found: UndoPlan, request: UndoRequest, directory: Path, shards: int | None, output: Path | None
+) -> str:
+    prefix, in_hex = key_argument(request.prefix)
+    return command(
+        "shardkv inspect undo",
+        directory,
+        *map(str, (*request.names, *found.names_of_parts)),
+        since=f"{request.since_ms}ms" if request.since_ms else None,
+        until=None if request.until_ms == inf else f"{request.until_ms}ms",
+        prefix=prefix or None,
+        hex=in_hex,
+        include_overwritten=request.include_overwritten,
+        shards=shards,
+        output=output or UNDO_FILE,
+    )
 
 
 def _save_old_values(found: UndoPlan, file: Path) -> None:
@@ -150,9 +184,11 @@ def _json_rows(found: UndoPlan) -> Iterator[Row]:
     }
 
 
-def _report_lines(found: UndoPlan, file: Path | None, in_hex: bool) -> Iterator[str]:
+def _report_lines(found: UndoPlan, request: UndoRequest, file: Path | None, in_hex: bool) -> Iterator[str]:
     for run in found.runs:
         yield from run_heading(run, in_hex)
+    if request.since_ms or request.until_ms < inf:
+        yield f"-- of these runs, only {pluralize(found.requests, 'request')} in the chosen time will be undone"
     yield from _skipped_key_lines(found, in_hex)
     yield from (f"-- not known: {limit}" for limit in found.limits)
     yield from (f"-- MAY BE INCOMPLETE: {gap}" for gap in found.gaps)
@@ -171,7 +207,7 @@ def _skipped_key_lines(found: UndoPlan, in_hex: bool) -> Iterator[str]:
     unnamed = {outcome: Counter[RunName]() for outcome in lines}
     for key in found.outcomes() if lines else ():
         if key.outcome in lines and len(lines[key.outcome]) < NAMED:
-            lines[key.outcome].append(_key_line(key, in_hex))
+            lines[key.outcome].append(_key_line(key, in_hex, found))
         elif key.other:
             unnamed[key.outcome][RunName.of(key.other.run)] += 1
     for outcome, named in lines.items():
@@ -183,10 +219,12 @@ def _skipped_key_lines(found: UndoPlan, in_hex: bool) -> Iterator[str]:
         yield from (f"    {count} of those in {name}" for name, count in unnamed[outcome].most_common(NAMED))
 
 
-def _key_line(key: KeyUndo, in_hex: bool) -> str:
+def _key_line(key: KeyUndo, in_hex: bool, found: UndoPlan) -> str:
     line = f"    {format_key(key.key, in_hex, len(key.key))}"
     if key.other:
         line += f"  by {key.other.run.by} in {RunName.of(key.other.run)}"
+        if key.other.run in found.runs:  # its name does not help, because it was given already
+            line += f", at {format_time(key.other.time_ms)[11:]}, after the writes that are undone"
         if key.other.run.kind == "transaction":
             line += "; check it: add, append and expire build on the bad value"
     return line

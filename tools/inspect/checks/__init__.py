@@ -8,6 +8,7 @@
     disk_runs         finds the runs of the peers on the disks that were read
     advice            has the causes and pieces of advice that several checks share
     doubts            knows the disks at hand, and why an answer from them may be wrong. All commands ask it
+    old_disks         finds the writes that only the disk of a replaced or removed peer has
 
 A check decides what is wrong, and a module beside it has the words:
 

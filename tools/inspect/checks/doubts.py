@@ -7,7 +7,7 @@ reading each record. A question adds only what it meets while it reads: compacte
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import combinations
@@ -20,6 +20,7 @@ from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, classify_disks
+from shardkv.tools.inspect.checks.old_disks import OldDiskWrites, UnsharedWrite, compare_old_disk
 from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_starts
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -39,7 +40,7 @@ from shardkv.tools.inspect.messages.disk_facts import CHANGES_MAX, DiskFacts
 from shardkv.tools.inspect.text.fixed_phrases import OWN_MACHINE
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
-Kind = Literal["unread", "minority", "no-group", "other-groups", "fork", "old", "loss", "diverged", "behind"]
+Kind = Literal["unread", "minority", "no-group", "other-groups", "fork", "old", "loss", "diverged", "behind", "aside"]
 """
 unread        a directory is missing, or cannot be read
 minority      the voters that were not read can commit alone
@@ -50,6 +51,7 @@ old           a group's disks are old copies, and none at hand has what they lac
 loss          a group went back in time, or has forked, and has gone on since or has a disk that shows it
 diverged      equal entries have led to different states
 behind        the one peer that was asked lacks committed entries
+aside         a disk that is no member's may have writes that the answer lacks
 """
 CATCH_UP_PAUSES_S = (0, 0.05, 0.2, 0.75, 2)
 """A running peer counts as behind only if it still lacks an entry after each of these pauses."""
@@ -215,6 +217,35 @@ class AvailableDisks(PeerCache):
             # A peer that is only out of reach may be intact. Any other error is damage.
             doubts.append(Doubt("unread", _gid_of(place), error.message, error.exit_code != UNREACHABLE))
         return [doubt for doubt in doubts if gids is None or doubt.gid in (None, *gids) or doubt.is_damage]
+
+    def unread_folder_doubts(self) -> list[Doubt]:
+        """Return a doubt for each folder with more peers inside the cluster's directory."""
+        return [Doubt("aside", None, f"what {folder} has: it was not read") for folder in self.scope.beside]
+
+    @cached_property
+    def old_disks(self) -> list[OldDiskWrites]:
+        """What the disks of replaced and removed peers have, and their groups do not."""
+        return [compare_old_disk(place, self) for place in self.scope.aside]
+
+    def old_disk_doubts(
+        self, matters: Callable[[UnsharedWrite], bool], *, lacks_past: bool, shard: int | None = None
+    ) -> Iterator[Doubt]:
+        """Yield a doubt for each old disk that could change an answer about all keys, or about those of a `shard`.
+
+        `matters` says whether a write would change it, and `lacks_past` whether older entries could.
+        """
+        for place, gid, unshared, extends_past in self.old_disks:
+            # A group that has never had the shard can matter only by a write that was seen.
+            is_involved = shard is None or gid is None or not self._moves.last or gid in self._moves.owners(shard)
+            if unshared is None and is_involved:
+                why = "it cannot be compared with its group"
+            elif any(map(matters, unshared or ())):
+                why = f"it holds writes that group {gid} lacks. `shardkv inspect log` shows them"
+            elif extends_past and lacks_past and is_involved:
+                why = f"it reaches further back than group {gid}, and was not read"
+            else:
+                continue
+            yield Doubt("aside", gid, f"what {place} has: {why}")
 
     def _minority_doubts(self, gid: int) -> Iterator[Doubt]:
         for text in self.group(gid).unread_majority_warning():

@@ -71,6 +71,12 @@ def count_later_renewals(head: PeerSummary, heads: Iterable[PeerSummary]) -> int
     return sum(map(is_renewed, later))
 
 
+def first_kept_index(kept: Row, log: LogShape) -> int:
+    """Return the index of the oldest entry that a peer has. `kept` is its answer to the verb of that name."""
+    # A peer that has compacted everything, and has no recent past, answers with the empty range 1..0.
+    return int(kept["first"]) if kept.get("last") else log.first.index + 1
+
+
 class GroupHistory:
     """The history of group `gid`, from its `places` by name. What cannot be read is left out.
 

@@ -119,6 +119,10 @@ def _cluster_history(path: Path, disks: AvailableDisks, question: KeyQuery, prog
     if not shard_gids:
         return answer
     answer.limits += _annotate_recoveries(disks.configurations, answer.operations, shard)
+    lacks_past = bool(answer.limits)
+    _add_doubts(
+        answer, disks.old_disk_doubts(lambda write: question.key in write.keys, lacks_past=lacks_past, shard=shard)
+    )
 
     # Listing the runs takes another replay, so it is done only if a mass write may have touched the key.
     # Damage may hide a batch.
@@ -151,7 +155,9 @@ def _has_read_all_fork_sides(history: GroupHistory, answers: Mapping[Path, KeyHi
 
 def _has_had_the_shard(answer: KeyHistory) -> bool:
     # "absent" means that the shard was never here: one that has left is "deleted". The log may be ahead of that state.
-    return bool(answer.operations) or _latest_key_state(answer)["state"] != "absent"
+    # A group takes its identity whatever shards it has.
+    has_steps = any(row["command"] != "identify" for row in answer.operations)
+    return has_steps or _latest_key_state(answer)["state"] != "absent"
 
 
 def _merge_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequence[Unreadable]) -> KeyHistory:

@@ -1,30 +1,24 @@
-"""The list of all recent writes in a cluster or a peer, with what it lacks, and the part of it that concerns one key."""
+"""The list of all recent writes in a cluster or a peer, with what it lacks."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from heapq import nlargest, nsmallest
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from math import inf
-from operator import attrgetter
-from os.path import commonprefix, lexists
+from os.path import lexists
 from pathlib import Path
 
 from shardkv.tools.common.failure import UNREACHABLE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer
+from shardkv.tools.inspect.checks.old_disks import UnsharedWrite
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.peer_traces import check_same_cluster
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address
-from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, RunList, WriteObserver, WriteRun, list_runs
+from shardkv.tools.inspect.history.write_runs import PAUSE_MS, Groups, RunList, WriteObserver, list_runs
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.progress import Progress, no_progress
 from shardkv.tools.inspect.text.formatting import no_log_message
-
-SHOWN = 2
-"""Beside its mass writes, a key's history shows this many of its latest runs, of their nearest neighbours, and of their
-largest neighbours."""
 
 
 def list_recent_writes(
@@ -40,6 +34,8 @@ def list_recent_writes(
     `path` is the directory of a cluster or of a peer, or the address of a peer. `shards` is the cluster's number of
     shards, or None to find it on the disk. `disks` are those of `path`, if the caller has them. Raises `Failure` if no
     group that stores keys can be read there.
+
+    The limits lack the doubts about single writes, which only some answers depend on: see `limits_of_list`.
     """
     disks = disks or AvailableDisks(discover_peers([path]))
     heads, errors = disks.heads, list(disks.errors.values())
@@ -55,14 +51,25 @@ def list_recent_writes(
         raise errors[0] if errors else Unreadable(path, "it has no peer of a shard group, and so no keys", UNREACHABLE)
 
     listing = write_runs_on_disks(disks, shards, prefix=prefix, progress=progress, watcher=watcher)
-    # `aside` are old disks, and `beside` are folders with more peers inside the cluster's directory.
-    listing.limits += [f"what {other} has: it was not read" for other in (*disks.scope.aside, *disks.scope.beside)]
+    listing.limits += [doubt.text for doubt in disks.unread_folder_doubts()]
     # A group has None if there is no time after which all its writes are known.
     some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
     some_group_was_read |= any(disks.faults(gid) for gid in disks.gids if gid)  # which has withdrawn that time
     if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
         fail("; ".join(listing.limits) or f"{path}: no log can be read", UNREACHABLE)
     return listing
+
+
+def limits_of_list(
+    listing: RunList, disks: AvailableDisks, prefix: bytes, is_selected: Callable[[int], bool]
+) -> list[str]:
+    """Return the doubts about single writes that could change the runs in `listing`. `is_selected` gets a write's time."""
+
+    def matters(write: UnsharedWrite) -> bool:
+        return is_selected(write.time_ms) and any(key.startswith(prefix) for key in write.keys)
+
+    doubts = disks.old_disk_doubts(matters, lacks_past=any(ms != 0 for ms in listing.complete_after.values()))
+    return [*listing.commit_limits(listing.runs), *(doubt.text for doubt in doubts)]
 
 
 def write_runs_on_disks(
@@ -118,40 +125,6 @@ def _mark_incomplete(listing: RunList, doubt: Doubt, known: Sequence[Configurati
         unknown_until_ms = left_ms.get(doubt.gid) or inf
     for run in listing.runs:
         run.whole &= unknown_until_ms <= run.first_ms - PAUSE_MS
-
-
-def write_runs_to_show(runs: Sequence[WriteRun], key: bytes) -> tuple[list[WriteRun], int, bytes]:
-    """Choose which runs to show in the history of `key`, for which they must have been listed.
-
-    The choice is among the runs that wrote the key, and their neighbours. A neighbour has overwritten or removed
-    values, and either lies in the same range of keys or is by the same client.
-
-    Return the chosen runs in order, how many such runs are left out, and a key prefix that covers the runs which
-    overwrote or removed the key.
-    """
-    # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
-    wrote = [run for run in runs if run.to_key]
-    latest = wrote[-SHOWN:]
-    own = {*mass_runs_of_key(wrote), *latest}
-    # Neighbours are sought around the runs that destroyed a value, or else around any of its own, or else the key.
-    suspects = [run for run in own if "destroyed" in run.to_key] or own
-    ranges = {trim_to_separator(run.prefix) for run in suspects} or {trim_to_separator(key)}
-    clients = {run.client for run in suspects}
-
-    def is_neighbour(run: WriteRun) -> bool:
-        lowest, highest = bytes.fromhex(run.lowest), bytes.fromhex(run.highest)
-        # The run's span of keys overlaps those with the prefix. `lowest` is cut, since it may itself begin with it.
-        return run.client in clients or any(lowest[: len(prefix)] <= prefix <= highest for prefix in ranges)
-
-    def distance_ms(run: WriteRun) -> int:
-        gaps = (max(other.first_ms - run.last_ms, run.first_ms - other.last_ms) for other in latest)
-        return min(gaps, default=-run.last_ms)  # if no run wrote the key, the newest are the nearest
-
-    others = [run for run in runs if run not in own and (run.to_key or (run.destroyed and is_neighbour(run)))]
-    chosen = {*own, *nsmallest(SHOWN, others, key=distance_ms), *nlargest(SHOWN, others, key=attrgetter("destroyed"))}
-    # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
-    prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are no paths
-    return [run for run in runs if run in chosen], len(own) + len(others) - len(chosen), prefix
 
 
 def trim_to_separator(prefix: bytes) -> bytes:

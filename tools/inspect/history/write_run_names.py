@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +14,11 @@ from shardkv.tools.inspect.history.writers import WRITER_PATTERN, Writer
 from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
 UNDO_FILE = "undo.jsonl"
+SHARED_RUN = (
+    "the log cannot tell apart a token's Redis connections, or its clients without a session. "
+    "To undo only a part, give the undo --since, --until or --prefix"
+)
+"""What is said about a run that `is_shared`."""
 
 _NAME = re.compile(rf"(put|load|delete|transaction)-({WRITER_PATTERN})-([0-9]{{1,14}})\+([0-9]{{1,14}})")
 
@@ -58,14 +64,15 @@ def key_argument(key: bytes) -> tuple[str, bool]:
     return (key.decode(), False) if is_text(key) and parse_displayed_key(key) == key else (key.hex(), True)
 
 
-def undo_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
+def undo_command(run: WriteRun, directory: Path, prefix: bytes = b"", others: Iterable[RunName] = ()) -> str | None:
     """Return the shell command that saves the old values of a run's keys, or None if the run has destroyed no value.
 
-    `directory` is the cluster's, and `prefix` is the one for which the run was listed.
+    `directory` is the cluster's, and `prefix` is the one for which the run was listed. The command also
+    undoes the `others`.
     """
     if not run.destroyed:
         return None
     text, in_hex = key_argument(prefix)
-    name = str(RunName.of(run))
+    names = map(str, (RunName.of(run), *others))
     source = "DIR" if is_address(directory) else directory  # no running peer answers an undo
-    return command("shardkv inspect undo", source, name, prefix=text or None, hex=in_hex, output=UNDO_FILE)
+    return command("shardkv inspect undo", source, *names, prefix=text or None, hex=in_hex, output=UNDO_FILE)

@@ -19,7 +19,7 @@ from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple, Protocol
 
 from shardkv.tools.common.failure import UNREACHABLE
-from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.cluster.group_history import GroupHistory, first_kept_index
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.history.writers import Writer
@@ -308,10 +308,7 @@ def _peers_to_read(group: GroupHistory, *, whole_past: bool = True) -> Iterator[
     held = {name: ReplicaCoverage(shape.last.index, shape.last.term) for name, shape in shapes.items()}
     # How far back a peer reaches only decides the order, so a single one is not asked.
     for name, shape in shapes.items() if whole_past and len(shapes) > 1 else ():
-        kept = group.retained_ranges[name]
-        # A peer that has compacted everything, and has no recent past, answers with the empty range 1..0.
-        first = kept["first"] if kept.get("last") else shape.first.index + 1
-        held[name] = held[name]._replace(first=first)
+        held[name] = held[name]._replace(first=first_kept_index(group.retained_ranges[name], shape))
     for name in reading_order(held):
         shape = shapes[name]
         is_newest = all(other.last <= shape.last for other in shapes.values())

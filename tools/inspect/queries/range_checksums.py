@@ -13,23 +13,35 @@ from shardkv.peer.past_format import FOLDER, Kind, checkpoint, flushes_before
 from shardkv.raftlog.codec import dumps_plain, loads_stored, pack_entry
 from shardkv.raftlog.types import Entry
 from shardkv.store.segments import DiskFiles
-from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_peer
+from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
 from shardkv.tools.inspect.disk.readable_entries import entries_backwards, index_range
 from shardkv.tools.inspect.text.formatting import Row
 
 
-def range_checksums(directory: Path, edges: list[int]) -> Row:
+def range_checksums(directory: Path, edges: list[int], log_only: bool = False) -> Row:
     """Return {sums}: the CRC of the entries from each index of `edges` to before the next one.
 
-    It is null unless the peer has them all.
+    It is null unless the peer has them all. With `log_only`, neither state/ nor the recent past is needed or read.
     """
     counts, crcs = [0] * (len(edges) + 1), [0] * (len(edges) + 1)
-    with open_peer(directory) as peer:
-        for index, count, data in _encoded_ranges(peer, edges):
+    with (open_log if log_only else open_peer)(directory) as peer:
+        for index, count, data in (_logged_ranges if log_only else _encoded_ranges)(peer, edges):
             at = bisect_right(edges, index)
             counts[at] += count
             crcs[at] = crc32(data[::-1], crcs[at])  # backwards, so it does not matter where the frames end
     return {"sums": [crcs[at] if counts[at] == b - a else None for at, (a, b) in enumerate(pairwise(edges), 1)]}
+
+
+def _encoded_entries(peer: OpenPeer, first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
+    entries = entries_backwards(peer.log, first, last)
+    # A gap is left out. Then the count of its range falls short, and the sum is null.
+    return ((entry.index, 1, dumps_plain(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
+
+
+def _logged_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
+    with peer.log.read() as txn:
+        low, high = index_range(txn)
+    return _encoded_entries(peer, max(low, edges[0]), min(high, edges[-1]))
 
 
 def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
@@ -40,9 +52,7 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
         low, high = index_range(view.log)
 
     def logged(first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
-        entries = entries_backwards(peer.log, max(first, low, edges[0]), min(last, high, edges[-1]))
-        # A gap is left out. Then the count of its range falls short, and the sum is null.
-        return ((entry.index, 1, dumps_plain(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
+        return _encoded_entries(peer, max(first, low, edges[0]), min(last, high, edges[-1]))
 
     # The recent past ends at the stored state. Up to there it is preferred to the log, because it needs no decoding.
     last = stored.at.index

@@ -1,5 +1,6 @@
 """The old values that some runs of writes have destroyed (`inspect undo`).
 
 plan           decides for each key of some runs whether its old value can be restored
+old_names      finds the token that a run name of 0.11.0 stands for
 writes_by_key  sorts the recent writes by key in a temporary database (`inspect undo`)
 """

@@ -10,38 +10,44 @@ import sqlite3
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from itertools import pairwise, zip_longest
+from itertools import pairwise, takewhile, zip_longest
 from math import inf
+from operator import attrgetter
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from shardkv.machine.versioned import StoredRow
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
+from shardkv.tools.inspect.checks.old_disks import UnsharedWrite
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
 from shardkv.tools.inspect.history.recent_writes import list_recent_writes
-from shardkv.tools.inspect.history.write_run_names import RunName
-from shardkv.tools.inspect.history.write_runs import PAUSE_MS, RunList
+from shardkv.tools.inspect.history.related_runs import names_of_parts, other_parts
+from shardkv.tools.inspect.history.write_run_names import SHARED_RUN, RunName
+from shardkv.tools.inspect.history.write_runs import PAUSE_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.progress import Progress
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.point_in_time.group_state import SKEW_MS
-from shardkv.tools.inspect.text.formatting import Row
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
+from shardkv.tools.inspect.undo.old_names import OldNameResolver
 from shardkv.tools.inspect.undo.writes_by_key import KeyWrite, KeyWrites
 
 Outcome = Literal["saved", "changed", "overwritten", "created", "expired", "absent", "unproven"]
 
 
 class UndoRequest(NamedTuple):
-    """What to undo: the named runs' writes to keys with `prefix`, from `since_ms` on. `now_ms` is when it was asked.
+    """What to undo: the named runs' writes to keys with `prefix`, from `since_ms` up to and including `until_ms`.
 
-    With `include_overwritten`, a key that the runs wrote again after another write is saved as that write left it.
+    `now_ms` is when it was asked. With `include_overwritten`, a key that the runs wrote again after another write is
+    saved as that write left it.
     """
 
     names: Sequence[RunName]
     prefix: bytes
     since_ms: int
+    until_ms: float
     now_ms: int
     include_overwritten: bool
 
@@ -62,8 +68,11 @@ class KeyUndo(NamedTuple):
 @contextmanager
 def plan_undo(directory: Path, request: UndoRequest, shards: int | None, progress: Progress) -> Iterator[UndoPlan]:
     """Read the disks in a directory, and open the undo. Raises `Failure`."""
+    resolver = OldNameResolver(request.names, request.prefix, request.since_ms, request.until_ms)
+    if any(name.writer.lacks_token for name in request.names):
+        list_recent_writes(directory, b"", shards, watcher=resolver)
     try:
-        with closing(KeyWrites(request.names, request.since_ms)) as writes:
+        with closing(KeyWrites(resolver.meanings(), request.since_ms, request.until_ms)) as writes:
             disks = AvailableDisks(discover_peers([directory]))
             # Before the writes, so that running peers show no later end than was read.
             ends = {gid: [*ask_each_or_empty("disk_end", disks.places_of(gid)).values()] for gid in disks.gids if gid}
@@ -77,7 +86,8 @@ class UndoPlan:
     """The undo of `runs`. Creating it raises `Failure` if there is nothing to undo, or no old value can be proven.
 
     `gaps` say why writes of the runs may be missing from it, and `limits` what else is not known. Other writes were seen
-    up to `seen_until_ms`.
+    up to `seen_until_ms`. `requests` counts the writes that are undone. `other_parts` are runs that may belong to the same
+    accident (see `related_runs`), and `names_of_parts` names them.
     """
 
     def __init__(
@@ -96,14 +106,21 @@ class UndoPlan:
         self._forked = {doubt.gid for doubt in self._doubts if doubt.kind in ("fork", "diverged")}
         # As an owner, 0 is no group.
         self._gids = ({gid for config in self._configs for gid in config.shards} or {*writes.groups}) - {0}
-        self._gids |= {gid for runs in writes.runs_of.values() for run in runs for gid in run.groups}
-        self._named = {run for runs in writes.runs_of.values() for run in runs}
-        self.runs = [run for run in listing.runs if run in self._named and run.last_ms >= request.since_ms]
+        self._gids |= {gid for run in writes.named for gid in run.groups}
+        self._named = writes.named
+        selected = [run for run in listing.runs if run in writes.spans]
+        self.runs = [run for run in selected if run in self._named]
+        self.other_parts = other_parts(self.runs, selected)
+        self.names_of_parts = names_of_parts(self.other_parts, [run for run in selected if run not in self._named])
+        self.requests = writes.requests.total()
+        self._refuse_strays()
         self.gaps = list(self._gaps_of_groups())
-        self.limits = listing.limits + listing.commit_limits(listing.runs)
         self.counts = Counter(key.outcome for key in self.outcomes())
+        gaps_of_runs = list(self._gaps_of_runs())
+        self.limits = [*listing.limits, *self._limits_of_keys(disks, lacks_past=bool(self.gaps or gaps_of_runs))]
         self._refuse_if_useless()
-        self.gaps += self._gaps_of_runs()
+        self.gaps += gaps_of_runs
+        self.limits += self._limits_of_shared_runs()
         # A group that has left takes no writes, however early its disks end.
         owners = {gid for config in _in_force_since(self._configs, inf) for gid in config.shards}
         self.seen_until_ms = min(map(self._seen_until_ms, owners & writes.groups.keys() or writes.groups))
@@ -111,7 +128,62 @@ class UndoPlan:
     def outcomes(self) -> Iterator[KeyUndo]:
         """Yield each key that the runs have changed, in order."""
         for key, writes in self._writes.by_key():
-            yield self._decide_key(key, writes)
+            if any(write.chosen for write in writes):
+                yield self._decide_key(key, writes)
+
+    def _refuse_strays(self) -> None:
+        """Raise `Failure` if a name of 0.11.0, read as that release did, would revert the writes of another token.
+
+        Otherwise the strays only count as other writes.
+        """
+        reverted: set[WriteRun] = set()
+        for key, writes in self._writes.by_key() if self._writes.has_strays else ():
+            widened = [write._replace(chosen=write.chosen or write.stray) for write in writes]
+            if self._decide_key(key, widened).outcome == "saved":
+                undone = takewhile(attrgetter("chosen"), reversed(widened))
+                reverted.update(write.run for write in undone if write.stray)
+        if not reverted:
+            return
+        runs = (run for run in self._listing.runs if run in reverted or (run in self.runs and not run.client))
+        choices = ", ".join(f"{RunName.of(run)} (by {run.by})" for run in runs)
+        fail(
+            escape_unprintable(
+                "a name with the client 0000000000000000 has no token, and here it would also revert another token's "
+                f"writes. In its place, give those of these runs that were a mistake: {choices}"
+            ),
+            USAGE,
+        )
+
+    def _limits_of_keys(self, disks: AvailableDisks, *, lacks_past: bool) -> list[str]:
+        """Return the doubts about single writes, if those are of the runs or have changed their keys."""
+        unshared = [write for old in disks.old_disks for write in old.unshared or ()]
+        unshared_keys = {key for write in unshared for key in write.keys}
+        contested: set[bytes] = set()
+        uncommitted: set[int] = set()
+        has_uncommitted = any(run.uncommitted for run in self._listing.runs)
+        for key, writes in self._writes.by_key() if has_uncommitted or unshared else ():
+            uncommitted.update(write.gid for write in writes if not write.committed)
+            contested.update({key} & unshared_keys)
+
+        def matters(write: UnsharedWrite) -> bool:
+            may_be_named = any(
+                name.writer.client == write.client
+                and name.first_ms - PAUSE_MS <= write.time_ms <= name.last_ms + PAUSE_MS
+                for name in self._request.names
+            )
+            may_be_named &= self._request.since_ms <= write.time_ms <= self._request.until_ms
+            return any(
+                key in contested or (may_be_named and key.startswith(self._request.prefix)) for key in write.keys
+            )
+
+        doubts = [*disks.old_disk_doubts(matters, lacks_past=lacks_past)]
+        return [*self._listing.commit_limits_in(uncommitted), *(doubt.text for doubt in doubts)]
+
+    def _limits_of_shared_runs(self) -> Iterator[str]:
+        for run in self.runs:
+            # A single request has a single sender.
+            if run.is_shared and self._writes.requests[run] > 1:
+                yield f"whether one program made all of {RunName.of(run)}: {SHARED_RUN}"
 
     def _decide_key(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
         """Decide about a key by all its writes."""
@@ -170,10 +242,10 @@ class UndoPlan:
     def _needed_until_ms(self, gid: int) -> int:
         """Return the time that a group's disks must reach, to have all its writes of the runs."""
         last_ms = max(name.last_ms for name in self._request.names)
-        if self._is_minority(
-            gid
-        ):  # the names may be from this very disk, so only a pause shows that the runs have ended
+        # The names may be from this very disk, so only a pause shows that the runs have ended.
+        if self._is_minority(gid):
             last_ms += PAUSE_MS
+        last_ms = int(min(last_ms, self._request.until_ms))
         if self._configs and gid not in self._configs[-1].shards:
             left = [after.in_force_ms for config, after in pairwise(self._configs) if gid in config.shards]
             last_ms = min(last_ms, max((time_ms or last_ms for time_ms in left), default=last_ms))
@@ -181,16 +253,15 @@ class UndoPlan:
         return last_ms if self._is_minority(gid) else last_ms - SKEW_MS
 
     def _advice_after(self, after_ms: int) -> str:
-        has_later_writes = any(name.last_ms > after_ms for name in self._request.names)
+        has_later_writes = any(min(name.last_ms, self._request.until_ms) > after_ms for name in self._request.names)
         return f": --since {format_iso_time(after_ms + 1)} undoes the later ones" if has_later_writes else ""
 
     def _gaps_of_runs(self) -> Iterator[str]:
-        names, since_ms = self._request.names, self._request.since_ms
+        names, since_ms = self._writes.names, self._request.since_ms
         if any(doubt.kind == "other-groups" for doubt in self._doubts):
             yield "the runs may have writes in other groups: add the directory of a controller that is up to date"
         for run in self.runs:
-            ends = (min(max(run.first_ms, since_ms), run.last_ms), run.last_ms)
-            if not all(any(name.covers(run, time_ms) for name in names) for time_ms in ends):
+            if not all(any(name.covers(run, time_ms) for name in names) for time_ms in self._writes.spans[run]):
                 yield f"a run has more writes than its given name covers: to undo all, give {RunName.of(run)}"
             # From a given time on, it does not matter when the run began.
             if not run.whole and since_ms < run.first_ms:
@@ -198,20 +269,25 @@ class UndoPlan:
 
     def _refuse_if_useless(self) -> None:
         why = "; ".join([*self.gaps, *self.limits])
-        for name, runs in self._writes.runs_of.items():
-            if not runs and why:
+        for name in self._request.names:
+            if name not in self._writes.seen and why:
                 fail(f"these disks do not show the run {name}: {why}", UNREACHABLE)
-            if not runs:
+            if name not in self._writes.seen:
                 with_prefix = " with this prefix" if self._request.prefix else ""
                 fail(f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs", USAGE)
-        if not self.counts:
-            fail(
-                "--since is after the last write of these runs, "
-                f"at {format_iso_time(max(run.last_ms for run in self._named))}",
-                USAGE,
-            )
+        if not self.counts and not self._writes.has_strays:
+            fail(self._why_no_write_is_selected(), USAGE)
         if self.counts["unproven"] and not self.counts["saved"]:
             fail(f"the disks cannot prove the old values: {why}", UNREACHABLE)
+
+    def _why_no_write_is_selected(self) -> str:
+        first_ms = min(name.first_ms for name in self._request.names)
+        last_ms = max(name.last_ms for name in self._request.names)
+        if self._request.since_ms > last_ms:
+            return f"--since is after the last write of these runs, at {format_iso_time(last_ms)}"
+        if self._request.until_ms < first_ms:
+            return f"--until is before the first write of these runs, at {format_iso_time(first_ms)}"
+        return "these runs have no write in the chosen time: `shardkv inspect history DIR KEY` shows when a key was written"
 
     def _seen_until_ms(self, gid: int) -> int:
         """Return a time up to which each acknowledged write of a group was seen."""

@@ -1,0 +1,117 @@
+"""What the disks of replaced and removed peers could add to an answer about keys, which is given without them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from shardkv.places import split_name
+from shardkv.store.directory import names_in_use
+from shardkv.tools.inspect.cluster.group_history import LAST_ONES, GroupHistory, first_kept_index
+from shardkv.tools.inspect.cluster.peer_cache import PeerCache
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, ask_or_empty
+from shardkv.tools.inspect.messages.commit_proof import LogShape
+from shardkv.tools.inspect.text.formatting import Row
+
+KEYS_MAX = 100_000
+"""If an old disk alone has writes to more keys than this, they are not kept in memory, and count as unknown."""
+
+
+class UnsharedWrite(NamedTuple):
+    """A write that an old disk has, and its group does not."""
+
+    time_ms: int
+    client: int
+    keys: Sequence[bytes]
+
+
+class OldDiskWrites(NamedTuple):
+    """An old disk of group `gid`, which is None if it is unknown.
+
+    `unshared` is None if the disk could not be compared with its group. `extends_past`: it has the entries just before
+    the oldest one that the group still keeps.
+    """
+
+    place: Path
+    gid: int | None
+    unshared: Sequence[UnsharedWrite] | None
+    extends_past: bool = False
+
+
+def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
+    """Compare a disk that was set aside with the `peers` of its group."""
+    # The shape needs no state/, and a disk is often replaced for damage there.
+    survey = ask_or_empty("shape", place)
+    named = split_name(place.name.partition(".")[0]) or split_name(place.parent.name)
+    gid = survey.get("gid", named[0] if named else None)
+    is_foreign = bool(survey) and all(survey["cluster"] != head.cluster for head in peers.heads.values())
+    # Controllers store no keys.
+    if gid == 0 or is_foreign or _is_empty(place):
+        return OldDiskWrites(place, gid, [])
+    if not survey.get("shape") or gid not in peers.gids or not peers.group(gid).shapes:
+        return OldDiskWrites(place, gid, None)
+
+    old, group = LogShape.from_row(survey["shape"]), peers.group(gid)
+    kept_from = min(first_kept_index(group.retained_ranges[name], log) for name, log in group.shapes.items())
+    extends_past = (
+        1 < kept_from <= old.last.index + 1 and first_kept_index(ask_or_empty("kept", place), old) < kept_from
+    )
+    shared = _last_shared_index(place, old, group, kept_from)
+    unshared = [] if shared >= old.last.index else _writes_between(place, shared, old.last.index, peers.shards)
+    return OldDiskWrites(place, gid, unshared, extends_past)
+
+
+def _is_empty(place: Path) -> bool:
+    try:
+        return not names_in_use(place)
+    except OSError:
+        return False
+
+
+def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_from: int) -> int:
+    """Return an index up to which the group has had the entries of an old disk. It keeps its own from `kept_from` on."""
+    newest = max(group.shapes.values(), key=lambda log: log.last)
+    # Positions show how far the logs can be equal. They do not show that for entries that the group has compacted.
+    end = old.last.index if newest.holds(old.last) is not False else old.last_common_index(newest)
+    # Copies of a group that ran apart count the same terms, so only the contents prove that they are equal.
+    edges = range(max(end - LAST_ONES, 0) + 1, end + 2)
+    sums = ask_each_or_empty("sums", [place, *group.places.values()], edges=list(edges)) if end else {}
+    if end and not sums[place]:
+        sums[place] = ask_or_empty("sums", place, edges=list(edges), log_only=True)
+    own = dict(zip(edges, sums.get(place, {}).get("sums", ()), strict=False))
+    compared = False
+    for name, log in group.shapes.items():
+        # The uncommitted end of an older log may have been overruled.
+        last = log.last.index if log is newest else group.commitment().committed_through(log)
+        for index, checksum in zip(edges, sums.get(group.places[name], {}).get("sums", ()), strict=False):
+            if index > last or checksum is None or own.get(index) is None:
+                continue
+            if checksum != own[index]:
+                return index - 1 if index > edges[0] and own.get(index - 1) is not None else 0
+            compared |= index == end
+    # Entries from before the group's oldest one are outside of every answer, which says where it begins.
+    is_earlier = end < kept_from
+    # A disk that has compacted everything, and keeps no past, has only its position to show.
+    has_only_position = end == old.first.index and newest.holds(old.first)
+    return end if compared or is_earlier or has_only_position else 0
+
+
+def _writes_between(place: Path, after: int, last: int, shards: int | None) -> list[UnsharedWrite] | None:
+    """Replay some entries of an old disk, and return their writes. Return None if not all of them can be told."""
+    writes = []
+    count = 0
+    question: Row = {"shards": shards, "names": {}, "prefix": "", "key": None, "around": None, "values_of": []}
+    try:
+        for page in ask("write_counts", place, after=after, last=last, **question):
+            if "rows" not in page and (page["end"] < last or (page["start"] > after and not page["restored"])):
+                return None
+            for time_ms, kind, _, client, *_, changes, _, _ in page.get("rows", ()):
+                if kind != "election":
+                    writes.append(UnsharedWrite(time_ms, client, [bytes.fromhex(key) for key, _, _ in changes]))
+                    count += len(changes)
+            if count > KEYS_MAX:
+                return None
+    except Unreadable:
+        return None
+    return writes

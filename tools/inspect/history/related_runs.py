@@ -1,0 +1,156 @@
+"""The runs that may belong to the same accident as a given one.
+
+A *part* is a run that only a pause separates from the given one: the same client went on with the same kind of work. The
+log cannot show whether that work was a mistake too, so parts are offered to the user, and never undone unasked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from heapq import nlargest, nsmallest
+from operator import attrgetter
+from os.path import commonprefix
+from typing import NamedTuple
+
+from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
+from shardkv.tools.inspect.history.recent_writes import trim_to_separator
+from shardkv.tools.inspect.history.write_run_names import RunName
+from shardkv.tools.inspect.history.write_runs import WriteRun
+from shardkv.tools.inspect.history.writers import Writer
+from shardkv.wire.client_ids import is_shared_client
+
+ACCIDENT_PAUSE_MS = 600_000
+"""The longest pause within one accident: enough for a stalled download, or for somebody to run a command again."""
+LATEST_RUNS = 2
+"""Besides its mass writes, this many of the latest runs that wrote a key get an undo command in its history."""
+SMALL_RUNS_MAX = 20
+"""Of the related runs that consist of single writes, a key's history shows only this many."""
+NAMES_MAX = 10
+"""A command for more parts than this uses one name for a series of them, if it can."""
+
+
+def other_parts(given: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[WriteRun]:
+    """Return the other parts of the `given` runs that have destroyed values, in the order of `runs`."""
+    by_sender: dict[Writer, list[WriteRun]] = {}
+    for run in runs:
+        by_sender.setdefault(_sender(run), []).append(run)
+    parts: set[WriteRun] = set()
+    for run in given:
+        if run not in parts:
+            parts |= _chained_to([run], (other for other in by_sender[_sender(run)] if _is_same_work(run, other)))
+    parts -= {*given}
+    return [run for run in runs if run in parts and run.destroyed]
+
+
+def _sender(run: WriteRun) -> Writer:
+    # One Redis connection writes without a session to its peer's own group, and through a shared client to the others.
+    return Writer(0, run.token) if is_shared_client(run.client) and run.token is not None else run.writer
+
+
+def _is_same_work(run: WriteRun, other: WriteRun) -> bool:
+    if run.kind == other.kind and run.is_batch and other.is_batch:
+        return True
+    # A load sends a batch of one key as a put. But single writes are also what any application does all day.
+    has_same_kind = run.kind == other.kind or {run.kind, other.kind} == {"put", "load"}
+    return has_same_kind and _reaches_into(other, trim_to_separator(run.prefix))
+
+
+def _reaches_into(run: WriteRun, prefix: bytes) -> bool:
+    """Return whether the run's span of keys overlaps the keys with a prefix."""
+    # `lowest` is cut, since it may itself begin with the prefix.
+    return bytes.fromhex(run.lowest)[: len(prefix)] <= prefix <= bytes.fromhex(run.highest)
+
+
+def _chained_to(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> set[WriteRun]:
+    """Return the given runs, and the candidates that lead to one of them without a pause of over `ACCIDENT_PAUSE_MS`."""
+    chains: list[set[WriteRun]] = []
+    end_ms = 0
+    for run in sorted({*given, *candidates}, key=attrgetter("first_ms")):
+        if not chains or run.first_ms - end_ms > ACCIDENT_PAUSE_MS:
+            chains.append(set())
+        chains[-1].add(run)
+        end_ms = max(end_ms, run.last_ms)
+    return {run for chain in chains if not chain.isdisjoint(given) for run in chain}
+
+
+def names_of_parts(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[RunName]:
+    """Return names for some of the `runs`. They cover no other run that has destroyed a value."""
+    names = list(map(RunName.of, parts))
+    if len(names) <= NAMES_MAX:
+        return names
+    spans: dict[tuple[str, Writer], RunName] = {}
+    for name in names:
+        span = spans.get((name.kind, name.writer), name)
+        spans[name.kind, name.writer] = span._replace(last_ms=max(span.last_ms, name.last_ms))
+    for run in {*runs} - {*parts}:
+        overlapping = (span for span in spans.values() if run.overlaps(span.first_ms, span.last_ms))
+        if run.destroyed and any(span.covers(run, max(run.first_ms, span.first_ms)) for span in overlapping):
+            return names
+    return list(spans.values())
+
+
+class RunsAroundKey(NamedTuple):
+    """What a key's history says about the runs of writes.
+
+    `suspects` have written the key, and get an undo command each; the latest comes first. `parts` has the other parts of
+    each. `related` are further runs that may belong to the same accident, without the `hidden` smallest of those.
+    `mass_writes` are the mass writes of the key. `prefix` is the range of keys in which the rest can be looked up.
+    """
+
+    suspects: list[WriteRun]
+    parts: dict[WriteRun, list[WriteRun]]
+    related: list[WriteRun]
+    hidden: int
+    mass_writes: list[WriteRun]
+    prefix: bytes
+
+
+def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
+    """Choose what to show in the history of `key`, for which the runs must have been listed."""
+    # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
+    wrote = [run for run in runs if run.to_key]
+    mass_writes = mass_runs_of_key(wrote)
+    own = {*mass_writes, *wrote[-LATEST_RUNS:]}
+    # If no run has destroyed a value of the key, one that created it may still have destroyed others.
+    anchors = [run for run in wrote if run in own and "destroyed" in run.to_key] or [run for run in wrote if run in own]
+    ranges = {trim_to_separator(run.prefix) for run in anchors} or {trim_to_separator(key)}
+
+    suspects: list[WriteRun] = []
+    parts: dict[WriteRun, list[WriteRun]] = {}
+    in_parts: set[WriteRun] = set()
+    for run in reversed(anchors):
+        # An application that loads the key again and again gets one command for all its earlier loads.
+        if run.destroyed and (run not in in_parts or len(suspects) < LATEST_RUNS):
+            suspects.append(run)
+            parts[run] = [] if run in in_parts else other_parts([run], runs)
+            in_parts.update(parts[run])
+
+    related = [run for run in _related_runs(anchors, ranges, runs) if run not in parts and run not in in_parts]
+    small = [run for run in related if not run.is_batch]
+    shown = {*nlargest(SMALL_RUNS_MAX // 2, small, key=attrgetter("destroyed"))}
+    rest = (run for run in small if run not in shown)
+    shown |= {*nsmallest(SMALL_RUNS_MAX - len(shown), rest, key=lambda run: _distance_ms(run, anchors))}
+    # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
+    prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are no paths
+    related = [run for run in related if run.is_batch or run in shown]
+    return RunsAroundKey(suspects, parts, related, len(small) - len(shown), mass_writes, prefix)
+
+
+def _related_runs(anchors: Sequence[WriteRun], ranges: set[bytes], runs: Sequence[WriteRun]) -> list[WriteRun]:
+    """Return the runs that destroyed values at about the time of the `anchors`: in their `ranges`, or by their clients."""
+    senders = set(map(_sender, anchors))
+    candidates = [
+        run
+        for run in runs
+        if run.destroyed
+        and (run.to_key or _sender(run) in senders or any(_reaches_into(run, prefix) for prefix in ranges))
+    ]
+    # Only batches prolong an accident. The single writes of a busy cluster would connect everything.
+    batches = _chained_to(anchors, (run for run in candidates if run.is_batch))
+    return [
+        run for run in candidates if run in batches or (batches and _distance_ms(run, batches) <= ACCIDENT_PAUSE_MS)
+    ]
+
+
+def _distance_ms(run: WriteRun, others: Iterable[WriteRun]) -> int:
+    return min(max(other.first_ms - run.last_ms, run.first_ms - other.last_ms) for other in others)

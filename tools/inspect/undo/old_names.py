@@ -1,0 +1,77 @@
+"""Which token a run name of 0.11.0 stands for.
+
+That release named a run without a session by the client 0 alone, although each token had runs of its own. The name's two
+times are those of the run's first and last write, so the log shows whose run it was.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
+from shardkv.tools.inspect.history.write_run_names import RunName
+from shardkv.tools.inspect.history.write_runs import LoggedWrite, WriteRun
+from shardkv.tools.inspect.history.writers import Writer
+
+
+class Meaning(NamedTuple):
+    """The `names` with tokens that a given name stands for. Unless it `is_certain`, it stands for only one of them."""
+
+    names: Sequence[RunName]
+    is_certain: bool = True
+
+
+class OldNameResolver:
+    """A `WriteObserver` that finds the writers of the names without a token.
+
+    It must see the writes to all keys, because the `prefix` of the undo may hide those at a name's two times.
+    """
+
+    def __init__(self, names: Sequence[RunName], prefix: bytes, since_ms: int, until_ms: float) -> None:
+        self.clients: list[int] = []
+        self._given = Counter(names)
+        self._prefix, self._since_ms, self._until_ms = prefix.hex(), since_ms, until_ms
+        old = [name for name in self._given if name.writer.lacks_token]
+        self._ends: dict[RunName, dict[Writer, set[int]]] = {name: {} for name in old}
+        """For each writer that a name covers, at which of the name's two times it has written."""
+        self._selected: dict[RunName, dict[Writer, set[int]]] = {name: {} for name in old}
+        """The times of its writes that the undo's filters select."""
+
+    def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+        """Ignore it: the undo reads the groups again, and names their gaps."""
+
+    def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
+        """See `WriteObserver`."""
+        for name in self._ends:
+            # The kind of a put's run depends on the prefix for which it was listed.
+            if not name.covers(run, write.time_ms) and not name.covers(WriteRun.starting_at(write), write.time_ms):
+                continue
+            self._ends[name].setdefault(run.writer, set()).update({write.time_ms} & {name.first_ms, name.last_ms})
+            has_prefix = any(key.startswith(self._prefix) for key, _, _ in write.changes[-1])
+            if has_prefix and self._since_ms <= write.time_ms <= self._until_ms:
+                self._selected[name].setdefault(run.writer, set()).add(write.time_ms)
+
+    def meanings(self) -> Mapping[RunName, Meaning]:
+        """Return the meaning of each given name, after all writes were seen."""
+        candidates = {name: self._candidates(name) for name in self._given}
+        # Runs of several tokens can have one name. Whoever gives it once for each of them means them all.
+        certain = [one for name, names in candidates.items() if len(names) <= self._given[name] for one in names]
+        meanings = {}
+        for name, names in candidates.items():
+            undecided = [one for one in names if one not in certain and self._adds_writes(name, one, certain)]
+            meanings[name] = Meaning(names, is_certain=len(undecided) <= 1)
+        return meanings
+
+    def _candidates(self, name: RunName) -> list[RunName]:
+        """Return the name with each writer that fits its two times best. Without any, return it as it is."""
+        ends = self._ends.get(name, {})
+        best = max(map(len, ends.values()), default=0)
+        return [name._replace(writer=writer) for writer, times in ends.items() if len(times) == best] or [name]
+
+    def _adds_writes(self, old: RunName, candidate: RunName, certain: Sequence[RunName]) -> bool:
+        """Return whether a candidate for an old name selects writes that the `certain` names do not."""
+        others = [name for name in certain if (name.kind, name.writer) == (candidate.kind, candidate.writer)]
+        times = self._selected[old].get(candidate.writer, ())
+        return any(not any(name.first_ms <= time_ms <= name.last_ms for name in others) for time_ms in times)
