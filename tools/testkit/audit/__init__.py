@@ -7,6 +7,7 @@ that it has left out the rest.
     stored       what a start must recover from log/ and state/. It shares no code with `shardkv.raftlog.recovery`
     running      compares a running peer with what a start would make of its disk
     differences  the part of that which concerns log/
+    votes        the part which tries out how the restarted peer would vote
     overwrites   notices that the test has overwritten a running peer's file
     facts        what is compared, and its words
     results      collects the results of one test

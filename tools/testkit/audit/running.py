@@ -36,6 +36,7 @@ from shardkv.tools.testkit.audit.differences import (
 from shardkv.tools.testkit.audit.facts import Facts, new_machine_like, snapshot_facts
 from shardkv.tools.testkit.audit.overwrites import OverwriteDetector
 from shardkv.tools.testkit.audit.results import LiveCheck, ReportResult, Subject
+from shardkv.tools.testkit.audit.votes import wrong_votes
 
 TrialStart = Callable[[Engine, Engine], InitialState]
 """Runs the real start on a copy of log/ and state/. A real peer has none: it would reach the failpoints of `crash_at`."""
@@ -218,6 +219,7 @@ class RunningAudit:
             if live.installing is None:  # meanwhile the disk is ahead of the core
                 yield from core_differences(restarted, live)
                 yield from record_differences(log_txn, live, self._highest)
+                yield from wrong_votes(live.me, live.config, initial)
 
     def _state_differences(self, storing: _PendingWrite) -> Iterator[str]:
         live = self._node.rsm

@@ -282,9 +282,10 @@ class _Churn:
 
     async def _lost_disk(self, leader: str) -> None:
         await self._cluster.snapshot(self._gid)  # so that one installation runs to its end
-        await self.group.take_down(peer := self.group.follower(leader))
-        await self._cluster.wipe(peer)
-        await self._cluster.replace(peer)
+        await self.group.stop_during_a_save(leader)
+        await self._cluster.wipe(leader)
+        await self.group.leader()
+        await self._cluster.replace(leader)
         self.happened.add(LOST_DATA)
 
     async def _crash_of_all(self, leader: str) -> None:

@@ -24,6 +24,8 @@ LIMIT_S = 60.0
 """The time for one episode, which usually takes a few seconds."""
 LATE_CRASH_S = 0.5
 """How long a step waits for its crash point after its work is done. A follower may get there later than the majority."""
+SLOW_SAVE_S = 0.15
+"""Longer than a hand-over takes, and shorter than an election timeout."""
 
 
 class ChurnTarget(WorkloadTarget, Protocol):
@@ -69,6 +71,7 @@ class ChurnedGroup:
         """The points at which a peer has crashed."""
         self.traps = 0
         """How many such crashes were planned."""
+        self._started_last = ""
 
     async def leader(self) -> str:
         """Wait for a leader that a majority follows."""
@@ -135,6 +138,18 @@ class ChurnedGroup:
         for peer in peers:
             if self._cluster._state(peer) == "down":
                 await self._cluster.start(peer)
+                self._started_last = peer
+
+    async def stop_during_a_save(self, leader: str) -> None:
+        """Stop the leader cleanly, so that it hands over and the new term reaches a follower in the middle of a save."""
+        # A peer that has just restarted cannot take over, so the leader must choose another one.
+        slow = self._started_last if self._started_last not in ("", leader) else self.follower(leader)
+        async with self._healing_disks():
+            await self._cluster.slow_disk(slow, SLOW_SAVE_S)
+            await self.append(leader, 1)
+            await trio.sleep(2 * POLL_S)  # for the other followers to acknowledge the entry
+            if self._cluster._state(leader) != "down":
+                await self._cluster.stop(leader)
 
     @asynccontextmanager
     async def crashing_at(self, peer: str, point: str, occurrence: int = 1) -> AsyncIterator[CrashTrap]:

@@ -25,6 +25,7 @@ from shardkv.raftlog.invariants import (
 )
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
+    AppendEntries,
     AppendReply,
     Envelope,
     HeartbeatReply,
@@ -33,7 +34,7 @@ from shardkv.raftlog.messages import (
     SnapshotReply,
     VoteReply,
 )
-from shardkv.raftlog.state import NOTHING, Effects, Leader
+from shardkv.raftlog.state import NOTHING, Effects, Follower, Leader
 from shardkv.raftlog.storage import CorruptLog, index_key, read_base, read_entries
 from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord
@@ -192,10 +193,23 @@ class MonitoredCore(RaftCore):
     def step(self, envelope: Envelope, now: float) -> None:
         """See `RaftCore.step`."""
         old_events = len(self.state.events)
+        old_term = self.state.term
         super().step(envelope, now)
         self._check_step()
         if self._watch.invariants:
             self._causes.check(old_events, envelope)
+            if self.state.term > old_term:
+                self._check_new_term(envelope.message)
+
+    def _check_new_term(self, cause: Message) -> None:
+        """Check that a follower would confirm no entry that it has compared only with the leader of an older term."""
+        role = self.state.role
+        compared = cause.prev.index + len(cause.entries) if isinstance(cause, AppendEntries) else 0
+        if isinstance(role, Follower) and role.match > compared:
+            raise InvariantBroken(
+                f"peer {self.state.me} would confirm entry {role.match} to the leader of term {self.state.term}, "
+                "but has not compared it with that leader's log"
+            )
 
     def unreachable(self, peer: PeerId, now: float) -> None:
         """See `RaftCore.unreachable`."""

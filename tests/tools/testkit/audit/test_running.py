@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 import trio
 
-from shardkv.raftlog import node, recovery, rsm, snapshot, storage
+from shardkv.raftlog import election, node, recovery, rsm, snapshot, storage
+from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.types import ZERO
+from shardkv.raftlog.types import ZERO, LogId
 from shardkv.testing import Simulation, start_cluster
 from shardkv.tools.testkit.audit import running
 from shardkv.tools.testkit.audit.results import UNCHECKED, AuditResults, LiveCheck, RestartResult
@@ -79,6 +80,57 @@ def test_a_wrong_write_is_named_with_its_difference(monkeypatch, kind, bug, word
     monkeypatch.setattr(*bug)
     with pytest.raises(AssertionError, match=f"server-... would not recover: after a crash .*{words}"):
         Simulation(1, 60)(install_a_snapshot)
+
+
+def asking(change, on_request_vote=election.on_request_vote):
+    """Return a patch by which a voter sees each request as `change(state, request)` returns it."""
+    return (
+        election,
+        "on_request_vote",
+        lambda state, by, asked, now: on_request_vote(state, by, change(state, asked), now),
+    )
+
+
+def forgetting(field, value):
+    return asking(lambda state, asked: setattr(state, field, value) or asked)
+
+
+def ignoring_terms_of_pre_votes(core, sender, message, now, rule=RaftCore._apply_term_rule):
+    return getattr(message, "pre", False) or rule(core, sender, message, now)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("bug", "words"),
+    [
+        (asking(lambda state, asked: replace(asked, last=state.log.last)), "grant a pre-vote to a candidate who lacks"),
+        (asking(lambda state, asked: replace(asked, last=LogId(state.log.last.term, asked.last.index))), "older term"),
+        (forgetting("quiet_until", 0.0), "right after its start"),
+        (forgetting("vote", None), "vote twice in one term"),
+        ((RaftCore, "_apply_term_rule", ignoring_terms_of_pre_votes), "not learn a later term"),
+    ],
+)
+def test_a_wrong_vote_is_found_although_no_candidate_has_asked_for_it(monkeypatch, bug, words):
+    monkeypatch.setattr(*bug)
+    with pytest.raises(AssertionError, match=f"would not recover: after a crash at save.done, it would .*{words}"):
+        Simulation(1, 60)(install_a_snapshot)
+
+
+@pytest.mark.pure
+def test_a_follower_that_takes_its_match_into_a_new_term_is_found(monkeypatch):
+    def enter_term(state, term, now, enter=CoreState.enter_term):
+        match = getattr(state.role, "match", 0)
+        enter(state, term, now)
+        state.role.match = match
+
+    async def body(world):
+        cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+        await cluster.kill(await cluster.leader(0))
+        await cluster.leader(0)
+
+    monkeypatch.setattr(CoreState, "enter_term", enter_term)
+    with pytest.raises(AssertionError, match="has not compared it with that leader's log"):
+        Simulation(1, 60)(body)
 
 
 def test_the_simulation_finds_a_wrong_start_without_a_crash(monkeypatch):
