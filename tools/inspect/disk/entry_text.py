@@ -509,7 +509,6 @@ _REFUSALS = {
     "STALE": "the shard is already at change {}",
     "GONE": "the shard was dropped",
     "RESUME": "the copy goes on elsewhere",
-    "INSTALLED": "the shard is already installed",
 }
 
 
@@ -518,6 +517,8 @@ def format_outcome(command: Command | None, outcome: Row) -> str:
     code, fields = outcome["code"], outcome["fields"]
     if outcome["effect"] == "duplicate":
         return "a repeat, no effect"
+    if code == "INSTALLED":  # the expected answer after a restore, which has written the shards into the peers' states
+        return "no change: the shard is already installed"
     if code != "OK":
         why = _REFUSALS[code].format(*fields) if code in _REFUSALS else " ".join([code, *map(str, fields)])
         return escape_unprintable(f"refused: {why}")
