@@ -122,8 +122,10 @@ function drawTables() {
   /* Such a card filters no events, so the table opens at the card's time instead. */
   const card = selectedCard();
   if (card?.view && !words.length) {
-    const row = all(".events tr.bad").findLast((one) => one.dataset.at <= card.during[1] + 1e-6), panel = row?.closest(".panel");
-    if (row) panel.scrollTop += row.getBoundingClientRect().bottom - panel.getBoundingClientRect().bottom + panel.clientHeight / 5;
+    requestAnimationFrame(() => {  /* the chart must have its height first */
+      const row = all(".events tr.bad").findLast((one) => one.dataset.at <= card.during[1] + 1e-6), panel = row?.closest(".panel");
+      if (row) panel.scrollTop += row.getBoundingClientRect().bottom - panel.getBoundingClientRect().bottom + panel.clientHeight / 5;
+    });
   }
 }
 

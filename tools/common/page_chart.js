@@ -1,7 +1,7 @@
 /* The chart of a page: zoom, rates, the bands of incidents, and the choice of a range. It follows page.js. */
 const chart = document.querySelector("#chart .lanes"), axis = JSON.parse(chart.dataset.axis);
 const groups = all(".group", chart), rates = JSON.parse(chart.dataset.rates ?? "null");
-const LANES_UNFOLDED = 12, BAR_PIXELS = 4, TICK_PIXELS = 100;
+const LANES_UNFOLDED = 12, BAR_PIXELS = 4, TICK_PIXELS = 100, FLAG_GAP = 20;
 const STEPS = [...[1e-6, 1e-5, 1e-4, 1e-3, 0.01, 0.1, 1].flatMap((unit) => [unit, 2 * unit, 5 * unit]),
   10, 20, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400];
 const roundStep = (least) => STEPS.find((step) => step >= least) ?? 86400 * Math.ceil(least / 86400);
@@ -62,7 +62,7 @@ function drawRate(track, counts, peaks) {
     return `M${(rates.begin + bar * step - from) * scale} ${base}v${height}h${across}V${base}`;
   }).join("")));
   const deletes = [...sums.values()].reduce((total, sum) => total + sum[1], 0);
-  const labels = [`peak ${number(Number((peaks[0] / step).toPrecision(3)))}/s`, `${number(deletes)} deleted`];
+  const labels = [`peak ${number(Number((peaks[0] / step).toPrecision(3)))}/s`, `${number(deletes)} delete requests`];
   all("small", track).forEach((label, side) => { label.textContent = peaks[side] ? labels[side] : ""; });
   track.title = `Each bar is the mean of ${number(step)} s, on a square-root scale. Refused and repeated requests count too.`;
   return peaks;
@@ -70,9 +70,11 @@ function drawRate(track, counts, peaks) {
 
 function drawBands(group) {
   const overlay = group.querySelector(".overlay"), width = trackBox().width, flags = [];
+  const [from, to] = view(), isHere = ({ groups: names }) => names.length ? names.includes(group.dataset.group) : group === groups[0];
+  const lines = incidents.filter(isHere).map(({ during, within }) => width * ((during ?? within)?.[0] - from) / (to - from));
   overlay.replaceChildren();
   incidents.forEach(({ item, during, within, label, tone, doubt, groups: names }, rank) => {
-    if (names.length ? !names.includes(group.dataset.group) : group !== groups[0]) return;
+    if (!isHere(incidents[rank])) return;
     const look = `${tone} ${doubt || !during ? "doubtful" : ""}`, ends = during ?? within;
     if (!ends) return;
     if (within) overlay.append(place(element("div", [], { className: `bounds ${tone}` }), ...within));
@@ -86,7 +88,9 @@ function drawBands(group) {
     /* A flag gives way to those of worse incidents: first its label, then all of it. */
     const left = () => Math.min(flag.offsetLeft, width - flag.offsetWidth);
     const collides = () => flags.some(([from, to]) => left() < to && from < left() + flag.offsetWidth);
-    if (collides()) flag.textContent = rank + 1;
+    /* At the right edge a flag is pushed to the left, where it could be taken for that of an earlier incident. */
+    const misleads = () => lines.some((line) => left() - FLAG_GAP <= line && line < flag.offsetLeft - 1 && left() < flag.offsetLeft);
+    if (collides() || misleads()) flag.textContent = rank + 1;
     if (collides()) return flag.remove();
     flags.push([left(), left() + flag.offsetWidth]);
     flag.style.left = `${left()}px`;
@@ -116,16 +120,28 @@ const namedGroups = groups.filter((group) => group.dataset.group);
 const isCrowded = axis.folds && namedGroups.flatMap((group) => all(".lane", group)).length > LANES_UNFOLDED;
 let drawnFor = null;
 
+/* Scrolls the chart, and not the page, to a card's peers. If they do not all fit, the first ones are shown. */
+function revealLanes(card) {
+  const box = by("chart"), own = namedGroups.filter((group) => card.groups.includes(group.dataset.group));
+  const boxes = (own.length ? own : all(".lane.flagged", chart)).map((node) => node.getBoundingClientRect());
+  if (!boxes.length) return;
+  const top = chart.querySelector(".pinned")?.getBoundingClientRect().bottom ?? box.getBoundingClientRect().top;
+  const below = Math.max(...boxes.map((one) => one.bottom)) - box.getBoundingClientRect().bottom;
+  box.scrollTop += Math.min(Math.max(Math.ceil(below) + 1, 0), Math.min(...boxes.map((one) => one.top)) - top);
+}
+
 function drawChart() {
   const words = searchWords(), range = rangeOf(selection.range), card = selectedCard();
   if (!drawnFor || drawnFor.zoom !== selection.zoom) drawView();
   if (isCrowded && (!drawnFor || drawnFor.group !== selection.group)) {
     for (const group of namedGroups) fold(group, group.dataset.group !== selection.group && all(".lane", group).length > 1);
   }
+  const isNewCard = card && drawnFor?.item !== selection.item;
   drawnFor = selection;
   place(by("chosen"), ...range ?? [Infinity]);
   Object.assign(by("zoom"), { disabled: !range && !selection.zoom, textContent: nextZoom() || !selection.zoom ? "Zoom in" : "Zoom out" });
   for (const lane of all(".lane", chart)) lane.classList.toggle("flagged", Boolean(card?.lanes.includes(laneName(lane))));
+  if (isNewCard) revealLanes(card);
   const hits = new Set(spans.filter(({ text }) => words.every((word) => text.toLowerCase().includes(word))));
   const [kind, id] = (selection.item ?? "").split("-"), span = kind === "bar" ? spans[Number(id)] : null;
   for (const one of spans) {

@@ -18,7 +18,7 @@ from shardkv.wire.shard_copy import summary_without_source
 from tests.support.chromium import Tab, chromium
 from tests.support.disks import put_current_config, put_next_config
 from tests.tools.inspect.helpers import browser_data, read_in_process, run
-from tests.tools.inspect.incident_disks import outage_and_delete
+from tests.tools.inspect.incident_disks import outage_and_delete, write_group
 from tests.tools.inspect.modelled_peer import make_modelled_log
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 
@@ -258,3 +258,23 @@ def test_one_selection_drives_all_panes_and_lives_in_the_url(tab: Tab, tmp_path:
     assert tab.value("drawView(), document.documentElement.scrollWidth") <= 400
     tab.open(file, "#item=bar-length&range=x_1&zoom=5_5&tab=%3Cimg%3E&at=x")
     assert "order/199" in tab.text("#list")
+
+
+@pytest.mark.system
+def test_a_search_finds_the_text_in_a_value_with_a_control_character(tab: Tab, tmp_path: Path) -> None:
+    with read_in_process():
+        file = page_of(write_group(tmp_path, [(10, p.Put(b"a", b"needle\x01")), (20, p.Put(b"b", b"hay\x01"))]))
+    tab.open(file)
+    tab.press("/", *"needle")
+    assert tab.text("#matches").startswith("1 of")
+
+
+@pytest.mark.system
+def test_a_small_window_shows_the_peers_of_the_selected_incident(tab: Tab, tmp_path: Path) -> None:
+    with read_in_process():
+        file = page_of(outage_and_delete(tmp_path))
+    tab.resize(1366, 560)
+    tab.open(file)
+    last_lane = "all('#chart .lane').at(-1).getBoundingClientRect().bottom"
+    assert tab.value(f"by('chart').scrollTop > 0 && {last_lane} <= by('chart').getBoundingClientRect().bottom")
+    assert "300 delete requests" in tab.text(".pinned")

@@ -44,7 +44,8 @@ function kindsOf(text, values) {
 
 let shown = [], selected = null, words = [], keyFits = null, filteredBy = null;
 
-const keyWords = (one, at) => [one.keys[at], ...(one.values?.[at] ?? []).filter(Array.isArray).map((row) => row[1])].join("\n");
+const keyWords = (one, at) => [one.keys[at], ...(one.values?.[at] ?? []).filter(Array.isArray).map((row) => row[1])]
+  .map(withTextOfHex).join("\n");
 const wordsOf = (one) => one.words ??= [one.text, one.author, one.session, outcomeOf(one), one.entry.index,
   one.entry.time ? clock(one.entry.time) : "", ...one.keys.map((_, at) => keyWords(one, at))].join("\n").toLowerCase();
 
@@ -70,9 +71,17 @@ function unquoted(text) {
 
 /* A key that is shown in quotes or in hex may still begin with text. Hex of printable text is not a binary key. */
 const utf8 = new TextDecoder();
+const decodeHex = (digits) => utf8.decode(Uint8Array.from(digits.match(/../g), (pair) => parseInt(pair, 16)));
+
+/* One control character makes a key or a value appear in hex. A search must still find the text around it. */
+function withTextOfHex(shown) {
+  const digits = shown.match(/^0x((?:[0-9a-f]{2})+)/)?.[1];
+  return digits ? `${shown}\n${decodeHex(digits)}` : shown;
+}
+
 function textOfKey(name) {
   if (!/^0x([0-9a-f]{2})+$/.test(name)) return /^(\$'|'0x|''$)/.test(name) ? unquoted(name) : name;
-  const text = utf8.decode(Uint8Array.from(name.slice(2).match(/../g), (digits) => parseInt(digits, 16)));
+  const text = decodeHex(name.slice(2));
   return /(?! )[\p{C}\p{Z}\ufffd]/u.test(text) ? text : name;
 }
 
