@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, PAUSED, UNREACHABLE, Cause
+from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, LEADERLESS, NO_MAJORITY_HEARD, PAUSED, UNREACHABLE, Cause
 from shardkv.raftlog.types import Membership
 from shardkv.tools.cli.inspect import verdict_commands
 from shardkv.tools.common.failure import fail
 from shardkv.tools.demos.stories import write_story
 from shardkv.tools.inspect.checks.disk_runs import runs_by_place
+from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -21,13 +22,15 @@ from shardkv.tools.inspect.history.write_runs import list_runs
 from shardkv.tools.inspect.incidents import unusual_writes
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.report import verdict_page
+from shardkv.tools.inspect.report.timeline_page import page
 from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
 from tests.tools.inspect import peer_builder
 from tests.tools.inspect.helpers import read_in_process, run
 from tests.tools.inspect.incident_disks import delete, load, outage_and_delete, write_group
-from tests.tools.inspect.peer_builder import PeerBuilder, journal_record
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, journal_record
 
 
 @pytest.fixture(autouse=True)
@@ -192,11 +195,22 @@ BACK = [
 ]
 ASKS = [*FOLLOWS, journal_record(10_000, UNREACHABLE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
 WINS = [journal_record(30_000, "leader", 3, 1), journal_record(31_000, "stop", 3)]
+WINS_AGAIN = [journal_record(30_000, "leader", 3, 1, 2), BACK[2]]
+LAST_HEARD = journal_record(10_000, LAST_HEARTBEAT.format(NOON_MS + 9500), 2, 0)
 JOURNALS = {
     "two are killed": (
         [LEADS + BACK, ASKS + WINS, FOLLOWS + BACK],
-        "Group 1 was probably down for 20.0 s, and up to 30.5 s",
+        "Group 1 was down for up to 30.5 s",
     ),
+    "two are killed, and the third has heard its leader last": (
+        [LEADS + BACK, [*FOLLOWS, LAST_HEARD, *ASKS[2:], *WINS], FOLLOWS + BACK],
+        "Group 1 was probably down for at least 20.0 s",
+    ),
+    "all are killed": (
+        [LEADS + BACK, [*FOLLOWS, BACK[0], *WINS_AGAIN], FOLLOWS + BACK],
+        "Group 1 was down for up to 30.5 s",
+    ),
+    "all disks simply end": ([LEADS, FOLLOWS, FOLLOWS], None),
     "two go on without the third": (
         [
             [*LEADS, journal_record(27_000, "alive", 2), *BACK],
@@ -232,18 +246,66 @@ JOURNALS = {
 def test_an_outage_needs_evidence(tmp_path, name):
     journals, title = JOURNALS[name]
     found = [one for one in judge([write_group(tmp_path, (), journals)]).incidents if one.kind == "outage"]
-    assert [(one.title, bool(one.doubt)) for one in found] == ([(title, "at least" not in title)] if title else [])
+    assert [(one.title, bool(one.doubt)) for one in found] == (
+        [(title, "was down for at least" not in title)] if title else []
+    )
 
 
-@pytest.mark.parametrize(("running", "wanted"), [(0, []), (1, ["Group 1 is down now"]), (2, [])])
-def test_a_running_minority_is_an_outage_although_it_has_written_nothing(tmp_path, running, wanted):
-    scope = discover_peers([write_group(tmp_path, (), [LEADS, FOLLOWS, FOLLOWS])])
+ALONE = [journal_record(10_000, "pre-candidate", 2), journal_record(12_000, LEADERLESS, 2)]
+HEALED = [*FOLLOWS, *ALONE, journal_record(15_000, "follow", 2, 0)]
+DESERTED = [*LEADS, journal_record(9500, NO_MAJORITY_HEARD, 2), journal_record(9500, "follow", 2), *ALONE]
+NOW = {
+    "none runs": ([LEADS, FOLLOWS, FOLLOWS], (), False),
+    "one runs, and has written nothing": ([LEADS, FOLLOWS, FOLLOWS], (0,), True),
+    "two run": ([LEADS, FOLLOWS, FOLLOWS], (0, 1), False),
+    "both followers are paused": ([DESERTED, FOLLOWS, FOLLOWS], (0, 1, 2), True),
+    "the leader is down and a follower paused": ([LEADS, FOLLOWS + ALONE, FOLLOWS], (1, 2), True),
+    "one follower is cut off": ([LEADS, FOLLOWS + ALONE, FOLLOWS], (0, 1, 2), False),
+    "the followers are cut off in turn": ([LEADS, HEALED, FOLLOWS + ALONE], (0, 1, 2), False),
+}
+
+
+@pytest.mark.parametrize("name", NOW)
+def test_an_outage_that_still_lasts_is_listed_if_the_running_peers_prove_it(tmp_path, name):
+    journals, running, is_down = NOW[name]
+    scope = discover_peers([write_group(tmp_path, (), journals)])
     disks = read_disk_facts(scope.places)
-    for disk in disks[:running]:
-        disk.facts = replace(disk.facts, running=True)
+    for peer in running:
+        disks[peer].facts = replace(disks[peer].facts, running=True)
     members = classify_disks(disks, scope)
     incidents = collect_incidents(members, None, [], runs_by_place(disks, members, {}))
-    assert [one.title for one in incidents if one.kind == "outage"] == wanted
+    assert [one.title for one in incidents if one.kind == "outage"] == ["Group 1 is down now"] * is_down
+
+
+def test_no_lane_shows_a_leader_or_its_silent_followers_after_it_has_stepped_down(tmp_path):
+    traces = traces_of(judge([write_group(tmp_path, (), [DESERTED, FOLLOWS, FOLLOWS])]))
+    for trace in traces:
+        trace.head = replace(trace.head, running=True)
+    traces[0].journal.append(traces[0].journal[-2] | {"time_ms": NOON_MS + 11_900})
+    lanes = page(traces, timeline_events(traces), []).blocks[0].lanes
+    at_the_end = [[span.kind for span in lane.spans if span.end and span.begin < 11 < span.end] for lane in lanes]
+    assert at_the_end == [["candidate"], ["unknown"], ["unknown"]]
+
+
+@pytest.mark.medium
+def test_the_crash_of_a_whole_group_is_shown_once_and_json_also_has_the_joint_end(tmp_path):
+    folder = write_group(tmp_path, (), JOURNALS["all are killed"][0])
+    *others, outage, joint = json.loads(run(folder, "--json")[1])["incidents"]["found"]
+    assert (outage["kind"], joint["kind"], outage["since_ms"]) == ("outage", "ended-together", None)
+    assert outage["peers"] == joint["peers"] == ["server-1-0", "server-1-1", "server-1-2"]
+    assert run(folder)[1].count("incident  ") == len(others) + 1
+    verdict = judge([folder])
+    assert [card.title for card in Report(verdict, traces_of(verdict)).page().incidents][-1] == outage["title"]
+
+
+def test_shard_groups_rank_before_the_controllers_and_then_proven_outages_before_the_others():
+    ranked = [
+        Incident("outage", "proven", groups=(1,), since_ms=1, until_ms=3000),
+        Incident("outage", "a long upper bound", groups=(2,), earliest_ms=1, latest_ms=60_000, doubt="idle"),
+        Incident("outage", "a short upper bound", groups=(1,), earliest_ms=1, latest_ms=9000, doubt="idle"),
+        Incident("outage", "the controllers", groups=(0,), since_ms=1, ongoing=True),
+    ]
+    assert list(rank_incidents(reversed(ranked))) == ranked
 
 
 def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, monkeypatch):

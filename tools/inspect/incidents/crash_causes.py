@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
@@ -15,15 +16,15 @@ ERRORS_MAX = 3
 
 def crash_cause(runs: Iterable[PeerRun]) -> str:
     """Say why those of the `runs` ended that have crashed, and quote their errors. Return "" if none has crashed."""
-    errors: dict[str, set[str]] = defaultdict(set)
+    similar_errors: dict[str, list[PeerRun]] = defaultdict(list)
     others: dict[str, set[str]] = defaultdict(set)
     for run in sorted(runs, key=lambda run: (run.alive_ms, run.disk.name)):
         if run.error:
-            # A peer begins its message with its name. Without that, several peers can share one quotation.
-            errors[run.error.removeprefix(f"{run.disk.name}: ")].add(run.disk.name)
+            # Errors that differ only in numbers, such as a peer's name or a time, share one quotation.
+            similar_errors[re.sub(r"\d+", "", run.error)].append(run)
         elif run.has_crashed:
             others[run.ending].add(run.disk.name)
-    causes = [f'{join_words(sorted(names))} exited with the error "{text}"' for text, names in errors.items()]
+    causes = list(map(_quote_error, similar_errors.values()))
     if len(causes) > ERRORS_MAX:
         causes[ERRORS_MAX:] = ["the timeline has more errors"]
     if killed := others["kill"]:
@@ -31,3 +32,9 @@ def crash_cause(runs: Iterable[PeerRun]) -> str:
     if unknown := others["unknown"]:
         causes.append(f"for {join_words(sorted(unknown))}, {UNKNOWN_CAUSE}" if causes else UNKNOWN_CAUSE)
     return "; ".join(causes)
+
+
+def _quote_error(runs: Sequence[PeerRun]) -> str:
+    texts = [run.error.removeprefix(f"{run.disk.name}: ") for run in runs]
+    words = "the error" if len(set(texts)) == 1 else "errors such as"
+    return f'{join_words(sorted({run.disk.name for run in runs}))} exited with {words} "{texts[0]}"'

@@ -178,7 +178,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
     """Describe an outage that the journals show, or make probable, from `since_ms` to `until_ms`."""
     down = _runs_down_in(group, gap, since_ms, until_ms)
     lasted = format_duration(until_ms - since_ms)
-    title = f"{_subject(group)} {'probably down for' if gap.onset.doubt else 'down for at least'} {lasted}"
+    title = f"{_subject(group)} {'probably ' * bool(gap.onset.doubt)}down for at least {lasted}"
     earliest_ms = gap.earliest_ms
     began_ms = _crashes_began_ms(group, gap, down)
     end = gap.end
@@ -189,7 +189,8 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
     # The proof may cover only the end of the outage, after the first peer was back.
     elif began_ms and since_ms - began_ms >= max(LONG_MS, (until_ms - since_ms) / 4):
         earliest_ms = began_ms
-        title += f", and up to {format_duration((known_time_or_none(gap.latest_ms) or until_ms) - began_ms)}"
+        most = format_duration((known_time_or_none(gap.latest_ms) or until_ms) - began_ms)
+        title = f"{_subject(group)} down for up to {most}" if gap.onset.doubt else f"{title}, and up to {most}"
     return Incident(
         "outage",
         title,

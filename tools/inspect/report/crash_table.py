@@ -61,6 +61,8 @@ def _describe_time(crash: Event) -> Iterator[str]:
         yield f"probably by {time_of_day(crash.likely_until_ms)}, when it was missed"
     elif crash.is_interval:
         yield "no disk says how long after"
+    if crash.run and crash.run.error:
+        yield f"with the error: {crash.run.error}"
 
 
 def _describe_last_role(crash: Event, run: Sequence[Event], found: Sequence[Event]) -> Iterator[str]:

@@ -72,8 +72,8 @@ class CardBuilder:
             label += ", time unknown"
         is_bounded = one.kind == "outage" or not since_ms
         details = [
+            ("Likely cause" if one.kind != "outage" else "Cause", one.cause),
             ("What to do", "" if one.undo else one.advice),
-            ("Likely cause", one.cause),
             *_time_fields(one),
             ("Shards", self._affected_shards(one)),
             *(("Evidence", text) for text in one.evidence),
@@ -157,7 +157,8 @@ class CardBuilder:
             is_unread = event.peer in damaged and not event.until_ms and not event.likely_until_ms
             if not any((is_unread or event.peer in one.peers) and _overlaps(event, one) for one in incidents):
                 back = "" if event.until_ms or not event.is_interval else ", and its disk was not started again"
-                card = self._event_card(event, f"{event.peer} crashed or was killed{back}")
+                fate = "exited with an error" if event.run and event.run.error else "crashed or was killed"
+                card = self._event_card(event, f"{event.peer} {fate}{back}")
                 card = card._replace(when=_format_second(event.likely_until_ms or event.until_ms or event.time_ms))
                 yield card._replace(
                     details=list(zip(("When", "Role", "Recovery"), crashes.describe_crash(event), strict=True))
@@ -194,7 +195,9 @@ def _overlaps(event: Event, one: Incident) -> bool:
     if one.kind not in ("outage", "ended-together") or event.gid not in one.groups:
         return False
     end_ms = (event.until_ms or inf) if event.is_interval else event.time_ms
-    return event.time_ms <= (one.until_ms or one.latest_ms or inf) and (one.since_ms or one.earliest_ms or 0) <= end_ms
+    # The crashes that caused an outage come before the part of it that is proven.
+    begin_ms = one.earliest_ms if event.kind == "crash" else one.since_ms or one.earliest_ms
+    return event.time_ms <= (one.until_ms or one.latest_ms or inf) and (begin_ms or 0) <= end_ms
 
 
 def _time_fields(one: Incident) -> Iterator[tuple[str, str]]:
@@ -204,7 +207,7 @@ def _time_fields(one: Incident) -> Iterator[tuple[str, str]]:
         )
         yield (
             "Lasted",
-            f"{'probably' if one.doubt else 'at least'} {format_duration(one.until_ms - one.since_ms)}{most}",
+            f"{'probably at least' if one.doubt else 'at least'} {format_duration(one.until_ms - one.since_ms)}{most}",
         )
     if one.keys:
         yield "Keys", f"{one.keys:,}. {one.text}"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import groupby
+from itertools import groupby, pairwise
 from math import inf
+from operator import itemgetter
 
 from shardkv.places import peer_name
 from shardkv.tools.cluster.files.claim import REMOVED
@@ -53,6 +55,8 @@ CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""
 OPEN_END = 0.08
 """A crash without a later start gets at least this share of the chart, so that its open interval can be seen."""
+NOTICE_S = 1.0
+"""A follower that runs usually notices within this time that its leader has stepped down."""
 COUNTS_MAX = 50_000
 """The chart has at most so many counts of writes. In a long run, each stands for a longer time."""
 ROLE_AFTER = {
@@ -269,6 +273,7 @@ def _peer_lanes(
     configured = {(int(gid), name) for config in configs for gid, names in config.groups.items() for name in names}
     for gid in sorted({trace.gid for trace in traces} | {gid for gid, _ in configured}):
         group = [trace for trace in traces if trace.gid == gid]
+        deserted = {event.term: event.time_ms for event in shown if event.gid == gid and event.cause == NO_MAJORITY}
         # A configuration names the peers as of the group's join, so it counts only if no log names any.
         members = _members(group) or {name: True for its_gid, name in sorted(configured) if its_gid == gid}
         for trace in group:
@@ -276,7 +281,7 @@ def _peer_lanes(
             is_member = members.get(peer_name(gid, trace.head.peer), True)
             # The old disk of a removed peer already says so in its name.
             name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
-            yield Lane(name, _lifetime_spans(events[trace.name], begin, end), group_name(gid))
+            yield Lane(name, _lifetime_spans(events[trace.name], deserted, begin, end), group_name(gid))
         yield from _unread_peer_lanes(gid, group, members, end)
 
 
@@ -305,8 +310,8 @@ def _removed_peer_names(group: Sequence[PeerTrace], members: Mapping[str, bool])
     return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head.peer), True)}
 
 
-def _lifetime_spans(events: Sequence[Event], begin: int, end: float) -> list[Span]:
-    """Return the spans of one disk's lane."""
+def _lifetime_spans(events: Sequence[Event], deserted: Mapping[int, int], begin: int, end: float) -> list[Span]:
+    """Return the spans of one disk's lane. `deserted` has, by term, when its leader stepped down for lack of a majority."""
 
     def at(time_ms: int | None) -> float:
         return end if time_ms is None else (time_ms - begin) / 1000
@@ -354,7 +359,21 @@ def _lifetime_spans(events: Sequence[Event], begin: int, end: float) -> list[Spa
     # An empty lane would look like a peer that never ran.
     if not role_changes:
         bars.append(Span("silent", 0.0, end, "has no journal of its starts and votes"))
+    for since, until, term in _silences(role_changes, {term: at(ms) for term, ms in deserted.items()}, end):
+        insort(role_changes, (since, "", term), key=itemgetter(0))
+        bars.append(Span("unknown", since, until, "has not missed its leader: it may be paused", "silent"))
     return [*role_spans(role_changes, end, begin), *bars, *marks]
+
+
+def _silences(
+    role_changes: Sequence[tuple[float, str, int]], deserted: Mapping[int, float], end: float
+) -> list[tuple[float, float, int]]:
+    """Return from when to when, and in which term, a peer seems to follow a leader that has stepped down."""
+    silences = []
+    for (since, role, term), (until, _, _) in pairwise([*role_changes, (end, "", 0)]):
+        if role == "follower" and since < deserted.get(term, inf) < until - NOTICE_S:
+            silences.append((deserted[term], until, term))
+    return silences
 
 
 def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[Fork]]) -> Lanes:

@@ -11,7 +11,7 @@ from shardkv.tools.common.failure_page import show_failure, step_cards
 from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Verdict
-from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
+from shardkv.tools.inspect.checks.incident import Incident, distinct_incidents, rank_incidents
 from shardkv.tools.inspect.cluster.collect_facts import Progress
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
@@ -129,17 +129,18 @@ class Report:
             escape_unprintable(text)
             for text in format_doubts(disks.cluster_doubts() if len(every) > 1 else disks.given_peer_doubts())
         ]
-        excerpt = read_excerpt(every, disks, self._activity, verdict.incidents, hidden)
+        incidents = distinct_incidents(verdict.incidents)
+        excerpt = read_excerpt(every, disks, self._activity, incidents, hidden)
         excerpt.limits += doubts
         excerpt.entries = list(map(hide, excerpt.entries))
-        browser = log_browser(excerpt, every, configs, found, verdict.incidents, self._paths)
+        browser = log_browser(excerpt, every, configs, found, incidents, self._paths)
         axis = time_axis(found, every, record)
         steps = step_cards(record.steps, axis) if record and not record.failure else {}
         cards = CardBuilder(axis, found, configs, excerpt.fork_times, self._paths)
         return replace(
             page(traces, found, configs, browser, old, excerpt.forks, self._activity, record),
-            headline=_incident_headline(verdict.incidents),
-            incidents=[cards.incident(one) for one in verdict.incidents],
+            headline=_incident_headline(incidents),
+            incidents=[cards.incident(one) for one in incidents],
             lists=steps | cards.other_card_sections(verdict.incidents),
             doubts=doubts,
         )

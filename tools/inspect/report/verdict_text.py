@@ -124,7 +124,7 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
     for one in incidents[:INCIDENTS_MAX]:
         when = ""
         if one.since_ms:
-            when = f", from {format_time(one.since_ms)}"
+            when = f", from {format_time(one.since_ms)}{' or earlier' * bool(one.doubt)}"
         elif one.earliest_ms:
             when = f", {'the last one ' * (one.kind == 'ended-together')}after {format_time(one.earliest_ms)}"
         yield f"incident  {one.title}{when}"
