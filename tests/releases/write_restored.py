@@ -12,7 +12,6 @@ import os
 import shutil
 import signal
 import sys
-import time
 from pathlib import Path
 
 from write_data import cli, rows
@@ -24,7 +23,7 @@ def main(backup: Path, top: Path) -> None:
     cli("restore", backup, "--tokens", "--ctrl-peers", 1)
     for peer in rows("status"):
         os.kill(peer["pid"], signal.SIGKILL)
-    time.sleep(1)  # tidy: a script without the tests' helpers; the peers must have ended
+    cli("down")  # waits until the killed peers have ended
     for name in ("ballast", "lock.mdb", "run", "logs"):  # not data; a start makes them again
         for path in list(top.rglob(name)):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
