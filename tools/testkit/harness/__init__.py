@@ -14,7 +14,7 @@ What a test calls:
     cluster             `Cluster`: all faults and waits, for real and simulated peers. Begin to read here
     process_cluster     `ProcessCluster`: carries the faults out on real processes
     workload            clients that use the cluster during the faults, and then check what they were told
-    churn               takes one group through everything that its peers must recover from
+    churn               takes one group through the usual faults that its peers must recover from
 
 What these use:
 

@@ -1,4 +1,4 @@
-"""`Cluster.churn`: take one group through everything that its peers must recover from, under a workload.
+"""`Cluster.churn`: take one group through the usual faults that its peers must recover from, under a workload.
 
 A seed draws the order of the *episodes*, their victims and their crash points. The audit and the workload do the judging.
 
@@ -217,15 +217,16 @@ class _Churn:
         self.happened.add(COMPACTION)
 
     async def _truncation(self, leader: str) -> None:
-        """Let a peer with a longer log of an older term take part in an election, and then drop its entries."""
+        """Hold an election on unequal disks with a peer whose log is longer but older. That peer then drops its entries."""
         async with self.group.isolating_leader(leader, entries=20) as own:
             cut_off = self.group.progress.get(leader)
             await self.group.take_down(leader)
             # Once all others have an entry of the new term, the old leader must not win.
             successor = await self.group.wait_until_healthy(without=leader)
             await self.group.kill(successor)
-        await self.group.start(leader)
-        await self.group.leader()
+        async with self.group.slow_disks():
+            await self.group.start(leader)
+            await self.group.leader()
         await self.group.start(successor)
         await self.group.wait_until_healthy()
         if own and cut_off and cut_off.last >= own[-1]:
@@ -303,10 +304,8 @@ class _Churn:
         if self._cluster._running(self._gid):
             await self._cluster.crash_group(self._gid)
         self.happened.add(CRASH_OF_ALL)
-        # One peer crashes again, with a vote in a term of which it has no entry. On unequal disks, a vote or an entry of
-        # the others can be durable before a peer's own.
-        async with self.group.slow_disks():
-            await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
+        # One peer crashes again, with a vote in a term of which it has no entry.
+        await self.group.crash_during(self.group.leader, self._rng.choice(self.group.peers), "save.done")
 
 
 def _check_no_violations(violations: list[str]) -> None:

@@ -146,8 +146,10 @@ class ChurnedGroup:
         slow = self._started_last if self._started_last not in ("", leader) else self.follower(leader)
         async with self._healing_disks():
             await self._cluster.slow_disk(slow, SLOW_SAVE_S)
+            # Another follower then has the entry before the leader, which must not count its own copy yet.
+            await self._cluster.slow_disk(leader, 2 * POLL_S)
             await self.append(leader, 1)
-            await trio.sleep(2 * POLL_S)  # for the other followers to acknowledge the entry
+            await trio.sleep(3 * POLL_S)  # for the leader to commit the entry
             if self._cluster._state(leader) != "down":
                 await self._cluster.stop(leader)
 

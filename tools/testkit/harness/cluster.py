@@ -142,7 +142,7 @@ class Cluster(ABC):
         return self._faults.require_async_with("workload", partial(checking_clients, self, limit_s, reconfigure))
 
     async def churn(self, gid: int, *, seed: int | None = None) -> list[str]:
-        """Take a group through everything that its peers must recover from, under a `workload` of its own.
+        """Take a group through the usual faults that its peers must recover from, under a `workload` of its own.
 
         Return those of these events that really happened: "election during a change", "crash of all", "dropped entries",
         "compaction", "snapshot installed", "lost data" and "change of members". The first needs two groups in the
