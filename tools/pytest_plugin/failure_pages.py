@@ -33,7 +33,7 @@ LIMIT_S = 20.0
 """How long one page may take."""
 PAGE = "shardkv_page"
 """The attribute of a report with its page: a dict with the `key` of its test function, and the `html` or a `problem`. It has
-neither if the process has left the page out."""
+neither if the process has drawn a page for that function already."""
 _PLUGIN = "shardkv-failure-pages"
 
 
@@ -77,7 +77,7 @@ def _at_most_one_line(page: dict[str, str]) -> Iterator[None]:
     except _TooSlow:
         page["problem"] = f"it took more than {LIMIT_S:g} s"
     except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # tidy: see the module's rule
-        page["problem"] = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+        page["problem"] = _sendable(" ".join(f"{type(error).__name__}: {error}".split())[:300])
 
 
 @contextmanager
@@ -102,6 +102,15 @@ def _time_limit() -> Iterator[None]:
         signal.setitimer(signal.ITIMER_REAL, *other_timer)
 
 
+def _sendable(text: str) -> str:
+    """Escape lone surrogates, as in a file name that is no UTF-8. With one in a report, xdist would end the whole run."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _over_limit() -> str:
+    return f"a run makes at most {PAGES_MAX}"
+
+
 class _FailurePages:
     """The pages of one run of pytest, or of one of its workers."""
 
@@ -122,13 +131,20 @@ class _FailurePages:
         if not report.failed:  # a plugin has changed its mind, and will run the test again
             delattr(report, PAGE)
             return
-        if draw is not None and page["key"] not in self._drawn and len(self._drawn) < PAGES_MAX:
-            self._drawn.add(page["key"])
-            with _at_most_one_line(page):
-                page["html"] = draw()
+        if draw is not None and page["key"] not in self._drawn:
+            self._draw(draw, page)
         if not (hasattr(self._config, "workerinput") or option_value(self._config, "--sim-reports")):
             delattr(report, PAGE)
             report.sections.append((SECTION, self._publish(report.nodeid, page)))
+
+    def _draw(self, draw: Callable[[], str], page: dict[str, str]) -> None:
+        # Attempts count, not pages, so that the limit also bounds the time.
+        if len(self._drawn) >= PAGES_MAX:
+            page["problem"] = _over_limit()
+            return
+        self._drawn.add(page["key"])
+        with _at_most_one_line(page):
+            page["html"] = _sendable(draw())
 
     def _publish(self, test: str, page: dict[str, str]) -> str:
         """Write a page if it is within the limits, and return the line for its report."""
@@ -143,8 +159,8 @@ class _FailurePages:
         if key in self._written:
             return f"no page: an earlier failure of this test has {self._written[key]}"
         if len(self._written) >= PAGES_MAX:
-            return f"no page: a run writes at most {PAGES_MAX}"
-        return "no page: an earlier one could not be made"
+            return f"no page: {_over_limit()}"
+        return "no page: that of an earlier failure of this test could not be made"
 
     def _write(self, test: str, html: str) -> Path:
         from shardkv.user_files import write_private
