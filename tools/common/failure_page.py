@@ -24,6 +24,7 @@ class Step:
 
     `depth` is 0 for the test's own call, 1 for an episode of a churn, and 2 for a call that an episode makes. A fault of a
     link, a disk or a paused process has the time `until_ms` at which the test ended it, which may be after the test's end.
+    With `is_swept`, it is the crash that a sweep has added to this run.
     """
 
     time_ms: float
@@ -32,6 +33,7 @@ class Step:
     depth: int = 0
     is_fault: bool = False
     until_ms: float = 0
+    is_swept: bool = False
 
     def describe(self) -> str:
         """Return the call with its place."""
@@ -146,13 +148,15 @@ def _last_step(steps: Sequence[Step], time_ms: float, fits: Callable[[Step], boo
 
 
 def _failing_step(test: FailedTest, steps: Sequence[Step], time_ms: float) -> Step | None:
-    """Return the last call or episode before the failure."""
-    # Another task of the test may have made calls during an episode, but the error then comes from the churn's line.
-    if (episode := _last_step(steps, time_ms, lambda step: step.depth == 1)) is not None:
-        churn = _last_step(steps, episode.time_ms, lambda step: step.depth == 0 and step.source == test.source)
-        if churn is not None and test.source:
-            return episode
-    return _last_step(steps, time_ms, lambda step: step.depth < 2)
+    """Return the episode in which a churn has failed, or else the last call before the failure."""
+    last = _last_step(steps, time_ms, lambda step: step.depth < 2)
+    episode = _last_step(steps, time_ms, lambda step: step.depth == 1)
+    if episode is None or not test.source:
+        return last
+    # An error of a churn comes from the churn's line, even if another task has made calls since the episode began.
+    if _last_step(steps, episode.time_ms, lambda step: step.depth == 0 and step.source == test.source):
+        return episode
+    return _last_step(steps, time_ms, lambda step: step.depth == 0)
 
 
 def show_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], moment: FailureMoment) -> Page:
@@ -222,11 +226,14 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
 
 
 def _describe_faults(steps: Sequence[Step], moment: FailureMoment) -> str:
-    """Name the faults that were in force, or else the last one before the failure."""
-    lasting = [step.describe() for step in steps if step.time_ms <= moment.time_ms < step.until_ms]
-    if in_force := [*moment.faults, *lasting]:
-        return f"In force: {'; '.join(in_force)}."
-    if last := _last_step(steps, moment.time_ms, lambda step: step.is_fault):
+    """Name a sweep's crash and the faults that were in force, or else the last fault before the failure."""
+    earlier = [step for step in steps if step.time_ms <= moment.time_ms]
+    sentences = [f"From {step.text}." for step in earlier if step.is_swept]
+    if in_force := [*moment.faults, *(step.describe() for step in earlier if moment.time_ms < step.until_ms)]:
+        sentences.append(f"In force: {'; '.join(in_force)}.")
+    elif last := _last_step(steps, moment.time_ms, lambda step: step.is_fault):
         ago_s = (moment.time_ms - last.time_ms) / 1000
-        return f"None of the test's faults was in force. The last one, {ago_s:.3f} s earlier: {last.describe()}."
-    return "No fault was recorded before it."
+        sentences.append(
+            f"None of the test's faults was in force. The last one, {ago_s:.3f} s earlier: {last.describe()}."
+        )
+    return " ".join(sentences) or "No fault was recorded before it."

@@ -118,7 +118,7 @@ def _failed_test(item: pytest.Item, error: BaseException | None, message: str, s
     chain = [] if error is None else _chain_to_first_leaf(error)
     frames = [frame for one in chain for frame in walk_tb(one.__traceback__)]
     # A bug of a simulated peer does not pass through the test, but cancels it.
-    in_test = _last_in_test(item, frames) or _last_in_test(item, subject.interrupted_at())
+    in_test = _last_in_test(item, subject.interrupted_at()) or _last_in_test(item, frames)
     raised_at = _place(frames[-1]) if frames and _is_worth_naming(frames[-1][0]) else ""
     source = _place(in_test) if in_test else ""
     return FailedTest(

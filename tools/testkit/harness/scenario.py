@@ -24,7 +24,9 @@ from shardkv.tools.testkit.harness.fault_log import FaultLog, TimedLines
 from shardkv.tools.testkit.harness.peer_exits import PeerExit
 
 _OF_LINKS = ("isolate", "partition", "cut_one_way", "slow_link")
-_OF_DISKS = ("slow_disk", "disk_full", "disk_error")
+_LONG_LOGS = "the logs of group "
+"""The beginning of a churn's fault of all disks of a group. They are healed together."""
+_OF_DISKS = ("slow_disk", "disk_full", "disk_error", _LONG_LOGS)
 _OF_PROCESSES = ("kill", "stop", "power_cut", "crash_group", "crash_at", "wipe", "damage")
 _ENDS = {
     "heal": _OF_LINKS,
@@ -90,6 +92,8 @@ def _known_exit(end: PeerExit) -> KnownExit:
 
 
 def _call_and_peer(line: str) -> tuple[str, str]:
+    if line.startswith(_LONG_LOGS):
+        return _LONG_LOGS, ""
     call, peer, *_ = *line.split(), "", ""
     return call, peer
 
@@ -102,13 +106,15 @@ def _explained(calls: Sequence[Step]) -> list[Step]:
         call, peer = _call_and_peer(step.text)
         for earlier in list(lasting):
             its_call, its_peer = _call_and_peer(steps[earlier].text)
-            if its_call in _ENDS.get(call, ()) and (its_call in _OF_LINKS or its_peer == peer):
+            if its_call in _ENDS.get(call, ()) and (its_call in _OF_LINKS or its_peer in (peer, "")):
                 steps[earlier] = replace(steps[earlier], until_ms=step.time_ms)
                 lasting.remove(earlier)
         if call in (*_OF_LINKS, *_OF_DISKS, "pause"):
             steps[position] = replace(step, is_fault=True, until_ms=LAST_MS)
             lasting.append(position)
-        elif (call in _OF_PROCESSES and not step.text.endswith(_NOT_REACHED)) or step.text.startswith(_SWEEP):
+        elif step.text.startswith(_SWEEP):
+            steps[position] = replace(step, is_swept=True)
+        elif call in _OF_PROCESSES and not step.text.endswith(_NOT_REACHED):
             steps[position] = replace(step, is_fault=True)
     return steps
 
@@ -129,6 +135,6 @@ def _with_depths(calls: Sequence[Step]) -> Iterator[Step]:
             yield replace(step, text=f"episode {episodes}, {step.text.removeprefix(_EPISODE)}", source="", depth=1)
         elif step.text.startswith(_FINAL_CHECKS):
             churn = None
-            yield replace(step, text="the checks after its last episode", source="", depth=1)
+            yield replace(step, text="final checks", source="", depth=1)
         else:
             yield replace(step, source="", depth=2)
