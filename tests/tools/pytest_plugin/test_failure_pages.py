@@ -1,0 +1,329 @@
+"""The page of a failed test, and the record beside its disks."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import zlib
+from base64 import urlsafe_b64decode
+from pathlib import Path
+
+import pytest
+
+import shardkv.disks
+from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE, read_record
+from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.tools.pytest_plugin.failure_facts import Secrets
+from tests.support.chromium import chromium
+from tests.support.inner_pytest import failure_reports, run_test_file
+from tests.tools.seen import Seen
+
+CLUSTERS = """
+import pytest, trio
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.raftlog import rsm
+
+ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
+THREE = ONE | {"replicas": 3}
+
+async def test_plain(shardkv_both):
+    async with shardkv_both(**THREE) as cluster:
+        cluster.pause("server-1-1")
+        cluster.resume("server-1-1")
+        await cluster.kill("server-1-0")  # plain kill
+        cluster.isolate("server-1-1")  # plain cut
+        await trio.sleep(0.1)
+        assert False, "<script>alert(1)</script>"  # plain failure
+
+async def test_last_step(shardkv_both):
+    async with shardkv_both(**THREE) as cluster:
+        await cluster.crash_group(1)
+        assert False
+
+async def test_lost(shardkv_both):
+    async with shardkv_both(**ONE) as cluster, cluster.client() as kv, cluster.workload() as load:
+        await cluster.slow_disk("server-1-0", 0.01)
+        await kv.delete(load.history[0].key)
+        await trio.sleep(0.5)
+        await cluster.heal_disk("server-1-0")
+
+async def test_bug(shardkv_both, monkeypatch):
+    async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
+        monkeypatch.setattr(GroupMachine, "apply", lambda *_: {}["price"])
+        await kv.put("key", b"")  # waits for the bug
+
+async def test_churn(shardkv_both, monkeypatch):
+    async with shardkv_both(**ONE) as cluster:
+        write = rsm.write_applied
+        monkeypatch.setattr(rsm, "write_applied", lambda txn, at, *more: write(txn, at._replace(term=99), *more))
+        await cluster.churn(1)
+
+async def test_wiped(shardkv_both):
+    async with shardkv_both(**THREE) as cluster:
+        await cluster.kill("server-1-0"), await cluster.wipe("server-1-0"), await cluster.replace("server-1-0")
+        assert False
+
+async def test_early(shardkv_both):
+    assert False, "before any cluster"
+
+@pytest.mark.sim_cluster_sweep("server-1-0", points="save.*", most=2)
+async def test_swept(shardkv_both):
+    async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
+        cluster.sweep_from_here()
+        await kv.put("key", b"")
+        await cluster.settle()
+        assert not any("the sweep" in line for line in cluster._faults.lines)
+"""
+
+
+def line_of(source, comment):
+    return next(f"test_suite.py:{n}" for n, line in enumerate(source.splitlines(), 1) if line.endswith(f"# {comment}"))
+
+
+def page_line(report):
+    return re.search(r"-+ shardkv page -+\n(.*)", report)[1]
+
+
+def read_page(report):
+    return Seen(Path(page_line(report)).read_text())
+
+
+def disks_of(report):
+    return Path(re.search(r"their disks: shardkv inspect (\S+)", report)[1])
+
+
+def run(folder, source, *options, conftest=""):
+    (folder / "conftest.py").write_text(conftest)
+    return run_test_file(folder, source, "--tb=short", f"--basetemp={folder / 'runs'}", *options, others=True)
+
+
+@pytest.fixture(scope="module")
+def reports(tmp_path_factory):
+    output = run(tmp_path_factory.mktemp("pages"), CLUSTERS, "-k", "[sim")
+    assert "8 failed" in output, output
+    return {name.partition("[")[0]: report for name, report in failure_reports(output).items()}
+
+
+@pytest.mark.slow
+def test_simulated_failures_explain_themselves(reports, tmp_path):
+    """One test for all, because each worker of xdist would run the fixture again."""
+    check_first_screen(Path(page_line(reports["test_plain"])), tmp_path)
+    check_failed_checks(reports)
+    check_teardown_is_no_incident(reports)
+    check_unreadable_records(shutil.copytree(disks_of(reports["test_plain"]), tmp_path / "disks"))
+    assert "before any cluster" in read_page(reports["test_early"]).words
+    assert ("server-1-0", "dashed", "loses its disk") in read_page(reports["test_wiped"]).spans
+    swept = read_page(reports["test_swept"]).words
+    assert "--sim-crash" in swept and "From the sweep: server-1-0" in swept, swept
+    # Of all runs of the sweep, only the reported one leaves its disks.
+    assert len(list(disks_of(reports["test_swept"]).parents[1].glob("sim-cluster-[0-9]*/copy-*"))) == 7
+
+
+def check_first_screen(file, folder):
+    with chromium(folder / "browser") as tab:
+        tab.resize(1366, 768)
+        tab.open(file)
+        assert tab.text("h1") == "<script>alert(1)</script>" and "FAILED" in tab.text("#verdict")
+        detail = tab.text("#about-incident-1")
+        assert detail.startswith(f"AssertionError at {line_of(CLUSTERS, 'plain failure')} ")
+        killed = f"server-1-0 is down: the test killed it ({line_of(CLUSTERS, 'plain kill')})"
+        assert f"In force: {killed}; isolate server-1-1 ({line_of(CLUSTERS, 'plain cut')})." in detail
+        assert "pytest 'test_suite.py::test_plain[sim]' --sim-seed 1" in detail
+        assert "Time, virtual" in tab.text("#chart") and "isolate server-1-1" in tab.text("#chart")
+        for selector in ".card", ".flag", "#about-incident-1 dl", ".events tbody tr:last-child":
+            box = tab.value(f"document.querySelector({selector!r}).getBoundingClientRect().toJSON()")
+            assert box["height"] and box["top"] >= 0 and box["bottom"] <= 768, selector
+
+
+def check_failed_checks(reports):
+    lost = read_page(reports["test_lost"])
+    assert any(span.lane == "clients" and "OFFENDING" in span.text for span in lost.spans)
+    assert "s before the test ended: the last of the offending" in lost.words
+    assert "In force: slow_disk server-1-0" in lost.words  # although it was healed before the error
+    bug = read_page(reports["test_bug"]).words
+    assert "server-1-0 dies of a bug: KeyError: 'price'" in bug
+    assert f"KeyError at {line_of(CLUSTERS, 'waits for the bug')}" in bug
+    churn = read_page(reports["test_churn"])
+    number, episode = re.search(r"failed in episode (\d+) of \d+: (.*)\.", reports["test_churn"]).groups()
+    assert f"In the churn's episode {number}, {episode}." in churn.words
+    assert any(span.lane.startswith("server-") and span.text.startswith("fails its audit") for span in churn.spans)
+
+
+def check_teardown_is_no_incident(reports):
+    assert judge([disks_of(reports["test_lost"])]).incidents == ()
+    events = shardkv.disks.open(disks_of(reports["test_plain"])).timeline()
+    assert [(event.peer, event.text) for event in events if event.kind == "crash"] == [
+        ("server-1-0", "is down: the test killed it")
+    ]
+    incidents = judge([disks_of(reports["test_last_step"])]).incidents
+    assert incidents and {peer for one in incidents for peer in one.peers} == {f"server-1-{n}" for n in range(3)}
+
+
+def check_unreadable_records(folder):
+    record = json.loads((folder / RECORD_FILE).read_text())
+    assert read_record(folder) is not None
+    changes = {"end_ms": "soon"}, {"end_ms": 1e300}, {"running": "server-1-1"}, {"steps": [{}]}, {"failure": 1}
+    for text in "", "[]", "[" * 100_000, *(json.dumps(record | change) for change in changes):
+        (folder / RECORD_FILE).write_text(text)
+        assert read_record(folder) is None, text[:80]
+    assert sum(event.kind == "crash" for event in shardkv.disks.open(folder).timeline()) == 4
+
+
+REAL = """
+def test_real(shardkv_cluster):
+    with shardkv_cluster(ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        token, secret = ((cluster.folder / name).read_text().strip() for name in ("admin.token", "cluster.secret"))
+
+        async def store():
+            async with cluster.client() as kv:
+                await kv.put("stored-token", token.encode())
+
+        cluster.run(store)
+        cluster.run(cluster.kill, "server-1-0")  # the kill
+        assert token == secret
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_the_page_of_real_processes_has_no_secret(tmp_path):
+    report = failure_reports(run(tmp_path, REAL))["test_real"]
+    html = Path(page_line(report)).read_text()
+    (record,) = tmp_path.glob(f"runs/test_real0/cluster-1/{RECORD_FILE}")
+    entries = zlib.decompress(urlsafe_b64decode(re.search(r'id="packed"[^>]*>([^<]*)', html)[1])).decode()
+    assert "stored-token" in entries and f"the test killed it ({line_of(REAL, 'the kill')})" in Seen(html).words
+    for name in "admin.token", "cluster.secret":
+        digits = re.search("[0-9a-f]{48,}", record.with_name(name).read_text())[0]
+        assert not [at for at in range(len(digits) - 11) if digits[at : at + 12] in html + entries + record.read_text()]
+    crashes = [event.peer for event in shardkv.disks.open(record.parent).timeline() if event.kind == "crash"]
+    assert crashes == ["server-1-0"]
+    assert [file.stat().st_mode & 0o777 for file in (record, Path(page_line(report)))] == [0o600, 0o600]
+
+
+def test_parts_of_a_token_are_hidden_and_other_numbers_stay():
+    token = "0123456789abcdef" * 4
+    text = f"'{token[:12]}...{token[-13:]}' {'7e' * 32} at 1800000002099 in cluster feedbeef01"
+    assert Secrets([], token).hide(text) == "'(hidden)...(hidden)' (hidden) at 1800000002099 in cluster feedbeef01"
+
+
+WORLDS = """
+import pytest, trio
+from pathlib import Path
+
+async def test_fails(world):
+    world.host("server", trio.sleep_forever)
+    world.net.block("server", "test")
+    world.net.unblock("server", "test")
+    world.net.hosts["server"].pause()  # the pause
+    await trio.sleep(1)
+    assert False, "planned"
+
+async def test_passes(world):
+    pass
+
+@pytest.mark.xfail
+async def test_expected(world):
+    assert False
+
+@pytest.mark.xfail(strict=True)
+async def test_unexpected(world):
+    pass
+
+@pytest.fixture
+def breaks(world):
+    yield
+    raise OSError("in the teardown")
+
+async def test_teardown(world, breaks):
+    pass
+
+@pytest.mark.sim_sweep("disk")
+async def test_swept(world):
+    host = world.host("disk")
+    await host.run(Path("note").write_text, "milk")
+    host.crash()
+    assert (host.folder / "note").exists(), "no UTF-8: \\udcff"
+"""
+
+
+def pages_in(folder):
+    return sorted(file.name for file in folder.glob("runs/**/*.html"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "where", [(), ("-n", "2"), ("--sim-executor", "concurrent.futures:ThreadPoolExecutor"), ("--shrink",)], ids=str
+)
+def test_each_failed_function_gets_one_page_wherever_it_runs(tmp_path, where):
+    output = run(tmp_path, WORLDS, "--sim-seeds", "2", *where)
+    names = [name.partition("-")[0] for name in pages_in(tmp_path)]
+    assert names == ["test_fails", "test_swept", "test_teardown"], output
+    assert f"are in {tmp_path / 'runs/shardkv-pages'} (3 written, 3 left out)" in output
+    assert output.count("no page: an earlier failure of this test has ") == 3
+
+
+@pytest.mark.slow
+def test_the_page_of_a_world_names_its_faults_and_outlives_the_file_of_events(tmp_path):
+    reports = failure_reports(run(tmp_path, WORLDS, "--sim-events", "events.html"))
+    page = read_page(reports["test_fails"])
+    assert "In force: server is paused." in page.words and "this cut ends: server cannot reach test" in page.words
+    assert page.spans[3][::2] == ("step", f"4: server is paused ({line_of(WORLDS, 'the pause')})")
+    assert "server continues" not in page.words  # only the teardown resumes it
+    assert "--sim-points" in read_page(reports["test_swept"]).words
+    assert '<tr data-at="0.0" data-group="">' in (events := (tmp_path / "events.html").read_text())
+    assert 'class="bad"' not in events.partition("<tbody>")[2].partition("</tbody>")[0]
+
+
+TROUBLE = """
+import pytest, signal, time, warnings
+from shardkv.tools.common.page import Page
+from shardkv.tools.pytest_plugin import failure_pages
+
+failure_pages.PAGES_MAX = 5
+html = Page.html
+
+def troubled(page):
+    if "raises" in page.title:
+        warnings.warn("a warning")
+        raise OSError("no space")
+    if "struck" in page.title:
+        pytest.fail("Timeout")
+    if "hangs" in page.title:
+        signal.setitimer(signal.ITIMER_REAL, 0.01)  # the page's own limit, which is over now
+        time.sleep(100)
+    if "timeout" in page.title:
+        time.sleep(0.6)
+    return html(page)
+
+Page.html = troubled
+"""
+TROUBLED = """
+import signal
+
+async def test_raises(world): assert False
+async def test_struck(world): assert False
+async def test_hangs(world): assert False
+
+def test_timeout(world):
+    signal.setitimer(signal.ITIMER_REAL, 0.5)  # pytest-timeout's alarm is due while the page is made
+    assert False
+
+async def test_fifth(world): assert False
+async def test_sixth(world): assert False
+def test_passes(): pass
+"""
+
+
+@pytest.mark.slow
+def test_a_page_that_cannot_be_made_costs_one_line(tmp_path):
+    output = run(tmp_path, TROUBLED, "--timeout=100", conftest=TROUBLE)
+    assert re.search(r"= 6 failed, 1 passed in ", output), output
+    assert {name: page_line(report) for name, report in failure_reports(output).items()} == {
+        "test_raises": "no page: OSError: no space",
+        "test_struck": "no page: Failed: Timeout",
+        "test_hangs": "no page: it took more than 20 s",
+        "test_timeout": str(tmp_path / "runs/shardkv-pages/test_timeout.html"),
+        "test_fifth": str(tmp_path / "runs/shardkv-pages/test_fifth.html"),
+        "test_sixth": "no page: a run makes at most 5",
+    }
