@@ -10,11 +10,14 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import pairwise
+from types import FrameType
 from typing import Any, NamedTuple
 
 import sniffio
 import trio
 
+from shardkv.tools.common.scheduler import check_private_names
 from shardkv.tools.testkit.check_crashes.side_effects import explain_side_effect
 from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_failure
@@ -87,12 +90,23 @@ def has_busy_threads() -> bool:
     for top in sys._current_frames().values():
         files = {frame.f_code.co_qualname: frame.f_code.co_filename for frame, _ in traceback.walk_stack(top)}
         waits = files.get("_worker", "").endswith("futures/thread.py") and "_WorkItem.run" not in files
-        busy += not (waits or "Future.set_result" in files or "WorkerThread._work" in files)
+        # Trio's worker runs its job through `outcome.capture`. It is idle in the rest of `_handle_job`, which reports
+        # the result, and may not have returned yet when the action does.
+        waits |= "WorkerThread._work" in files and not _runs_a_job_of_trio(top)
+        busy += not (waits or "Future.set_result" in files)
     return busy > 1
+
+
+def _runs_a_job_of_trio(top: FrameType) -> bool:
+    names = [frame.f_code.co_qualname for frame, _ in traceback.walk_stack(top)]
+    return ("capture", "WorkerThread._handle_job") in pairwise(names)
 
 
 def forget_event_loops() -> None:
     """The test may be async. Its loop and its worker threads do not run in a fork."""
+    check_private_names(
+        "_run.GLOBAL_RUN_CONTEXT", "_thread_cache.THREAD_CACHE._idle_workers", "_thread_cache.WorkerThread._handle_job"
+    )
     core: Any = sys.modules["trio._core"]
     vars(core._run.GLOBAL_RUN_CONTEXT).clear()
     core._thread_cache.THREAD_CACHE._idle_workers.clear()

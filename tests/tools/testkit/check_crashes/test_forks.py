@@ -13,6 +13,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -351,6 +352,17 @@ def test_an_exception_in_a_thread_is_a_failure(sweep):
 def test_a_thread_that_has_work_left_is_not_tried(sweep):
     summary = sweep(None, lambda: (Path("f").touch(), threading.Timer(300, bad, [NEW]).start()), Path("f").touch)
     assert summary.startswith("4 disk states; not tried: what threads do after")
+
+    async def abandons_a_thread():
+        Path("f").touch()
+        started = threading.Event()
+        async with trio.open_nursery() as nursery:
+            work = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
+            nursery.start_soon(work, lambda: (started.set(), threading.Event().wait(300)))
+            await trio.to_thread.run_sync(started.wait)
+            nursery.cancel_scope.cancel()
+
+    assert "not tried: what threads do after" in sweep(None, abandons_a_thread, Path("f").touch, runs=1)
     for save in (on_trio, on_asyncio):  # their workers are idle
         assert "not tried" not in sweep(*save_and_load_case(save), runs=1)
 
