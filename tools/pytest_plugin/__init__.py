@@ -33,6 +33,7 @@ from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_o
 from shardkv.tools.pytest_plugin.replay import is_soft_failure
 
 pytest_plugins = (
+    "shardkv.tools.pytest_plugin.progress",  # the progress line, and the report after Ctrl-C
     "shardkv.tools.pytest_plugin.audit",  # the restarts of peers
     "shardkv.tools.pytest_plugin.real_and_sim",  # tests that run on both kinds of cluster
     "shardkv.tools.pytest_plugin.world_fixture",  # tests that run in the fixture `world`

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from shardkv.tools.common.progress_line import ProgressLine
 from shardkv.tools.pytest_plugin.items import (
     SweepVerdict,
     real_or_sim_case,
@@ -21,7 +22,7 @@ from shardkv.tools.pytest_plugin.items import (
     uses_fixture,
 )
 from shardkv.tools.pytest_plugin.options import option_name, option_value
-from shardkv.tools.pytest_plugin.replay import replay
+from shardkv.tools.pytest_plugin.replay import replay, reporting_interruption
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
@@ -98,7 +99,7 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
 
     def test(run: PointSweepRun) -> RunOutcome:
         state.cluster_run = run
-        ending, report = replay(item)
+        ending, report = replay(item, progress)
         if report is not None:
             reports[run] = report
         return ending
@@ -106,12 +107,16 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
     if option_value(item.config, "--sim-points") == "all":
         sweep.most = sweep.most_failures = None
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
-    sweep.run(test)
+    with reporting_interruption(item, sweep, lambda: _failure_lines(item, sweep)), ProgressLine(item.name) as progress:
+        sweep.run(test)
     verdict = SweepVerdict(sweep.summary(), sweep.problem, _failure_lines(item, sweep))
     state.cluster_run = PointSweepRun()
     if sweep.failures and not sweep.problem:  # an expected failure must not hide an unexpected one
         state.cluster_run = min((run for run, _ in sweep.failures), key=lambda run: not reports[run].failed)
         verdict.fails_in = str(reports[state.cluster_run].when)
+    elif sweep.first.stops:
+        verdict.may_hang = True
+        verdict.failures = [report.longreprtext for report in reports.values()]
     elif sweep.first.error or sweep.first.skipped:
         verdict.fails_in = str(next(iter(reports.values())).when)
     if sweep.is_sample:

@@ -44,6 +44,8 @@ class SweepVerdict:
     fails_in: str = ""
     """The phase in which the last run has failed before."""
     causes: Sequence[FailureCause] = ()
+    may_hang: bool = False
+    """A timeout has ended the run without a fault. It strikes only once, so that run must not be repeated."""
 
 
 class PageSubject(NamedTuple):

@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from shardkv.tools.common.progress_line import ProgressLine, StopReport
 from shardkv.tools.pytest_plugin.items import state_of
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
+    from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep
+    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep
 
 
-def replay(item: Any) -> tuple[RunOutcome, pytest.TestReport | None]:
+def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestReport | None]:
     """Run a test with new fixtures; those of wider scopes stay. pytest has no public way to do that.
 
-    Returns how it ended, and the report of the phase that failed or was skipped.
+    Counts the run in `progress`. Returns how it ended, and the report of the phase that failed or was skipped.
     """
     from _pytest.runner import CallInfo
 
-    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
+    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_timeout
 
     state, ending, properties = state_of(item), RunOutcome(), list(item.user_properties)
     failed, state.reported = None, False
@@ -29,9 +33,17 @@ def replay(item: Any) -> tuple[RunOutcome, pytest.TestReport | None]:
             continue
         hook = partial(getattr(item.ihook, f"pytest_runtest_{when}"), item=item, **more)
         call = CallInfo.from_call(hook, when, (pytest.exit.Exception, KeyboardInterrupt))  # type: ignore[arg-type]
-        report = item.ihook.pytest_runtest_makereport(item=item, call=call)
-        if (call.excinfo is not None or is_soft_failure(report)) and not ending.error:
-            failed, ending = report, _run_outcome(call.excinfo, report)
+        try:
+            report = item.ihook.pytest_runtest_makereport(item=item, call=call)
+        except pytest.fail.Exception as error:
+            if not is_timeout(error):
+                raise
+            ending = RunOutcome.of(error)._replace(stops=True)  # the fixtures still need their teardown
+            continue
+        if call.excinfo is not None or is_soft_failure(report):
+            outcome = _run_outcome(call.excinfo, report)
+            if outcome.stops or not ending.error:
+                failed, ending = report, outcome
     state.reported = True
     item.user_properties[:] = properties
     item._report_sections.clear()
@@ -39,7 +51,28 @@ def replay(item: Any) -> tuple[RunOutcome, pytest.TestReport | None]:
         vars(item).pop("_instance", None)
         item._obj = None
     item._initrequest()
+    progress.count_run(has_failed=bool(ending.error))
     return ending, failed
+
+
+@contextmanager
+def reporting_interruption(
+    item: pytest.Item, sweep: Sweep | PointSweep, failures: Callable[[], list[str]]
+) -> Iterator[None]:
+    """Run a sweep in this block. After Ctrl-C, pytest then prints its summary and its `failures`.
+
+    A timeout between two runs becomes the sweep's `problem`, as one inside a run does. It would end all of pytest."""
+    from shardkv.tools.testkit.world.sweeps.sweep import is_timeout
+
+    try:
+        yield
+    except KeyboardInterrupt as error:
+        error.add_note(StopReport("\n".join([f"{item.nodeid}: {sweep.summary()}", *failures()])))
+        raise
+    except pytest.fail.Exception as error:
+        if not is_timeout(error):
+            raise
+        sweep.problem = f"The sweep was stopped: {error}"
 
 
 def is_soft_failure(report: pytest.TestReport) -> bool:
@@ -48,12 +81,14 @@ def is_soft_failure(report: pytest.TestReport) -> bool:
 
 
 def _run_outcome(raised: Any, report: pytest.TestReport) -> RunOutcome:
-    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_timeout
+    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_interruption
 
     if raised is not None and raised.errisinstance(pytest.skip.Exception):
         return RunOutcome(skipped=True)
     text = (str(report.longrepr) if raised is None else raised.exconly(tryshort=True)).strip() or "failed"
     if raised is None:
         return RunOutcome(text.splitlines()[0])
-    stops = is_timeout(raised.value)  # pytest-timeout strikes only once
+    if isinstance(raised.value, BaseExceptionGroup) and raised.value.subgroup(KeyboardInterrupt):
+        raise KeyboardInterrupt from raised.value  # pytest takes a group for an ordinary failure
+    stops = is_interruption(raised.value)  # pytest-timeout strikes only once
     return RunOutcome.of(raised.value)._replace(error=text.splitlines()[0], stops=stops)

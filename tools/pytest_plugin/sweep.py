@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from shardkv.tools.common.progress_line import ProgressLine
 from shardkv.tools.pytest_plugin.items import (
     ItemState,
     SweepVerdict,
@@ -24,7 +25,7 @@ from shardkv.tools.pytest_plugin.items import (
     uses_fixture,
 )
 from shardkv.tools.pytest_plugin.options import option_name, option_value
-from shardkv.tools.pytest_plugin.replay import is_soft_failure, replay
+from shardkv.tools.pytest_plugin.replay import is_soft_failure, replay, reporting_interruption
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import FailureCause, RunOutcome
@@ -129,13 +130,20 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
     if option_value(item.config, "--sim-twice"):
         sweep.remarks.append(f"{option_name(item.config, '--sim-twice')} compares only the run without a fault")
     failed: dict[SweepRun, pytest.TestReport] = {}
-    sweep.run(partial(_run_unreported, item, failed))
+    with (
+        reporting_interruption(item, sweep, lambda: _failure_lines(item, sweep.causes())),
+        ProgressLine(item.name) as progress,
+    ):
+        sweep.run(partial(_run_unreported, item, progress, failed))
     verdict = SweepVerdict(sweep.summary(), sweep.problem, causes=sweep.causes())
     state.play = SweepRun(marker.args, kinds=kinds)
     if sweep.failures and not sweep.problem:  # one that is expected must not hide one that is not
         state.play = min((play for play, _ in sweep.failures), key=lambda play: (not failed[play].failed, play.size()))
         state.play.copies = True
         verdict.fails_in = str(failed[state.play].when)
+    elif sweep.first.stops:
+        verdict.may_hang = True
+        verdict.failures = [report.longreprtext for report in failed.values()]
     elif sweep.first.error or sweep.first.skipped:
         verdict.fails_in = str(next(iter(failed.values())).when)
         verdict.failures = [f"in the first run: {sweep.first.error}"] if sweep.first.error else []
@@ -153,9 +161,11 @@ def _failure_lines(item: pytest.Item, causes: Sequence[FailureCause]) -> list[st
     return lines
 
 
-def _run_unreported(item: pytest.Item, failed: dict[SweepRun, pytest.TestReport], play: SweepRun) -> RunOutcome:
+def _run_unreported(
+    item: pytest.Item, progress: ProgressLine, failed: dict[SweepRun, pytest.TestReport], play: SweepRun
+) -> RunOutcome:
     state_of(item).play = play
-    ending, report = replay(item)
+    ending, report = replay(item, progress)
     if report is not None:
         failed[play] = report
     return ending
@@ -178,13 +188,39 @@ def _check_crashes_summary() -> str:
     return f"{len(calls)} sweeps, each of all points and disk states"
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Leave out a last run that may hang. The verdict's problem fails the test."""
+    state = state_if_any(pyfuncitem)
+    return True if state is not None and state.verdict is not None and state.verdict.may_hang else None
+
+
+def _raising_subtests_in_a_sweep(item: pytest.Item, failures: list[BaseException]) -> AbstractContextManager[None]:
+    """Make a failed subtest an ordinary failure in the unreported runs, and in a last run that repeats one of them.
+
+    Subtests report themselves, so pytest would print each failed run, and the sweep would take it for a pass."""
+    if (state := state_if_any(item)) is None:
+        return nullcontext()
+    has_fault = bool(state.play and state.play.cuts) or bool(state.cluster_run and state.cluster_run.crash)
+    if state.reported and not has_fault and not (state.verdict and state.verdict.fails_in):
+        return nullcontext()
+    from shardkv.tools.testkit.world.in_process_check import raising_subtests
+
+    return raising_subtests(failures)
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """A test with the marker must not pass if its hosts are in a world that nobody sweeps.
 
     The marker of a class or module may be meant for its other tests, so that is only a warning."""
     before = getattr(_active_world(), "unswept", 0)
-    yield
+    failed_subtests: list[BaseException] = []
+    with _raising_subtests_in_a_sweep(item, failed_subtests):
+        outcome = yield
+    # The test has caught what a real subtest would never have raised. pluggy has this method since 1.1.
+    if failed_subtests and outcome.excinfo is None and hasattr(outcome, "force_exception"):
+        outcome.force_exception(failed_subtests[0])
     if (
         getattr(_active_world(), "unswept", 0) != before
         and item.get_closest_marker("sim_sweep")
@@ -213,6 +249,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         setattr(report, OF_CHECK_CRASHES, True)
     # There is no verdict for an ordinary test, nor for the runs before the last one.
     if (state := state_if_any(item)) is None or (verdict := state.verdict) is None:
+        return
+    if state.is_in_call:  # the report of a subtest
         return
     problem = ""
     if report.when == "call":

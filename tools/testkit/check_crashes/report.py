@@ -5,11 +5,13 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from shardkv.tools.testkit.check_crashes.crash_test import CrashTest
+from shardkv.tools.common.progress_line import ProgressLine, StopReport
+from shardkv.tools.testkit.check_crashes.crash_test import CrashTest, RecordedRun
 from shardkv.tools.testkit.check_crashes.folder import write_tree
 from shardkv.tools.testkit.check_crashes.sweeps import BaseSweep, FaultSweep, InterruptSweep, KillSweep, PowerCutSweep
 from shardkv.tools.testkit.world.base.current import active
 from shardkv.tools.testkit.world.in_process_check import SHOWN, replace_kept_folder
+from shardkv.tools.testkit.world.sweeps.sweep import is_interruption
 
 KINDS: dict[str, tuple[type[BaseSweep], str]] = {
     "crash": (PowerCutSweep, "a power cut"),
@@ -29,10 +31,41 @@ def run_sweeps(trial: CrashTest, kinds: tuple[str, ...]) -> str:
     summary of what was tried if the check always passes. Otherwise raise `AssertionError` with a report of the failures.
     """
     __tracebackhide__ = True
-    action = trial.record_action(kinds)
-    sweeps = {kind: KINDS[kind][0](trial, kind) for kind in kinds}
+    progress = ProgressLine("check_crashes")
+    sweeps = {kind: KINDS[kind][0](trial, kind, progress) for kind in kinds}
+    unfinished = list(sweeps.values())
+    try:
+        with progress:
+            action = trial.record_action(kinds)
+            while unfinished:
+                unfinished[0].run(action)
+                del unfinished[0]
+            return _summarize_or_fail(trial, sweeps, action, progress)
+    except BaseException as error:  # tidy: it is raised again
+        if is_interruption(error):
+            error.add_note(_stop_report(trial, sweeps, unfinished))
+        raise
+
+
+def _stop_report(trial: CrashTest, sweeps: dict[str, BaseSweep], unfinished: list[BaseSweep]) -> StopReport:
+    """Report what the sweeps have found until Ctrl-C or a timeout. The first `unfinished` one was running."""
+    if unfinished:
+        unfinished[0].note_interruption()
+    lines = ["check_crashes was stopped:"]
+    for kind, sweep in sweeps.items():
+        lines.append(f"{kind}: {'not tried' if sweep in unfinished[1:] else sweep.summary([])}")
     for sweep in sweeps.values():
-        sweep.run(action)
+        if sweep.failures:
+            lines += ["", *_format_failures(trial, sweep)]
+    return StopReport("\n".join(lines).rstrip())
+
+
+def _summarize_or_fail(
+    trial: CrashTest, sweeps: dict[str, BaseSweep], action: RecordedRun, progress: ProgressLine
+) -> str:
+    """Return the summary of the finished sweeps, or raise `AssertionError` with their failures."""
+    __tracebackhide__ = True
+    kinds = tuple(sweeps)
     failed = [sweep for sweep in sweeps.values() if sweep.failures]
     remarks = trial.remarks(has_failed=bool(failed))
     lines = [("" if kinds == ("crash",) else f"{kind}: ") + sweep.summary(remarks) for kind, sweep in sweeps.items()]
@@ -46,7 +79,7 @@ def run_sweeps(trial: CrashTest, kinds: tuple[str, ...]) -> str:
     for sweep in failed:
         lines += _format_failures(trial, sweep)
         if sweep.kind == "crash":
-            kill = sweeps.get("kill") or KillSweep(trial, "kill")
+            kill = sweeps.get("kill") or KillSweep(trial, "kill", progress)
             try:
                 if "kill" not in sweeps:
                     kill.run(action)

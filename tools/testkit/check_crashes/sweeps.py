@@ -14,6 +14,7 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, NamedTuple
 
+from shardkv.tools.common.progress_line import ProgressLine
 from shardkv.tools.testkit.check_crashes.crash_test import CrashTest, RecordedRun, StateAfterFault
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
 from shardkv.tools.testkit.check_crashes.forks import HANGS
@@ -53,8 +54,8 @@ class BaseSweep(ABC):
 
     unit = "disk state"
 
-    def __init__(self, trial: CrashTest, kind: str) -> None:
-        self.trial, self.kind = trial, kind
+    def __init__(self, trial: CrashTest, kind: str, progress: ProgressLine) -> None:
+        self.trial, self.kind, self._progress = trial, kind, progress
         self.failures = Counter[str]()
         self._smallest: dict[str, FailedState] = {}
         self._count, self._gaps, self._is_sample, self._has_threads = 0, set[str](), False, False
@@ -105,6 +106,10 @@ class BaseSweep(ABC):
             self._sweep(recovery, (until - self._count) // (len(chosen) - done), [*calls, "then, in the recovery:"])
             self._recoveries += 1
         self._is_sample |= self._recoveries < len(self._passed)
+
+    def note_interruption(self) -> None:
+        """Let the summary say that Ctrl-C or a timeout has ended this sweep."""
+        self._gaps.add(f"the remaining {self.unit}s")
 
     def _record_failure(self, failed: FailedState) -> None:
         self.failures[cause := failed.failure.cause] += 1
@@ -182,8 +187,10 @@ class PowerCutSweep(BaseSweep):
                         waiting[cut] = at
                         break
                     self._seen.add(key)
+                    failure = self.trial.check_state(StateAfterFault(tree, replay.owed, run.values))
                     self._count, runs, left = self._count + 1, runs - 1, left - 1
-                    if failure := self.trial.check_state(StateAfterFault(tree, replay.owed, run.values)):
+                    self._progress.count_run(has_failed=failure is not None)
+                    if failure:
                         if not self.failures:  # a smaller state may fail, too
                             runs, left = min(runs, 2 * AFTER_A_FAILURE), AFTER_A_FAILURE
                         lost, calls = replay.explain(loss)
@@ -228,6 +235,7 @@ class FaultSweep(BaseSweep):
                 break
             runs -= 1
             struck, state, failure = self._try(run, fault, names_lines=False)
+            self._progress.count_run(has_failed=failure is not None)
             assert struck.injector is not None
             self._gaps |= struck.gaps
             self._has_threads |= struck.has_threads
@@ -311,8 +319,8 @@ class FaultSweep(BaseSweep):
 class InterruptSweep(FaultSweep):
     """Interrupts at system calls, and then at buffered writes. These get only the runs that the system calls leave."""
 
-    def __init__(self, trial: CrashTest, kind: str) -> None:
-        super().__init__(trial, kind)
+    def __init__(self, trial: CrashTest, kind: str, progress: ProgressLine) -> None:
+        super().__init__(trial, kind, progress)
         self._runs_of_action = 0
         self._writing_recoveries: list[tuple[RecordedRun, list[str]]] = []
 

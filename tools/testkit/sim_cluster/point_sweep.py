@@ -162,6 +162,8 @@ class PointSweep:
     def run(self, test: Callable[[PointSweepRun], RunOutcome]) -> None:
         """`test` runs the test once, inside `PointSweepRun.watching`."""
         self.first = test(first := PointSweepRun())
+        if self.first.stops:
+            self.problem = f"The sweep was stopped in its first run, which has no crash: {self.first.error}"
         if self.first != RunOutcome():
             return
         if first.seed is None:
@@ -220,7 +222,7 @@ class PointSweep:
     def summary(self) -> str:
         """Say what was tried and what was not, in one line."""
         if not self._tried:
-            if self.first.error:
+            if self.first.error and not self.first.stops:
                 return "no crash was tried: the test fails without one"
             if self.first.skipped:
                 return "no crash was tried: the test is skipped without one"

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from shardkv.tools.common.progress_line import ProgressLine, StopReport
 from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO
 from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, active, unpatched
 from shardkv.tools.testkit.world.base.module_state import ModuleState
@@ -25,7 +26,7 @@ from shardkv.tools.testkit.world.base.user_code import first_user_line, is_stdli
 from shardkv.tools.testkit.world.files.cache_detection import MemorySnapshot, ReadLog
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
 from shardkv.tools.testkit.world.host import Host
-from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_timeout
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_interruption, is_timeout
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 from shardkv.tools.testkit.world.world import World
 
@@ -134,16 +135,35 @@ class _CrashTest:
     def run_sweep(self, sweep: Sweep) -> Sweep:
         """Run the sweep. If it has passed because of the files' times, another one replaces it."""
         __tracebackhide__ = True
-        sweep.run(self.run)
+        self._run_with_progress(sweep)
         if not sweep.failures and not sweep.problem and self.first_looks.unread_files() and self._has_mtime_cache():
             self.touches, self.cached, sweep = True, "", Sweep(most=sweep.most, runs=sweep.runs)
-            sweep.run(self.run)
+            self._run_with_progress(sweep)
         sweep.remarks += (["the folder began empty"] if self.began_empty else []) + sorted(self.exits)
         if self.first_looks.unread_files() and not self.has_opened:
             sweep.remarks.append("the check opened no file")
             for line in list(self.first_looks.loaders)[:1]:
                 sweep.gaps.add(f"the files' contents, for which {line} may have a cache (use `folder=`)")
         return sweep
+
+    def _run_with_progress(self, sweep: Sweep) -> None:
+        """Run the sweep. If Ctrl-C or a timeout ends it, its exception gets a note with the results so far."""
+        __tracebackhide__ = True
+
+        def counted_run(play: SweepRun) -> RunOutcome:
+            __tracebackhide__ = True
+            ending = self.run(play)
+            progress.count_run(has_failed=bool(ending.error))
+            return ending
+
+        try:
+            with ProgressLine("check_crashes") as progress:
+                sweep.run(counted_run)
+        except BaseException as error:  # tidy: it is raised again
+            if is_interruption(error):
+                lines = [line for cause in sweep.causes() for line in ("", *cause.lines())]
+                error.add_note(StopReport("\n".join([f"check_crashes was stopped: {sweep.summary()}", *lines])))
+            raise
 
     def _has_mtime_cache(self) -> bool:
         """Return whether the user's check seems to have a cache that reads a file again only if its modification time has

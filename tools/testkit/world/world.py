@@ -485,9 +485,13 @@ class World:
 
     def report(self) -> list[str]:
         """What happened, for people: a line each."""
-        if self._ended_s is None:
+        if self._ended_s is not None:
+            state = f"ended after {self._ended_s:.3f}"
+        elif active.world is self._simulation:  # a subtest is reported while its test goes on
+            state = f"still running after {self.now():.3f}"
+        else:
             return [f"seed {self.seed}: the world was not run"]
-        at = f"ended after {self._ended_s:.3f} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
+        at = f"{state} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
         lines = [f"seed {self.seed}: {at}"]
         lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self._story]
         lines += [line for host in self.net.hosts.values() for line in host._system.doubts.report(host.name)]

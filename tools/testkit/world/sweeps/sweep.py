@@ -12,6 +12,7 @@ import traceback
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -66,6 +67,13 @@ def is_timeout(error: BaseException) -> bool:
     """Whether pytest-timeout has raised this. It has no class of its own, but calls `pytest.fail`."""
     innermost = list(traceback.walk_tb(error.__traceback__))[-2:]
     return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in innermost)
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether Ctrl-C or pytest-timeout has raised this error, or one in this group."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_interruption, error.exceptions))
+    return isinstance(error, KeyboardInterrupt) or is_timeout(error)
 
 
 class RunOutcome(NamedTuple):
@@ -204,13 +212,19 @@ class Sweep:
     """How often each kind of fault was tried, other than power cuts."""
     _failed_points: int = 0
     _stopped: bool = False
+    _is_interrupted: bool = False
     _outlasts_a_pause: bool = False
     _has_late_remark: bool = False
 
     def run(self, play: Callable[[SweepRun], RunOutcome]) -> None:
-        """`play` runs the test in a new world, to which it attaches its argument."""
+        """`play` runs the test in a new world, to which it attaches its argument.
+
+        If Ctrl-C or a timeout ends it, `summary` and `causes` describe the runs until then."""
         __tracebackhide__ = True
         self.first = play(first := SweepRun(self.hosts, kinds=swept_kinds(self.kinds)))
+        if self.first.stops:
+            self.problem = f"The sweep was stopped in its first run, which has no fault: {self.first.error}"
+            self._is_interrupted = True
         if self.first != RunOutcome():
             return
         self.gaps |= first.gaps
@@ -224,20 +238,41 @@ class Sweep:
         if self.recovery:
             self._stages.append(_Stage("points of the recoveries, each up to its first send"))
         most = min(filter(None, (self.most, self.runs)), default=None)
-        for series in ("", FINE):
+        steps = deque([partial(self._try_series, first, series, most) for series in ("", FINE, AT_FILES)])
+        steps.append(partial(self._try_later_cuts, most))
+        try:
+            while steps:
+                steps.popleft()(play)
+            self._look_for_simpler_failures(play)
+        except BaseException as error:  # tidy: it is raised again
+            self._stopped, self._is_interrupted = True, is_interruption(error)
+            for step in steps:  # now they only count their points, for the summary
+                step(play)
+            raise
+        if self.failures and first.has_unswept_own_cut:
+            self.gaps.add(OWN_CUT_ALONE)
+        if self._faults["pause"] and not self._outlasts_a_pause and not self.failures and not self._is_interrupted:
+            self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
+
+    def _try_series(
+        self, first: SweepRun, series: str, most: int | None, play: Callable[[SweepRun], RunOutcome]
+    ) -> None:
+        """Try one series of the points that the `first` run has found."""
+        __tracebackhide__ = True
+        if series == AT_FILES:
+            at_files = _Stage("kills or pauses at file calls")
+            at_files.add([first], most, series=AT_FILES)
+            self._try_final_stage(at_files, RUNS_PER_POINT, play)
+        else:
             self._stages[0].add([first], most, series=series)
             self._try_pending_points(most, play)
-        at_files = _Stage("kills or pauses at file calls")
-        at_files.add([first], most, series=AT_FILES)
-        self._try_final_stage(at_files, RUNS_PER_POINT, play)
+
+    def _try_later_cuts(self, most: int | None, play: Callable[[SweepRun], RunOutcome]) -> None:
+        """Try the power cuts that follow the kills and pauses that have passed."""
+        __tracebackhide__ = True
         later_cuts = _Stage("power cuts after a kill or pause")
         later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first
         self._try_final_stage(later_cuts, RUNS_PER_LATER_CUT if self.takes_shortcuts else RUNS_PER_POINT, play)
-        self._look_for_simpler_failures(play)
-        if self.failures and first.has_unswept_own_cut:
-            self.gaps.add(OWN_CUT_ALONE)
-        if self._faults["pause"] and not self._outlasts_a_pause and not self.failures:
-            self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_S:g} s)")
 
     def _try_pending_points(self, most: int | None, play: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the test's waiting points, and those of their recoveries, until the runs are used up."""
@@ -306,6 +341,7 @@ class Sweep:
         ending = play(this)
         if ending.stops:
             self.problem = f"The sweep was stopped at {this}: {ending.error}"
+            self._is_interrupted = True
         elif this.has_held_retries and self._needs_all_retries(this, ending):
             point.limits_retries = False
             if before.cuts:  # with all retries the disk is another one, so its states begin again
@@ -435,13 +471,13 @@ class Sweep:
     def is_exhaustive(self) -> bool:
         """Whether each state of each point was tried, and nothing was hidden from the sweep."""
         done = sum(point.next is None and not point.skipped for stage in self._stages for point in stage.chosen)
-        return not self.gaps and 0 < done == sum(stage.found for stage in self._stages)
+        return not self.gaps and not self._is_interrupted and 0 < done == sum(stage.found for stage in self._stages)
 
     def summary(self) -> str:
         """Say what was tried and what was not, in one line."""
         if not self._stages:  # `run` has ended after the run without a fault
             fault = "crash" if tuple(self.kinds) == ("crash",) else "fault"
-            if self.first.error:
+            if self.first.error and not self._is_interrupted:
                 return f"no point was tried: the test fails before any {fault} of the sweep"
             if self.first.skipped:
                 return f"no point was tried: the test is skipped before any {fault} of the sweep"
@@ -465,8 +501,16 @@ class Sweep:
         # A problem or too many failures stop a sweep. That is not early if nothing was left to try.
         if self._stopped and any(stage.waiting for stage in self._stages):
             parts.append("stopped early")
-        gaps = [f"not tried: {gap}" for gap in sorted(self.gaps)]
+        gaps = [f"not tried: {gap}" for gap in [*self._unfinished_points(), *sorted(self.gaps)]]
         return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
+
+    def _unfinished_points(self) -> list[str]:
+        """Say how many points an interruption has left, if there are any."""
+        waiting = [point for stage in self._stages for point in stage.waiting if point.next is not None]
+        begun = sum(bool(point.tried) for point in waiting)
+        parts = [_pluralize(len(waiting) - begun, "point")] if begun < len(waiting) else []
+        parts += [f"further faults or disk states at {_pluralize(begun, 'point')}"] if begun else []
+        return [", and ".join(parts)] if parts and self._is_interrupted else []
 
     def _counts_text(self) -> str:
         """Say how many disk states and other faults were tried, and in how many runs if that number differs."""

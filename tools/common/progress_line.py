@@ -1,0 +1,87 @@
+"""One line on the terminal that counts the runs of a long test.
+
+The line stands below the cursor, which stays where it was. So a test runner can continue its own line afterwards.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Self
+
+QUIET_S = 3.0
+"""Work that ends sooner shows nothing."""
+REDRAW_S = 0.2
+ERASE = "\x1b[J"
+"""Clears the screen from the cursor on."""
+_GO_BELOW = "\x1bD\x1b[A\x1b7\x1b[B\r"
+"""Scrolls if the cursor is in the last row, then saves its position, and goes to the start of the next row."""
+_GO_BACK = "\x1b8"
+
+
+def _write_to_stderr(text: str) -> None:
+    with suppress(AttributeError, OSError, ValueError):  # there is no stderr, or it is closed
+        if sys.stderr.isatty():
+            sys.stderr.write(text)
+            sys.stderr.flush()
+
+
+class ProgressLine:
+    """The progress of the work called `title`, which has `total` runs if that is known. A `with` block erases it."""
+
+    write: Callable[[str], None] = staticmethod(_write_to_stderr)
+    """It writes only to a terminal. The pytest plugin replaces it, because pytest captures stderr."""
+
+    def __init__(self, title: str, total: int | None = None) -> None:
+        self._title = "".join(letter if letter.isascii() and letter.isprintable() else "?" for letter in title)
+        self._total = total
+        self._runs = self._failures = 0
+        self._began_s = _now_s()
+        self._drawn_s: float | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.erase()
+
+    def count_run(self, *, has_failed: bool) -> None:
+        """Count a run that has ended, and update the line."""
+        self._runs += 1
+        self._failures += has_failed
+        self.draw()
+
+    def draw(self) -> None:
+        """Show the line, unless the work has only just begun, or the line on the screen is recent."""
+        now_s = _now_s()
+        is_recent = self._drawn_s is not None and now_s - self._drawn_s < REDRAW_S
+        if now_s - self._began_s < QUIET_S or is_recent or os.environ.get("TERM") == "dumb":
+            return
+        runs = "1 run" if self._runs == 1 else f"{self._runs} runs"
+        if self._total is not None:
+            runs = f"{self._runs} of {self._total} runs"
+        failures = f", {self._failures} failed" if self._failures else ""
+        text = f"{self._title}: {runs}{failures}, {now_s - self._began_s:.0f} s"
+        # A line that wraps could scroll the screen, and then the cursor would return to the wrong row.
+        text = text[-max(shutil.get_terminal_size().columns - 1, 1) :]
+        self._drawn_s = now_s
+        ProgressLine.write(f"{_GO_BELOW}{text}{ERASE}{_GO_BACK}")
+
+    def erase(self) -> None:
+        """Remove the line, if it is shown."""
+        if self._drawn_s is not None:
+            self._drawn_s = None
+            ProgressLine.write(ERASE)
+
+
+class StopReport(str):
+    """A note on a `KeyboardInterrupt` or a timeout: what the interrupted work had found, and what it had not tried."""
+
+    __slots__ = ()
+
+
+def _now_s() -> float:
+    return os.times().elapsed  # tests often freeze `time`
