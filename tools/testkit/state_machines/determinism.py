@@ -5,7 +5,7 @@ and all replies and states must be equal:
 
 * with one object;
 * with a new object for each command, as if the peer restarted each time;
-* with one object that misses some commands but finds their effects in its tables, as after a snapshot;
+* with objects that miss some commands but find their effects in the tables, as after a snapshot;
 * in another process, which has another order of sets, other random numbers and another clock.
 
     python -m shardkv.tools.testkit.state_machines.determinism MODULE:NAME < COMMANDS
@@ -20,7 +20,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from importlib import import_module
 
@@ -36,10 +36,10 @@ DAY_S = 86400
 SHOWN = 80
 """How many characters of a reply are shown."""
 SNAPSHOT_PERIOD = 7
-"""In a run with snapshots, the object misses every 7th command, so seven runs let it miss each command once. It is a prime,
+"""In some runs an object misses every 7th command, so seven runs let it miss each command once. It is a prime,
 so that a run does not miss the same command of a short round each time."""
 SNAPSHOT_COMMANDS = 100
-"""Those runs execute only this many of the first commands, to keep the check of a long list fast."""
+"""Most runs with snapshots execute only this many of the first commands, to keep the check of a long list fast."""
 
 Outcome = list[str]
 """Of one command: the reply, the state hash, and a hash of all rows."""
@@ -51,14 +51,14 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
     `machine` is the class, or a function that makes an object; it must be at the top of a module that can be imported.
     `commands` are executed in this order. Raises `AssertionError`, which names the first command whose outcome differs.
 
-    The check restarts the machine, and also replaces the tables under a running object, as a snapshot does. That finds a
-    cache that goes stale. It takes at least three commands, and is tried on the first 100. Each command is executed up to
-    ten times.
+    The check restarts the machine, and also replaces the tables under a running object, as a snapshot does. To reveal a cache
+    that goes stale, the commands must fill it, change what it holds, and then read it. The first 100 commands are tried most
+    thoroughly: each is executed up to 15 times, and each later one 5 times.
     """
     __tracebackhide__ = True
     found = list(commands)
     once = execute_commands(machine, found)
-    restarted = execute_commands(machine, found, restart=True)
+    restarted = execute_commands(machine, found, range(len(found)))
     _check_same_outcomes(
         found, once, restarted, "after a restart", "it must remember everything in its tables, not in attributes"
     )
@@ -69,41 +69,57 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
 
 
 def _check_snapshots(machine: Callable[[], StateMachine], commands: Sequence[bytes], once: list[Outcome]) -> None:
-    """Check that an object gives the outcomes `once` although another object executes some of the commands."""
+    """Check that objects give the outcomes `once` although each of them misses some of the commands."""
     __tracebackhide__ = True
-    count = min(len(commands), SNAPSHOT_COMMANDS)
     rule = "a snapshot replaces the tables under a running object, so it must not rely on a copy of them in attributes"
-    # A stale cache needs one command before the missed one to fill it, and one after it to show it.
-    for first_missed in range(2, count)[:SNAPSHOT_PERIOD]:
-        missed = range(first_missed, count, SNAPSHOT_PERIOD)
+    for executors in _snapshot_runs(commands):
         try:
-            outcomes = execute_commands(machine, commands, missed=missed, count=count)
+            outcomes = execute_commands(machine, commands, executors)
         except AssertionError as error:
             raise AssertionError(f"after a snapshot, {error}: {rule}") from error.__cause__
-        _check_same_outcomes(commands, once[:count], outcomes, "after a snapshot", rule)
+        _check_same_outcomes(commands, once[: len(executors)], outcomes, "after a snapshot", rule)
+
+
+def _snapshot_runs(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
+    """Yield the `executors` of each run in which objects miss commands; see `execute_commands`."""
+    # A stale cache needs one command to fill it, one to be missed, and one to show it.
+    if len(commands) < 3:
+        return
+    places = range(min(len(commands), SNAPSHOT_COMMANDS))
+    # One object misses single commands, and sees all those around them.
+    for first in places[1:-1][:SNAPSHOT_PERIOD]:
+        missed = places[first::SNAPSHOT_PERIOD]
+        yield ["other" if place in missed else "main" for place in places]
+    # Several objects take turns, so each misses a stretch. A cache that every write drops is stale only if all writes between
+    # two reads are missed.
+    yield [place % 2 for place in range(len(commands))]
+    for objects in (3, 4, 5):
+        yield [place % objects for place in places]
+    # Each object executes only the repetitions of one command, however far apart they are.
+    yield commands
 
 
 def execute_commands(
-    machine: Callable[[], StateMachine],
-    commands: Sequence[bytes],
-    *,
-    restart: bool = False,
-    missed: Container[int] = (),
-    count: int | None = None,
+    machine: Callable[[], StateMachine], commands: Sequence[bytes], executors: Sequence[Hashable] | None = None
 ) -> list[Outcome]:
-    """Execute the commands, or the first `count` of them. Raises `AssertionError` if one raises an exception.
+    """Execute the commands on one set of tables. Raises `AssertionError` if one raises an exception.
 
-    One object executes them, except for those whose numbers (from 1) are in `missed`: each of these gets a new object.
-    With `restart`, every command gets a new object.
+    `executors` has a label for each command, and commands with equal labels are executed by the same object. If it is
+    shorter than `commands`, the rest is left out. By default, one object executes all.
     """
     __tracebackhide__ = True
-    running = machine()
-    engine = MemoryEngine(MemoryDisk(running.tables))
+    labels = ["main"] * len(commands) if executors is None else executors
+    last_use = {label: index for index, label in enumerate(labels, 1)}
+    one = machine()
+    engine = MemoryEngine(MemoryDisk(one.tables))
+    living = dict.fromkeys(labels[:1], one)
     found = []
-    for index, command in enumerate(commands[:count], 1):
-        one = machine() if restart or index in missed else running
-        if index - 1 in missed and (hooks := hooks_of(running)) is not None:
+    for index, (command, label) in enumerate(zip(commands, labels, strict=False), 1):
+        if label not in living:
+            living[label] = machine()
+        elif living[label] is not one and (hooks := hooks_of(living[label])) is not None:
             hooks._state_replaced()  # as a peer does after it has installed a snapshot
+        one = living.pop(label) if last_use[label] == index else living[label]
         with engine.write() as txn:
             try:
                 reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index), 0, LEVEL))

@@ -104,6 +104,18 @@ class CachesASetting(SimpleMachine):
         return self.setting
 
 
+class DropsItsCache(CachesASetting):
+    """Each write drops its cache, so that goes stale only if it misses all writes between two reads."""
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        if command.startswith(b"set"):
+            txn.put("settings", b"mode", command)
+            self.setting = None
+            return b"ok"
+        self.setting = self.setting or txn.get("settings", b"mode") or b"off"
+        return self.setting
+
+
 class Dated(Names):
     """Writes the date of today into its tables, and says nothing about it."""
 
@@ -165,6 +177,20 @@ def test_a_cache_is_found_whichever_single_command_makes_it_stale(before) -> Non
 def test_a_machine_that_cannot_be_replicated_is_found(machine: type[Names], why: str) -> None:
     with pytest.raises(AssertionError, match=why):
         check_machine(machine, COMMANDS)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        *([b"get 1", *[b"set"] * writes, b"get 2"] for writes in (1, 2, 3, 4)),
+        [b"get", *[b"set"] * 30, b"get"],
+        [*[b"set"] * 150, b"get 1", b"set again", b"get 2"],
+    ],
+    ids=len,
+)
+def test_a_cache_is_found_that_only_a_stretch_of_missed_writes_makes_stale(commands) -> None:
+    with pytest.raises(AssertionError, match=f"after a snapshot, command {len(commands)} of"):
+        check_machine(DropsItsCache, commands)
 
 
 def test_a_machine_that_cannot_be_imported_is_refused() -> None:
