@@ -39,6 +39,7 @@ from shardkv.client.loop import current_loop_scheduler
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
+from shardkv.client.timeouts import with_clock_hint
 from shardkv.client.watch import LOOK_S, SILENT_S, LeaderMonitors, Watch
 from shardkv.errors import _ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
@@ -201,7 +202,7 @@ class Lock:
         finally:
             await self._leave(hold, with_turn=True)
         if lost and (kind is None or cancelled):
-            raise LockLost(f"the lock {self._key!r:.60} was lost")
+            raise LockLost(with_clock_hint(f"the lock {self._key!r:.60} was lost"))
         return False
 
 

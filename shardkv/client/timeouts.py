@@ -1,4 +1,4 @@
-"""The message of a call that has reached its deadline."""
+"""The messages for a deadline that has passed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ JUMPING_CLOCK = (
 
 
 def format_timeout(deadline_s: float | None, why: str) -> str:
-    """Return the message, with `why` as its reason. Name the clock if that is a `MockClock` that jumps."""
-    message = f"no answer in {deadline_s} s: {why}"
+    """Return the message of a call that has reached its deadline, with `why` as its reason."""
+    return with_clock_hint(f"no answer in {deadline_s} s: {why}")
+
+
+def with_clock_hint(message: str) -> str:
+    """Add a sentence about Trio's clock to the message, if that is a `MockClock` that jumps."""
     # Such a clock is not refused earlier, because calls that need not wait, such as an embedded store's gets, work with it.
     is_jumping = trio.lowlevel.in_trio_run() and getattr(trio.lowlevel.current_clock(), "autojump_threshold", inf) < inf
     return f"{message}. {JUMPING_CLOCK}" if is_jumping else message

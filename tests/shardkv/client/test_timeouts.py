@@ -27,6 +27,15 @@ async def test_a_write_to_an_embedded_store_names_the_autojump_clock(tmp_path, a
             may_commit.set()
 
 
+async def test_a_lost_lock_names_the_autojump_clock(tmp_path, mock_clock):
+    async with shardkv.open(tmp_path / "store") as kv:
+        with pytest.raises(shardkv.LockLost, match=r"was lost\. .* without autojump_clock"):
+            async with kv.lock("lock", ttl=10):
+                mock_clock.autojump_threshold = 0
+                mock_clock.jump(60)
+                await trio.sleep(60)
+
+
 @pytest.mark.parametrize("clock", [None, MockClock(rate=1)])
 def test_a_clock_that_does_not_jump_is_not_blamed(clock):
     async def message():
