@@ -125,9 +125,8 @@ class ServerHandshake:
             if self.access is not None and (found := self.access.find(hello.token)) is not None:
                 newcomer.set_token(hello.token)
                 has_proved = await _challenge_caller(stream, deframer, body, found[0])
-                if (
-                    has_proved is None
-                ):  # it has given up, for example at its deadline, which says nothing about its token
+                if has_proved is None:
+                    # It has given up, for example at its deadline. That says nothing about its token.
                     return None
                 role = found[1] if has_proved else Role.NOBODY
             answer, reason = self.answer(hello, role)
