@@ -44,7 +44,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_itemcollected(item: Any) -> None:
     """pytest-trio takes the first marker that has `run`."""
     if real_or_sim_case(item).kind and not both_fixture_error(item):
-        item.add_marker(pytest.mark.trio(run=partial(_run_simulated, item)), append=False)
+        item.add_marker(pytest.mark.trio(run=partial(_run_real_or_simulated, item)), append=False)
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -109,7 +109,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         terminalreporter.line(f"{tests}: {remark}")
 
 
-def _run_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
+def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> None:
     __tracebackhide__ = True
     import trio
 
@@ -120,10 +120,12 @@ def _run_simulated(item: Any, main: Any, *, clock: Any, instruments: Any) -> Non
     factory, error = state_of(item).factory, None
     assert factory is not None
     factory._runs = True
-    further_fixtures = [fixture.placeholder for fixture in left_out_fixtures(item) if not fixture.obstacle]
+    further = {fixture.name: fixture.placeholder for fixture in left_out_fixtures(item) if not fixture.obstacle}
+    if further:  # the test's own text does not show them, and they may be why it fails
+        state_of(item).notes.insert(0, lambda: [f"fixtures from autouse or usefixtures: {', '.join(further)}"])
     try:
         with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
-            patch_pytest_trio(patch, further_fixtures)
+            patch_pytest_trio(patch, list(further.values()))
             patch.setattr(
                 warnings, "showwarning", partial(_record_missing_await, factory._faults.missed, warnings.showwarning)
             )

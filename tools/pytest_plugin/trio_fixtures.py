@@ -9,18 +9,17 @@ gets only a remark: it may be meant for other tests, and running it could break 
 
 from __future__ import annotations
 
-import dis
-import inspect
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from importlib import import_module
 from typing import Any, NamedTuple
 
 import pytest
 
+from shardkv.tools.pytest_plugin.cluster_starts import BOTH, cluster_starters
 from shardkv.tools.pytest_plugin.items import real_or_sim_case, uses_fixture
 
-BOTH = "shardkv_both"
+TEST = "<the test>"
 NOT_AN_ARGUMENT = "pytest-trio runs it only if the test takes it as an argument, directly or through other fixtures"
 SECOND_CLUSTER = f"it would start a second cluster, and a test with {BOTH} can have only one"
 
@@ -34,8 +33,8 @@ class LeftOutFixture(NamedTuple):
 
 
 def left_out_fixtures(item: Any) -> list[LeftOutFixture]:
-    """List the fixtures that pytest has set up for a cluster test, and that its arguments do not lead to. A fixture that is
-    there only because another one of them needs it is not listed."""
+    """List the fixtures that pytest has set up for a cluster test, and that its arguments do not lead to. They are in
+    pytest's order. A fixture that is there only because another one of them needs it is not listed."""
     has_cluster = real_or_sim_case(item).kind or uses_fixture(item, "shardkv_cluster")
     if not has_cluster or uses_fixture(item, "world", by_name=True) or "pytest_trio.plugin" not in sys.modules:
         return []
@@ -47,13 +46,13 @@ def left_out_fixtures(item: Any) -> list[LeftOutFixture]:
     needed = _with_dependencies(argument for value in unreached.values() for argument in value._pytest_kwargs.values())
 
     left_out = []
-    for name, placeholder in sorted(unreached.items()):
+    for name, placeholder in unreached.items():
         if placeholder in needed and name not in info.initialnames:
             continue
         added = _with_dependencies([placeholder]) - running
         if name not in item.funcargs or not real_or_sim_case(item).kind or BOTH not in _dependency_names(item, name):
             obstacle = NOT_AN_ARGUMENT
-        elif _would_start_second_cluster(item, running, added):
+        elif _would_start_second_cluster(item, values, running, added):
             obstacle = SECOND_CLUSTER
         else:
             obstacle = ""
@@ -82,29 +81,28 @@ def _dependency_names(item: Any, name: str) -> set[str]:
         if (current := pending.pop()) in names:
             continue
         names.add(current)
-        for definition in reversed(item._request._arg2fixturedefs.get(current, ())):
+        for definition in _definitions(item, current):
             pending += definition.argnames
-            if current not in definition.argnames:  # it does not use the fixture that it overrides
-                break
     return names
 
 
-def _would_start_second_cluster(item: Any, running: set[Any], added: set[Any]) -> bool:
+def _definitions(item: Any, name: str) -> Iterator[Any]:
+    """Yield the definition of a fixture, and then those that it overrides and uses."""
+    for definition in reversed(item._request._arg2fixturedefs.get(name, ())):
+        yield definition
+        if name not in definition.argnames:
+            return
+
+
+def _would_start_second_cluster(item: Any, values: dict[str, Any], running: set[Any], added: set[Any]) -> bool:
     """Return whether the test has a cluster of its own, while the `added` fixtures start another one. That is usual for a
     test with a special layout in a file whose other tests share a fixture, and it must not begin to fail."""
-    test = getattr(item.parent.obj, item.originalname, None)  # pytest-trio has replaced `item.obj`
-    has_cluster = _uses_factory(test) or any(_uses_factory(fixture._func) for fixture in running)
-    return has_cluster and any(_uses_factory(fixture._func) for fixture in added)
-
-
-def _uses_factory(function: Any) -> bool:
-    """Return whether a function reads its argument `shardkv_both`, whose only use is to start the cluster."""
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    if code is None or BOTH not in code.co_varnames:
-        return False
-    loaded = [step.argval for step in dis.get_instructions(code) if "LOAD_" in step.opname]
-    # Since Python 3.13, one instruction can load two variables.
-    return any(names == BOTH or (isinstance(names, tuple) and BOTH in names) for names in loaded)
+    functions = {name: [one.func for one in _definitions(item, name)] for name in values if name != BOTH}
+    functions[TEST] = [getattr(item.parent.obj, item.originalname, None)]  # pytest-trio has replaced `item.obj`
+    placeholders = {name: value for name, value in values.items() if _is_placeholder(value)}
+    starters = cluster_starters(functions, {TEST, *placeholders})
+    starting = {placeholders[name] for name in starters - {TEST}}
+    return bool(starting & added) and (TEST in starters or bool(starting & running))
 
 
 def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any] = ()) -> None:
@@ -118,8 +116,7 @@ def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any]
     def in_order(fixture: Any) -> Any:
         if not fixture._is_test:
             return collect(fixture)
-        if further_fixtures:
-            _add_hidden_arguments(fixture, further_fixtures)
+        _run_before(patch, further_fixtures, fixture)
         # An override has the same name as the fixture that it uses, but more dependencies.
         ordered = sorted(collect(fixture), key=lambda other: (other.name, len(collect(other))))
         for used in ordered:
@@ -131,12 +128,26 @@ def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any]
     patch.setattr(kind, "register_and_collect_dependencies", in_order)
 
 
-def _add_hidden_arguments(test: Any, placeholders: Sequence[Any]) -> None:
-    """Make a test depend on these fixtures as if they were its arguments, but do not pass their values to its function."""
-    function, arguments = test._func, test._pytest_kwargs
+def _run_before(patch: pytest.MonkeyPatch, placeholders: Sequence[Any], test: Any) -> None:
+    """Set up each of these fixtures, in this order, before the test and all other fixtures that it does not need.
+
+    That is pytest's order for `autouse`. pytest-trio would set them up concurrently, so a workload would race with a fixture
+    that injects a fault.
+    """
+    later = _with_dependencies([test, *placeholders])
+    for placeholder in placeholders:
+        later -= _with_dependencies([placeholder])
+        for user in later:
+            _add_hidden_argument(patch, user, placeholder)
+
+
+def _add_hidden_argument(patch: pytest.MonkeyPatch, user: Any, placeholder: Any) -> None:
+    """Make a test or fixture depend on `placeholder` as if that were its argument, but do not pass it to its function."""
+    function, arguments = user._func, user._pytest_kwargs
 
     def call(**values: Any) -> Any:
+        __tracebackhide__ = True
         return function(**{name: values[name] for name in arguments})
 
-    test._func = call
-    test._pytest_kwargs = arguments | {f"<hidden {number}>": value for number, value in enumerate(placeholders)}
+    patch.setattr(user, "_func", call)
+    patch.setattr(user, "_pytest_kwargs", arguments | {f"<hidden {len(arguments)}>": placeholder})

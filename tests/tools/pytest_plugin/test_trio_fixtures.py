@@ -1,12 +1,12 @@
 """Fixtures that pytest-trio would leave out either run, or get one remark."""
 
 import re
+from functools import partial
 
 import pytest
 
+from shardkv.tools.pytest_plugin.cluster_starts import cluster_starters
 from tests.support.inner_pytest import run_pytest
-
-pytestmark = pytest.mark.slow
 
 FILES = {
     "conftest.py": """
@@ -43,6 +43,13 @@ def sync_user(cluster, steps):
 @pytest.mark.usefixtures("sync_user")
 async def test_both_have_run(steps):
     assert len(steps) == 2 and "sync" in steps
+    await trio.sleep(1)
+
+@pytest.fixture
+async def argument(cluster, steps):
+    assert steps, "the workload has begun"
+
+async def test_autouse_comes_first(argument):
     await trio.sleep(1)
 
 async def test_named_runs_once(checked, steps):
@@ -91,12 +98,13 @@ async def test_without_shardkv():
 }
 
 
+@pytest.mark.slow
 def test_a_fixture_of_the_cluster_runs_and_any_other_gets_one_remark(tmp_path):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     output = run_pytest(tmp_path, "-W", "error", "-k", "not [real", others=True).stdout
-    assert "1 failed, 6 passed" in output and "FAILED test_runs.py::test_loses_a_write[sim]" in output, output
-    assert "the history is not linearizable" in output
+    assert "1 failed, 7 passed" in output and "FAILED test_runs.py::test_loses_a_write[sim]" in output, output
+    assert "the history is not linearizable" in output and "fixtures from autouse or usefixtures: checked" in output
     assert sorted(
         re.findall(r"^(.*): the fixture `(\w+)` has not run: (\w+ \w+|pytest-trio)", output, re.MULTILINE)
     ) == [
@@ -104,3 +112,32 @@ def test_a_fixture_of_the_cluster_runs_and_any_other_gets_one_remark(tmp_path):
         ("test_remarks.py::test_both[sim] and 1 more", "sync_unrelated", "pytest-trio"),
         ("test_runs.py::test_own_cluster[sim]", "checked", "it would"),
     ]
+
+
+def test_a_start_of_a_cluster_is_seen_through_factory_fixtures():
+    def sync_factory(shardkv_both):
+        return partial(shardkv_both, groups=1)
+
+    async def async_factory(shardkv_both):
+        yield lambda: shardkv_both(groups=1)
+
+    async def cluster(sync_factory):
+        async with sync_factory() as started:
+            yield started
+
+    async def other_cluster(async_factory):
+        async with async_factory() as started:
+            yield started
+
+    async def late(request):
+        async with request.getfixturevalue("shardkv_both")():
+            yield
+
+    async def killer(cluster):
+        return cluster.kill
+
+    async def only_names_it(shardkv_both, killer):
+        await killer("server-1-0")
+
+    functions = {function.__name__: [function] for function in locals().copy().values()}
+    assert cluster_starters(functions, functions.keys() - {"sync_factory"}) == {"cluster", "other_cluster", "late"}

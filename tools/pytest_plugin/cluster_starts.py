@@ -1,0 +1,62 @@
+"""Work out which of a test's functions start a cluster with `shardkv_both`, before any of them has run.
+
+The fixtures' arguments alone do not tell: a function may take `shardkv_both` and not use it, or get it wrapped in a factory
+fixture of the user's. So this module reads their source.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+BOTH = "shardkv_both"
+
+
+class _Names(NamedTuple):
+    """The names that a function's body reads, and those among them that it calls."""
+
+    read: set[str]
+    called: set[str]
+
+
+def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collection[str]) -> set[str]:
+    """Return the names of those `functions` that start a cluster.
+
+    `functions` has the fixtures, each after those that it needs, and then the test. A fixture has several functions if it
+    uses one that it overrides. `run_in_trio` names those that pytest-trio runs; the others cannot start a cluster themselves.
+    """
+    names = {name: _names_in(bodies) for name, bodies in functions.items()}
+    called = {name for used in names.values() for name in used.called}
+    factories, starters = {BOTH}, set()
+    for name, used in names.items():
+        if used.read & factories:
+            only_passes_it_on = name not in run_in_trio or name in called
+            (factories if only_passes_it_on else starters).add(name)
+    return starters
+
+
+def _names_in(functions: Iterable[Any]) -> _Names:
+    """Return the names in the bodies of these functions."""
+    names = _Names(set(), set())
+    for function in functions:
+        for node in _syntax_nodes(function):
+            match node:
+                case ast.Name(id=name, ctx=ast.Load()):
+                    names.read.add(name)
+                case ast.Call(func=ast.Attribute(attr="getfixturevalue"), args=[ast.Constant(value=str(name))]):
+                    names.read.add(name)
+                case ast.Call(func=ast.Name(id=name)):
+                    names.called.add(name)
+    return names
+
+
+def _syntax_nodes(function: Any) -> Iterable[ast.AST]:
+    """Return all nodes of a function's syntax tree, or none if its source is not available."""
+    try:
+        source = inspect.getsource(function)
+        # A method is indented, and `dedent` fails if one of its strings has a line that is not.
+        return ast.walk(ast.parse(f"if True:\n{source}" if source[0].isspace() else source))
+    except (OSError, TypeError, SyntaxError):
+        return ()
