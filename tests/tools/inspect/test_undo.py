@@ -269,7 +269,7 @@ def test_until_cuts_out_one_write_and_the_later_ones_are_other_writes(tmp_path) 
     assert undone(folder, name, "--until", at(0)).values == {"a0": b"good"}
     found = undone(folder, name, "--since", at(0.5), "--until", at(2.5))
     assert (found.values, found.having("changed"), found.end["limits"]) == ({"a2": b"good"}, {"a1"}, [])
-    assert "after the writes that are undone" in said(folder, name, "--until", at(2.5))
+    assert "a later --until would include" in said(folder, name, "--until", at(2.5))
     outdated = name._replace(last_ms=name.first_ms)
     assert undone(folder, outdated, "--until", at(0.5)).values == {"a0": b"good"}
     assert "to undo all" in said(folder, outdated, "--until", at(1.5), code=1)
@@ -302,6 +302,18 @@ def test_history_and_undo_offer_all_parts_of_a_paused_load(tmp_path, size: int) 
     assert undone(*together[:-2]).values.items() >= dict.fromkeys(KEYS[:8] + KEYS[9:], b"better").items()
     assert "same client" not in said(*together)
     assert "same client" not in said(*own, "--since", f"{RunName.parse(own[1]).first_ms}ms")
+
+
+def test_a_part_that_has_only_created_keys_is_offered_too(tmp_path) -> None:
+    async def load_twice(kv) -> None:
+        await kv.put_many({"{n}1": b"bad", "{n}2": b"bad"}, check=True)
+        await trio.sleep(4)
+        await kv.put_many(dict.fromkeys(["{n}1", "{n}2", *KEYS], b"worse"), check=True)
+
+    folder = played_steps(tmp_path / "data", load_twice)
+    (together,) = undo_commands_in(said(folder, names(folder)[-1]))
+    found = undone(*together[:-2])
+    assert (found.values, found.having("created")) == (dict.fromkeys(KEYS, b"good"), {"{n}1", "{n}2"})
 
 
 @pytest.fixture(scope="module")

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import trio
 
+import shardkv
+from shardkv.testing import ProcessCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from tests.support.campaigns import CAMPAIGN
 from tests.tools.inspect.undo_helpers import PATIENT, show_life, undone
 from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text, write_fork_side
 
@@ -118,3 +125,38 @@ def test_a_replaced_disk_that_reaches_further_back_is_named(tmp_path) -> None:
     shutil.rmtree(folder / "server-2-0" / "past")
     (limit,) = listed_runs(folder)[1]["limits"]
     assert OLD in limit and "reaches further back" in limit and limit in listed_runs(folder, USER)[1]["limits"]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("answers", [1, pytest.param(50, marks=CAMPAIGN)])
+def test_a_healthy_cluster_under_steady_writes_has_no_doubts(tmp_path, answers: int) -> None:
+    folder, stop = tmp_path / "data", threading.Event()
+    with (
+        ProcessCluster(folder, ctrl_peers=1, groups=1, replicas=3, shards=1),
+        shardkv.connect_sync(folder, deadline_s=60) as kv,
+        ThreadPoolExecutor() as pool,
+    ):
+
+        def write() -> None:
+            while not stop.wait(0.05):
+                kv.put(VISITS, b"many")
+
+        def ask() -> None:
+            for _ in range(answers):
+                assert undone(folder, delete).end["limits"] == listed_runs(folder, USER)[1]["limits"] == []
+
+        kv.put(USER, b"Ann")
+        kv.delete(USER)
+        delete = listed_runs(folder)[0][-1]["run"]
+        writing = pool.submit(write)
+        try:
+            ask()
+            for command in ("kill", "replace"):
+                subprocess.run(
+                    [sys.executable, "-m", "shardkv", "peer", command, "server-1-0", "--dir", folder], check=True
+                )
+            assert (folder / "server-1-0.replaced").is_dir()
+            ask()
+        finally:
+            stop.set()
+        writing.result()

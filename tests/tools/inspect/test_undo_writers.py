@@ -153,7 +153,7 @@ def test_an_old_name_is_refused_only_if_it_would_revert_the_writes_of_another_to
     FILE.write_text("earlier")
     for filters in ((), ("--prefix", "b/")):
         assert second in said(folder, old, *filters, "--output", FILE, code=2)
-    assert first in said(folder, old, code=2) and FILE.read_text() == "earlier"
+    assert f"In its place, give {first} " in said(folder, old, code=2) and FILE.read_text() == "earlier"
     assert undone(folder, old, "--prefix", "a/").values.keys() == {"a/0", "a/1"}
     assert undone(folder, old, "--since", f"{old.last_ms}ms").values.keys() == {"a/1"}
     assert undone(folder, old, "--until", f"{old.first_ms}ms").values.keys() == {"a/0"}
@@ -204,12 +204,37 @@ def test_one_request_of_a_shared_run_is_undone_without_a_doubt(tmp_path, monkeyp
     assert (found.values, found.end["limits"]) == ({"b/0": b"good"}, [])
 
 
+def test_the_two_runs_of_one_redis_connection_lead_to_each_other(tmp_path, monkeypatch) -> None:
+    tokens = Tokens(monkeypatch)
+
+    async def story(world, cluster) -> None:
+        for key in ("users/1", "orders/1"):
+            await cluster.client().put(key, b"good")
+        await tokens.client(cluster, 1, "no session").put("users/1", b"bad")
+        await tokens.client(cluster, 1, "port").put("orders/1", b"bad")
+        await tokens.client(cluster, 2, "port").put("users/2", b"of another token")
+
+    folder = run_write_scenario(tmp_path / "data", story)
+    _, _, own, passed_on, other = names(folder)
+    assert "several runs at the same time" in text(folder)
+    assert f"{own} {passed_on} --output" in text(folder, "users/1") and other not in text(folder, "users/1")
+    assert f"{passed_on} {own} --output" in said(folder, passed_on)
+
+
 def test_a_peer_that_tells_no_token_ids_still_has_a_run_for_each_token(tmp_path, monkeypatch) -> None:
     def ask_old_peer(verb, place, **options):
         for page in reader_client.ask(verb, place, **options):
             yield page | {"rows": [row[:-2] for row in page["rows"]]} if "rows" in page else page
 
-    folder = interleaved(tmp_path, monkeypatch, (1, "a/0"), (2, "b/0"), (1, "a/1"))
-    load, *puts = names(folder)
+    async def story(world, cluster) -> None:
+        first, second = (tokens.client(cluster, number) for number in (1, 2))
+        await first.put_many(dict.fromkeys(KEYS, b"good"), check=True)
+        for kv in (first, second, first):
+            await kv.put("a/0", b"new")
+            await trio.sleep(0.7)
+
+    tokens = Tokens(monkeypatch)
+    folder = run_write_scenario(tmp_path / "data", story)
+    expected = [str(old_name(name)) for name in names(folder)]
     monkeypatch.setattr("shardkv.tools.inspect.history.write_runs.ask", ask_old_peer)
-    assert names(folder) == [load, *(str(old_name(name)) for name in puts)]
+    assert names(folder) == expected and len(expected) == 3

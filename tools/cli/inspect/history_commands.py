@@ -84,8 +84,8 @@ def history(
     --since, --until and --group select whole runs, and never cut one.
 
     With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
-    from group to group. If a delete or a batch touched it, the answer begins with the command that undoes that,
-    and with the runs that may belong to the same accident.
+    from group to group. If a delete, a batch or the Redis port touched it, the answer begins with the command that
+    undoes that, and with the runs that may belong to the same accident.
     What an operation did is found by applying the log, and the exports
     that the peer has kept, or the one in --export. For an entry that is not known to be committed, it shows what the entry
     would do.
@@ -203,6 +203,8 @@ def _show_recent_writes(
         click.echo(f"-- not shown: {pluralize(left_out, 'run')} at other times or in other groups")
     if any(run.destroyed for run in found.runs):
         click.echo("\n".join([HOW_TO_UNDO, *[NO_CLUSTER] * (not is_cluster)]))
+    if any(run.destroyed and is_shared_client(run.client) for run in found.runs):
+        click.echo("-- One Redis connection can have several runs at the same time. The undo of each names the others.")
     click.echo("\n".join(_completeness_lines(found)))
     return found.damaged
 
@@ -227,6 +229,15 @@ def _format_amount(run: WriteRun, count: int) -> str:
     if count == 1:
         return "1 key"
     return f"1 key {count:,} times" if run.lowest == run.highest else f"{count:,} keys"
+
+
+def _format_changes(runs: Sequence[WriteRun]) -> str:
+    counts = {
+        "removed": sum(run.removed for run in runs),
+        "overwrote": sum(run.overwritten for run in runs),
+        "created": sum(run.created for run in runs),
+    }
+    return ", ".join(f"{verb} {count:,} {'key' if count == 1 else 'keys'}" for verb, count in counts.items() if count)
 
 
 def run_heading(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
@@ -255,7 +266,7 @@ def describe_parts(parts: Sequence[WriteRun]) -> str:
     who = "The same token" if any(is_shared_client(run.client) for run in parts) else "The same client"
     first_ms, last_ms = min(run.first_ms for run in parts), max(run.last_ms for run in parts)
     return (
-        f"{who} also overwrote or removed {pluralize(sum(run.destroyed for run in parts), 'key')} in "
+        f"{who} also {_format_changes(parts)} in "
         f"{pluralize(len(parts), 'neighbouring run')}, from {format_time(first_ms)} to {format_time(last_ms)[11:]}. "
         "If that was a mistake too, this saves the old values of all parts:"
     )

@@ -188,8 +188,9 @@ def _report_lines(found: UndoPlan, request: UndoRequest, file: Path | None, in_h
     for run in found.runs:
         yield from run_heading(run, in_hex)
     if request.since_ms or request.until_ms < inf:
-        yield f"-- of these runs, only {pluralize(found.requests, 'request')} in the chosen time will be undone"
-    yield from _skipped_key_lines(found, in_hex)
+        requests = pluralize(sum(run.requests for run in found.runs), "request")
+        yield f"-- the chosen time has {found.requests} of their {requests}"
+    yield from _skipped_key_lines(found, in_hex, request.until_ms)
     yield from (f"-- not known: {limit}" for limit in found.limits)
     yield from (f"-- MAY BE INCOMPLETE: {gap}" for gap in found.gaps)
     if own := sum(key.is_own for key in found.outcomes()):
@@ -202,12 +203,12 @@ def _report_lines(found: UndoPlan, request: UndoRequest, file: Path | None, in_h
         yield f"-- next: `{command('shardkv load', file)}`, with your cluster's --dir or --connect; --dry-run previews it"
 
 
-def _skipped_key_lines(found: UndoPlan, in_hex: bool) -> Iterator[str]:
+def _skipped_key_lines(found: UndoPlan, in_hex: bool, until_ms: float) -> Iterator[str]:
     lines: dict[Outcome, list[str]] = {outcome: [] for outcome in _REASONS if found.counts[outcome]}
     unnamed = {outcome: Counter[RunName]() for outcome in lines}
     for key in found.outcomes() if lines else ():
         if key.outcome in lines and len(lines[key.outcome]) < NAMED:
-            lines[key.outcome].append(_key_line(key, in_hex, found))
+            lines[key.outcome].append(_key_line(key, in_hex, found, until_ms))
         elif key.other:
             unnamed[key.outcome][RunName.of(key.other.run)] += 1
     for outcome, named in lines.items():
@@ -219,12 +220,12 @@ def _skipped_key_lines(found: UndoPlan, in_hex: bool) -> Iterator[str]:
         yield from (f"    {count} of those in {name}" for name, count in unnamed[outcome].most_common(NAMED))
 
 
-def _key_line(key: KeyUndo, in_hex: bool, found: UndoPlan) -> str:
+def _key_line(key: KeyUndo, in_hex: bool, found: UndoPlan, until_ms: float) -> str:
     line = f"    {format_key(key.key, in_hex, len(key.key))}"
     if key.other:
         line += f"  by {key.other.run.by} in {RunName.of(key.other.run)}"
-        if key.other.run in found.runs:  # its name does not help, because it was given already
-            line += f", at {format_time(key.other.time_ms)[11:]}, after the writes that are undone"
+        if key.other.run in found.runs and key.other.time_ms > until_ms:  # its name was given already
+            line += f", at {format_time(key.other.time_ms)[11:]}, which a later --until would include"
         if key.other.run.kind == "transaction":
             line += "; check it: add, append and expire build on the bad value"
     return line

@@ -29,6 +29,7 @@ from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.messages.progress import Progress, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
+from shardkv.wire.client_ids import is_shared_client
 
 _PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""
@@ -175,12 +176,13 @@ def _merge_groups(owner: KeyHistory, holders: Sequence[KeyHistory], errors: Sequ
 
 
 def _may_be_in_a_mass_write(operations: Sequence[Row], groups: Iterable[GroupHistory]) -> bool:
-    """Return whether a delete or a batch has touched the key. A batch of one key is sent as a single put."""
+    """Return whether a delete, a batch or a shared client has touched the key. A batch of one key is sent as a single put."""
     if any(map(_is_delete_or_batch, operations)):
         return True
-    # A load is recognized by its client, and a write without a session names none.
-    puts = (row for row in operations if row["command"] in ("put", "transact") and "client" in row)
-    return may_belong_to_a_load(groups, [(int(row["client"], 16), row["time_ms"]) for row in puts])
+    puts = (row for row in operations if row["command"] in ("put", "transact"))
+    senders = [(int(row.get("client", "0"), 16), row["time_ms"]) for row in puts]
+    # The Redis port makes batches of some keys of a pipeline, and single puts of the others.
+    return any(is_shared_client(client) for client, _ in senders) or may_belong_to_a_load(groups, senders)
 
 
 def _is_delete_or_batch(operation: Row) -> bool:

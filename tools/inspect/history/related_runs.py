@@ -1,7 +1,7 @@
 """The runs that may belong to the same accident as a given one.
 
-A *part* is a run that only a pause separates from the given one: the same client went on with the same kind of work. The
-log cannot show whether that work was a mistake too, so parts are offered to the user, and never undone unasked.
+A *part* is a run that only a pause, or the Redis port, has separated from the given one: the same client did the same kind
+of work. The log cannot show whether that work was a mistake too, so parts are offered, and never undone unasked.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
 from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_run_names import RunName
-from shardkv.tools.inspect.history.write_runs import WriteRun
+from shardkv.tools.inspect.history.write_runs import PAUSE_MS, WriteRun
 from shardkv.tools.inspect.history.writers import Writer
 from shardkv.wire.client_ids import is_shared_client
 
@@ -30,7 +30,10 @@ NAMES_MAX = 10
 
 
 def other_parts(given: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[WriteRun]:
-    """Return the other parts of the `given` runs that have destroyed values, in the order of `runs`."""
+    """Return the other parts of the `given` runs, in the order of `runs`.
+
+    A part that has only created keys counts too: a later part may have overwritten them, and their values are not old.
+    """
     by_sender: dict[Writer, list[WriteRun]] = {}
     for run in runs:
         by_sender.setdefault(_sender(run), []).append(run)
@@ -39,7 +42,7 @@ def other_parts(given: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[Wri
         if run not in parts:
             parts |= _chained_to([run], (other for other in by_sender[_sender(run)] if _is_same_work(run, other)))
     parts -= {*given}
-    return [run for run in runs if run in parts and run.destroyed]
+    return [run for run in runs if run in parts]
 
 
 def _sender(run: WriteRun) -> Writer:
@@ -52,7 +55,9 @@ def _is_same_work(run: WriteRun, other: WriteRun) -> bool:
         return True
     # A load sends a batch of one key as a put. But single writes are also what any application does all day.
     has_same_kind = run.kind == other.kind or {run.kind, other.kind} == {"put", "load"}
-    return has_same_kind and _reaches_into(other, trim_to_separator(run.prefix))
+    # The Redis port splits one connection's writes by their groups, whatever their keys look like.
+    is_concurrent = run.writer != other.writer and other.overlaps(run.first_ms - PAUSE_MS, run.last_ms + PAUSE_MS)
+    return has_same_kind and (is_concurrent or _reaches_into(other, trim_to_separator(run.prefix)))
 
 
 def _reaches_into(run: WriteRun, prefix: bytes) -> bool:
@@ -74,7 +79,7 @@ def _chained_to(given: Sequence[WriteRun], candidates: Iterable[WriteRun]) -> se
 
 
 def names_of_parts(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[RunName]:
-    """Return names for some of the `runs`. They cover no other run that has destroyed a value."""
+    """Return names for some of the `runs`. They cover no other run."""
     names = list(map(RunName.of, parts))
     if len(names) <= NAMES_MAX:
         return names
@@ -84,7 +89,7 @@ def names_of_parts(parts: Sequence[WriteRun], runs: Sequence[WriteRun]) -> list[
         spans[name.kind, name.writer] = span._replace(last_ms=max(span.last_ms, name.last_ms))
     for run in {*runs} - {*parts}:
         overlapping = (span for span in spans.values() if run.overlaps(span.first_ms, span.last_ms))
-        if run.destroyed and any(span.covers(run, max(run.first_ms, span.first_ms)) for span in overlapping):
+        if any(span.covers(run, max(run.first_ms, span.first_ms)) for span in overlapping):
             return names
     return list(spans.values())
 

@@ -75,12 +75,6 @@ class LoggedWrite(NamedTuple):
         """Who has sent it."""
         return Writer.of(self.client, self.token)
 
-    @property
-    def series(self) -> tuple[Writer, str]:
-        """What the writes of a run have in common, besides their kind."""
-        # A running peer of 0.11.0 tells only the name of the token.
-        return self.writer, self.by if self.writer.lacks_token else ""
-
 
 @dataclass(slots=True, eq=False)
 class WriteRun:
@@ -354,6 +348,12 @@ def _read_spooled_writes(file: IO[str], gid: int, listing: RunList) -> Iterator[
             yield LoggedWrite._make((*row[:at], gid, token, index, index <= listing.committed[gid], changes))
 
 
+def _series(writes: LoggedWrite | WriteRun) -> tuple[Writer, str]:
+    """Return what the writes of a run have in common, besides their kind."""
+    # A running peer of 0.11.0 tells only the name of the token.
+    return writes.writer, writes.by if writes.writer.lacks_token else ""
+
+
 def _group_into_runs(writes: Iterable[LoggedWrite], watcher: WriteObserver | None) -> list[WriteRun]:
     """Group writes, which come in the order of their times, into runs."""
     runs: list[WriteRun] = []
@@ -363,7 +363,7 @@ def _group_into_runs(writes: Iterable[LoggedWrite], watcher: WriteObserver | Non
         if one.kind == "election":
             elected_ms = one.time_ms
             continue
-        run = latest.get(series := (one.kind, one.series))
+        run = latest.get(series := (one.kind, _series(one)))
         # An election since the load's last batch may have held up its client, so the longer pause applies then.
         is_hasty = run and one.kind == "load" and elected_ms <= run.last_ms
         if run is None or one.time_ms - run.last_ms > (LOAD_PAUSE_MS if is_hasty else PAUSE_MS):
@@ -380,12 +380,12 @@ def _absorb_puts_into_loads(
     singles: Iterable[LoggedWrite], runs: Iterable[WriteRun], watcher: WriteObserver | None
 ) -> Iterator[LoggedWrite]:
     """Add each single put within `BESIDE_MS` of a load of its client to that load, and yield all other writes."""
-    loads: dict[Writer, list[tuple[int, int, WriteRun]]] = {}
+    loads: dict[tuple[Writer, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":
-            loads.setdefault(run.writer, []).append((run.first_ms - BESIDE_MS, run.last_ms + BESIDE_MS, run))
+            loads.setdefault(_series(run), []).append((run.first_ms - BESIDE_MS, run.last_ms + BESIDE_MS, run))
     for one in singles:
-        spans = loads.get(one.writer, []) if one.kind == "put" and not one.writer.lacks_token else []
+        spans = loads.get(_series(one), []) if one.kind == "put" else []
         if (at := bisect_right(spans, one.time_ms, key=lambda span: span[0])) and one.time_ms <= spans[at - 1][1]:
             spans[at - 1][2].add(one)
             if watcher:

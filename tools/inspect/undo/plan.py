@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from itertools import pairwise, takewhile, zip_longest
 from math import inf
@@ -142,17 +142,26 @@ class UndoPlan:
             if self._decide_key(key, widened).outcome == "saved":
                 undone = takewhile(attrgetter("chosen"), reversed(widened))
                 reverted.update(write.run for write in undone if write.stray)
-        if not reverted:
-            return
-        runs = (run for run in self._listing.runs if run in reverted or (run in self.runs and not run.client))
-        choices = ", ".join(f"{RunName.of(run)} (by {run.by})" for run in runs)
-        fail(
-            escape_unprintable(
-                "a name with the client 0000000000000000 has no token, and here it would also revert another token's "
-                f"writes. In its place, give those of these runs that were a mistake: {choices}"
-            ),
-            USAGE,
+        if reverted:
+            fail(escape_unprintable(self._advice_for_old_names(reverted)), USAGE)
+
+    def _advice_for_old_names(self, reverted: set[WriteRun]) -> str:
+        authors = {run.writer: run.by for run in (*self._named, *reverted)}
+
+        def listed(names: Iterable[RunName]) -> str:
+            return ", ".join(
+                f"{name} (by {authors.get(name.writer, 'another token')})" for name in dict.fromkeys(names)
+            )
+
+        # The given names keep their times, because their runs may have gone on with good writes.
+        meant = [name for name in self._writes.names if name not in self._request.names]
+        others = [RunName.of(run) for run in self._listing.runs if run in reverted and run not in self._named]
+        why = (
+            "a name with the client 0000000000000000 has no token, and here it would also revert another token's writes"
         )
+        if not others:
+            return f"{why}. It fits several runs, so give the one that you mean in its place: {listed(meant)}"
+        return f"{why}. In its place, give {listed(meant)}. Only if the others were a mistake too, add {listed(others)}"
 
     def _limits_of_keys(self, disks: AvailableDisks, *, lacks_past: bool) -> list[str]:
         """Return the doubts about single writes, if those are of the runs or have changed their keys."""
