@@ -87,6 +87,7 @@ STAND_ALONE = (
     "shardkv.tools.common.cuts",
     "shardkv.tools.common.exception_groups",
     "shardkv.tools.common.fault_names",
+    "shardkv.tools.common.progress_line",
     "shardkv.tools.common.scheduler",
     "shardkv.tools.testkit.powercut.disk",
     "shardkv.tools.testkit.powercut.rules",
