@@ -29,7 +29,8 @@ def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collec
     """
     names = {name: _names_in(bodies) for name, bodies in functions.items()}
     called = {name for used in names.values() for name in used.called}
-    factories, starters = {BOTH}, set()
+    factories = {BOTH}
+    starters: set[str] = set()
     for name, used in names.items():
         if used.read & factories:
             only_passes_it_on = name not in run_in_trio or name in called
