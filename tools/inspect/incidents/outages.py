@@ -31,7 +31,6 @@ _ADVICE = (
     "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down, and see "
     "`shardkv status` for those that are paused or cut off."
 )
-_OVER = "It is over. The peers' logs may say why they failed."
 
 
 def cluster_state(groups: Iterable[GroupJournals]) -> ClusterState:
@@ -174,6 +173,11 @@ def _describe_cause(group: GroupJournals, down: Sequence[PeerRun]) -> str:
     return "; ".join(filter(None, causes))
 
 
+def _advice_afterwards(down: Sequence[PeerRun]) -> str:
+    is_explained = bool(down) and all(run.ending != "unknown" for run in down)
+    return "It is over." if is_explained else "It is over. The peers' logs may say why they failed."
+
+
 def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms: int) -> Incident:
     """Describe an outage that the journals show, or make probable, from `since_ms` to `until_ms`."""
     down = _runs_down_in(group, gap, since_ms, until_ms)
@@ -202,7 +206,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
         known_time_or_none(earliest_ms),
         known_time_or_none(gap.latest_ms),
         ongoing=not gap.end,
-        advice=_OVER if gap.end else _ADVICE,
+        advice=_advice_afterwards(down) if gap.end else _ADVICE,
         doubt=gap.onset.doubt,
         evidence=(gap.onset.evidence, end),
         cause=_describe_cause(group, down),
@@ -230,7 +234,7 @@ def _unproven_outage(
         _names(down),
         earliest_ms=began_ms,
         latest_ms=latest_ms or int(until_ms) + LONG_MS,
-        advice=_OVER,
+        advice=_advice_afterwards(down),
         doubt="A crash writes nothing, so the group may have run for most of that time, with nothing to write.",
         evidence=(f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}", gap.end),
         cause=_describe_cause(group, down),
