@@ -70,6 +70,22 @@ def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_e
     assert cause.play.added_faults == 0 and repeat(cause.play, test).error
 
 
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_the_report_of_a_pause_shows_no_loss_that_the_failure_does_not_need(seed) -> None:
+    async def test(world):
+        async def handle():
+            Path("log").write_text("x" * 2000)
+
+        host = world.host("server", serve, handle)
+        await call("server", 100)
+        host.crash()
+        if world.now() > PAUSE_S:
+            raise AssertionError("late")  # `assert` would put the time into the message, which names the cause here
+
+    (cause,) = run_sweep(test, kinds=["crash", "pause"], most_failures=1, seed=seed).causes()
+    assert "is paused" in cause.play.fault and not any(crash.result for crash in cause.play.crashes)
+
+
 def test_without_crash_the_own_power_cut_is_no_point_but_the_summary_suspects_it() -> None:
     def sweep_with(seed):
         return run_sweep(keeps_records, NO_DIRECTORY_SYNC, kinds=["kill"], most_failures=1, seed=seed)

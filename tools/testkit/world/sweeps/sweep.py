@@ -244,6 +244,7 @@ class Sweep:
             while steps:
                 steps.popleft()(play)
             self._look_for_simpler_failures(play)
+            self._look_for_smaller_losses(play)
         except BaseException as error:  # tidy: it is raised again
             self._stopped, self._is_interrupted = True, is_interruption(error)
             for step in steps:  # now they only count their points, for the summary
@@ -304,6 +305,25 @@ class Sweep:
             if not any(cause.play.added_faults for cause in self.causes()):
                 return
             self._try_next_fault(waiting, play)
+
+    def _look_for_smaller_losses(self, play: Callable[[SweepRun], RunOutcome]) -> None:
+        """Try the states of the test's own power cut after each kill or pause that is to be reported.
+
+        In that run the seed has chosen the loss, so its report could blame a log that has nothing to do with the failure."""
+        __tracebackhide__ = True
+        until = min(self._runs + AFTER_A_FAILURE, self._run_budget())
+        for run in (cause.play for cause in self.causes()):
+            is_cheap_stop = len(run.cuts) == 1 and run.cuts[0].loss in ONLY_BY_NAME and run.retries <= MOST_RETRIES
+            if not is_cheap_stop or not any(crash.lost_calls for crash in run.crashes):
+                continue
+            own_cuts = (number for number, point in enumerate(run.found, 1) if point.where == OWN_CUT)
+            waiting = deque(_PointProgress.of(run, number, "") for number in own_cuts)
+            for point in waiting:
+                point.limits_retries = False
+            failed_points = self._failed_points
+            while waiting and self._runs < until and not self.problem:
+                self._try_next_fault(waiting, play)
+            self._failed_points = failed_points  # these runs only explain a point that is counted already
 
     def _kinds_without_points(self, first: SweepRun) -> str:
         found = {kind for point in _main_points(first) for kind in point.kinds or ["crash"]}
