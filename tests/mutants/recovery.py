@@ -34,7 +34,8 @@ def _source_of(test: Path) -> str:
     text = test.read_text(encoding="utf-8")
     if test.suffix != ".md":
         return text
-    return next(block for block in re.findall(r"```python\n(.*?)```", text, re.DOTALL) if ".churn(" in block)
+    blocks: list[str] = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    return next(block for block in blocks if ".churn(" in block)
 
 
 def check_fits(bug: Mutant) -> None:
