@@ -184,16 +184,16 @@ async def test_a_restore_that_is_killed_goes_on_and_never_touches_a_cluster_in_u
 async def test_the_past_of_a_restored_cluster_begins_with_the_restore_also_after_a_compaction(tmp_path):
     file, before = await folder_backup(tmp_path, 5), format_iso_time(wall_ms())
     async with ended(tmp_path / "new") as new:
-        await do("restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 1, "--replicas", 2)
+        await do("restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 2, "--replicas", 2)
         await do("put", "k1", "x", "--dir", new.folder)
         await new.down()
         assert "log begins with a restore" in await do("inspect", "log", new.folder / "server-1-0")
         for _ in range(2):
             verdict = await do("inspect", new.folder)
             assert verdict.startswith("Fine") and "compacted" not in verdict
-            assert "past begins with a restore" in await do("inspect", "history", new.folder, "k1")
+            assert (await do("inspect", "history", new.folder, "k1")).count("past begins with a restore") == 1
             assert "past begins with a restore" in await do("inspect", "get", new.folder, "k1", "--at", before, code=3)
-            assert "complete only after" not in await do("inspect", "history", new.folder)
+            assert (await do("inspect", "history", new.folder)).count("complete since the restore") == 2
             assert "incomplete" not in await do("inspect", "timeline", new.folder)
             for name in new.manifest.names(1):
                 compact(new.folder / name)

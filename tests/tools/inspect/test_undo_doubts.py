@@ -128,8 +128,11 @@ def test_a_replaced_disk_that_reaches_further_back_is_named(tmp_path) -> None:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("answers", [1, pytest.param(50, marks=CAMPAIGN)])
-def test_a_healthy_cluster_under_steady_writes_has_no_doubts(tmp_path, answers: int) -> None:
+@pytest.mark.parametrize(
+    ("answers", "replaced"),
+    [(1, True), pytest.param(50, False, marks=CAMPAIGN), pytest.param(50, True, marks=CAMPAIGN)],
+)
+def test_a_healthy_cluster_under_steady_writes_has_no_doubts(tmp_path, answers: int, replaced: bool) -> None:
     folder, stop = tmp_path / "data", threading.Event()
     with (
         ProcessCluster(folder, ctrl_peers=1, groups=1, replicas=3, shards=1),
@@ -141,22 +144,17 @@ def test_a_healthy_cluster_under_steady_writes_has_no_doubts(tmp_path, answers: 
             while not stop.wait(0.05):
                 kv.put(VISITS, b"many")
 
-        def ask() -> None:
-            for _ in range(answers):
-                assert undone(folder, delete).end["limits"] == listed_runs(folder, USER)[1]["limits"] == []
-
         kv.put(USER, b"Ann")
         kv.delete(USER)
         delete = listed_runs(folder)[0][-1]["run"]
         writing = pool.submit(write)
         try:
-            ask()
-            for command in ("kill", "replace"):
-                subprocess.run(
-                    [sys.executable, "-m", "shardkv", "peer", command, "server-1-0", "--dir", folder], check=True
-                )
-            assert (folder / "server-1-0.replaced").is_dir()
-            ask()
+            for command in ("kill", "replace") if replaced else ():
+                words = ["shardkv", "peer", command, "server-1-0", "--dir", folder]
+                subprocess.run([sys.executable, "-m", *words], check=True)
+            assert (folder / "server-1-0.replaced").is_dir() == replaced
+            for _ in range(answers):
+                assert undone(folder, delete).end["limits"] == listed_runs(folder, USER)[1]["limits"] == []
         finally:
             stop.set()
         writing.result()
