@@ -3,11 +3,13 @@
 It is the first screen of the page that the chapter's `test_lost.py` writes, as Debian's chromium shows it.
 """
 
+import os
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 from tests.support.chromium import chromium
-from tests.support.inner_pytest import run_pytest
 from tests.support.pages import ROOT, SAVED
 
 
@@ -17,7 +19,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "test_lost.py").write_text(dict(SAVED.findall(chapter))["test_lost.py"])
-        run_pytest(folder, "-k", "[sim", "--basetemp=runs", others=True)
+        command = [sys.executable, "-m", "pytest", "-k", "[sim", "--basetemp=runs"]
+        subprocess.run(command, cwd=folder, env={**os.environ, "PYTHONHASHSEED": "0"}, capture_output=True, check=False)
         (page,) = folder.glob("runs/shardkv-pages/*.html")
         with chromium(folder / "browser") as tab:
             tab.resize(1440, 900)

@@ -12,6 +12,7 @@ HEADLINE_MAX = 190
 STEPS_MAX = 100
 """The list beside the chart has the last steps, this many."""
 EVENTS_TAB = "Events"
+BEFORE_CLEANUP = "the error has been raised, and the test's cleanup begins"
 STEP_KINDS = (
     SpanKind("step", "a step of the test", "faint", 4, told=True, minor=True),
     SpanKind("failed-check", "failed check", "sign", BAD, "▲"),
@@ -24,7 +25,8 @@ class Step:
 
     `depth` is 0 for the test's own call, 1 for an episode of a churn, and 2 for a call that an episode makes. A fault of a
     link, a disk or a paused process has the time `until_ms` at which the test ended it, which may be after the test's end.
-    With `is_swept`, it is the crash that a sweep has added to this run.
+    With `is_swept`, it is the crash that a sweep has added to this run, and with `is_cleanup` the test took
+    it after its error was raised.
     """
 
     time_ms: float
@@ -34,6 +36,7 @@ class Step:
     is_fault: bool = False
     until_ms: float = 0
     is_swept: bool = False
+    is_cleanup: bool = False
 
     def describe(self) -> str:
         """Return the call with its place."""
@@ -70,7 +73,7 @@ class FailedTest:
 class FailureMoment:
     """When a test has gone wrong, which can be before it raised its error.
 
-    `what` names the check or the peer that has failed then, and is empty if the moment is simply the test's end.
+    `what` says what has failed then, and is empty if the moment is simply the test's end.
     `faults` are those in force that no step shows, and `about_faults` replaces all that the page would say of faults.
     `groups` and `lanes` are flagged on the chart, and `since_ms` is the first time that is worth showing.
     `headline` replaces the error's own.
@@ -122,7 +125,9 @@ def step_lanes(steps: Sequence[Step], axis: Axis) -> Iterator[Lane]:
             if depth:
                 spans.append(Span("step", begin, end, step.text, step.text))
             else:
-                label = f"{_short_source(step, main_file)}: {step.text}" if step.source else str(number)
+                label = f"{_short_source(step, main_file)}: {step.text}" if step.source else step.text
+                # The demo's steps have no lines, and are too long for their bars.
+                label = label if main_file else str(number)
                 spans.append(Span("step", begin, end, f"{number}: {step.describe()}", label))
         if spans:
             yield Lane(name, spans)
@@ -143,8 +148,12 @@ def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) ->
     return {f"{heading}: the last {STEPS_MAX}" if len(cards) > STEPS_MAX else heading: cards[-STEPS_MAX:]}
 
 
+def _is_before(step: Step, time_ms: float) -> bool:
+    return step.time_ms <= time_ms and not step.is_cleanup
+
+
 def _last_step(steps: Sequence[Step], time_ms: float, fits: Callable[[Step], bool]) -> Step | None:
-    return next((step for step in reversed(steps) if step.time_ms <= time_ms and fits(step)), None)
+    return next((step for step in reversed(steps) if _is_before(step, time_ms) and fits(step)), None)
 
 
 def _failing_step(test: FailedTest, steps: Sequence[Step], time_ms: float) -> Step | None:
@@ -166,9 +175,6 @@ def show_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], 
         chart = Lanes("Nothing was recorded", [], (), Axis(0.0, 1.0), timed=True)
         page = replace(page, blocks=[chart, *page.blocks])
     card = _failure_card(test, steps, moment, chart.axis)
-    # The disks' "Fine" must not stand beside a failure.
-    disks = "Its disks show no loss." if page.bad is False else f"Its disks: {page.verdict}."
-    disks = disks if page.verdict else ""
     return replace(
         page,
         title=f"{test.name} · {run}",
@@ -176,7 +182,8 @@ def show_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], 
         subject="Test:",
         verdict="FAILED",
         bad=True,
-        text=f"{card.title}. {disks}\n{page.text}",
+        # Only the first line stands in the header, where the disks' "Fine" would contradict the failure.
+        text=f"{card.title}.\n{page.subject} {page.text}",
         incidents=[card, *page.incidents],
         incidents_heading="What went wrong" if page.incidents else "The failure",
         lists={**step_cards(steps, chart.axis, _failing_step(test, steps, moment.time_ms)), **page.lists},
@@ -206,13 +213,14 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
         begin = max(begin, at - 3 * (axis.end - _place(axis, step.time_ms)))
     # A little room, so that a step at the very beginning does not lie on the edge.
     begin = max(begin - (axis.end - begin) / 20, 0.0)
+    who_failed = f"{moment.what}." if moment.groups else ""
     return Card(
         title,
-        f"In the churn's {episode}. {faults}" if episode else faults,
+        " ".join(filter(None, [who_failed, episode and f"In the churn's {episode}.", faults])),
         when,
         "bad",
         (at, at),
-        label="the test fails" if not moment.what else "it goes wrong here",
+        label="the test fails" if moment.what in ("", BEFORE_CLEANUP) else "it goes wrong here",
         groups=moment.groups,
         lanes=moment.lanes,
         tab=EVENTS_TAB,
@@ -227,7 +235,7 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
 
 def _describe_faults(steps: Sequence[Step], moment: FailureMoment) -> str:
     """Name a sweep's crash and the faults that were in force, or else the last fault before the failure."""
-    earlier = [step for step in steps if step.time_ms <= moment.time_ms]
+    earlier = [step for step in steps if _is_before(step, moment.time_ms)]
     sentences = [f"From {step.text}." for step in earlier if step.is_swept]
     if in_force := [*moment.faults, *(step.describe() for step in earlier if moment.time_ms < step.until_ms)]:
         sentences.append(f"In force: {'; '.join(in_force)}.")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import linecache
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from textwrap import dedent
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.places import SECRET_FILE, TOKEN_FILE
 from shardkv.raftlog.net.access import HIDDEN, LIKE_A_TOKEN
+from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.failure_page import FailedTest, FailureMoment, show_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.pytest_plugin.items import PageSubject, file_of, repro_command
@@ -27,34 +29,40 @@ if TYPE_CHECKING:
     from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 
 MESSAGE_MAX = 6000
-EXCERPT_LINES = 4
+EXCERPT_LINES = 3
 LINE_MAX = 200
 PART_DIGITS = 8
 """So many digits of a secret in a row are hidden. pytest shortens a long value to a dozen characters at each end."""
 
 
 class Secrets:
-    """The tokens of a test's clusters, and whatever looks like one in its error's `message`."""
+    """The tokens of a test's clusters. Real peers may also have issued others, so with them, everything that looks like a
+    token counts as one. Those in the error's `message` are then also recognized in parts."""
 
-    def __init__(self, folders: Iterable[Path], message: str) -> None:
-        texts = [message, os.environ.get("SHARDKV_TOKEN", "")]
+    def __init__(self, folders: Sequence[Path], message: str) -> None:
+        texts = []
         for file in (folder / name for folder in folders for name in (SECRET_FILE, TOKEN_FILE)):
-            with suppress(OSError, ValueError):  # copies of simulated disks have none
+            with suppress(OSError, ValueError):  # the test may have deleted it
                 texts.append(read_text(file, TOKEN_FILE_BYTES))
-        parts = (part for text in texts for token in LIKE_A_TOKEN.findall(text) for part in _parts(token))
+        self._hides_all = bool(folders)
+        texts += [os.environ.get("SHARDKV_TOKEN", ""), message if self._hides_all else ""]
+        self._tokens = {token.lower() for text in texts for token in LIKE_A_TOKEN.findall(text)}
         # The tokens of a simulation repeat one byte, and so do many innocent numbers.
-        self._parts = {part for part in parts if len(set(part)) > 2}
+        self._parts = {part for token in self._tokens for part in _parts(token) if len(set(part)) > 2}
 
     def hide(self, text: str) -> str:
-        """Replace each token in a text, and each part of a known one."""
+        """Replace each token in a text, and each part of a known one. JSON stays valid."""
 
-        def checked(digits: re.Match[str]) -> str:
+        def checked(match: re.Match[str]) -> str:
+            digits = match["digits"]
             # A short number may be a time in the page's data, which must stay a number.
-            is_number = digits[0].isdecimal() and len(digits[0]) <= 14
-            is_known = not is_number and not self._parts.isdisjoint(_parts(digits[0]))
-            return HIDDEN if is_known or LIKE_A_TOKEN.match(digits[0]) else digits[0]
+            if digits is None or (digits.isdecimal() and len(digits) <= 14):
+                return match[0]
+            is_known = digits.lower() in self._tokens or not self._parts.isdisjoint(_parts(digits))
+            return HIDDEN if is_known or (self._hides_all and LIKE_A_TOKEN.match(digits)) else digits
 
-        return re.sub(f"[0-9a-fA-F]{{{PART_DIGITS},}}", checked, text)
+        # The first two alternatives step over an escape, whose digits are no part of what follows it.
+        return re.sub(rf"\\u[0-9a-f]{{4}}|\\.|(?P<digits>[0-9a-fA-F]{{{PART_DIGITS},}})", checked, text)
 
 
 def _parts(digits: str) -> Iterator[str]:
@@ -65,34 +73,46 @@ def prepare_page(
     item: pytest.Item, call: Any, report: pytest.TestReport, subjects: Sequence[PageSubject]
 ) -> Callable[[], str]:
     """Write a record beside the disks of each cluster. Return the function that draws the page, which keeps no cluster or
-    world in memory. Of several clusters, it shows the last one."""
+    world in memory. Of several clusters, it shows the one to which the test has last done something."""
     clusters = [cluster for subject in subjects if (cluster := subject.cluster()) is not None]
     error = call.excinfo.value if call.excinfo is not None else None
+    errors = [] if error is None else _chain_to_first_leaf(error)
     message = report.longreprtext if error is None else _message_of(error)
-    secrets = Secrets((folder for folder, _ in clusters), message)
+    secrets = Secrets([folder for folder, record, _ in clusters if not record.is_virtual], message)
     test = _failed_test(item, error, secrets.hide(message), subjects[-1])
     draw: Callable[[], Page] = partial(show_failure, Page("", []), test, "no cluster", [], FailureMoment(0))
     if (world := subjects[-1].world) is not None:
         from shardkv.tools.pytest_plugin.network_page import failure_page
 
-        page = failure_page(test, world, subjects[-1].sweep_run)
+        page = failure_page(test, errors, world, subjects[-1].sweep_run)
         draw = lambda: page  # noqa: E731
-    for folder, record in clusters:
+    last_step_ms = 0.0
+    for number, (folder, record, lines) in enumerate(clusters, 1):
         from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE
         from shardkv.tools.testkit.harness.scenario import with_failure
 
-        record = with_failure(record, test)
+        record = with_failure(record, test, first_cleanup_step(lines, errors))
+        if len(clusters) > 1:
+            record = replace(record, run=f"{record.run}, cluster {number} of {len(clusters)}")
         write_private(folder / RECORD_FILE, secrets.hide(record.as_json()))
-        draw = partial(_cluster_page, folder, record, secrets)
+        if (its_last_ms := max((step.time_ms for step in record.steps), default=0)) >= last_step_ms:
+            last_step_ms = its_last_ms
+            draw = partial(_cluster_page, folder, record, secrets)
     return lambda: secrets.hide(draw().html())
 
 
 def _cluster_page(folder: Path, record: ScenarioRecord, secrets: Secrets) -> Page:
     from shardkv.tools.inspect.report.verdict_page import Report, traces_of
     from shardkv.tools.inspect.verdict.run_checks import judge
+    from shardkv.tools.testkit.harness.disk_verdict import was_injected
 
     verdict = judge([folder])
-    return Report(verdict, traces_of(verdict)).page(record=record, hide=secrets.hide)
+    # What the test has done to a disk is a step and a fault in force, and no accident.
+    calls = [step.text for step in record.steps]
+    faults = [finding for finding in verdict.findings if finding.severity == "fault"]
+    injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, calls)}
+    accidents = tuple(one for one in verdict.incidents if (one.finding, one.peers) not in injected)
+    return Report(replace(verdict, incidents=accidents), traces_of(verdict)).page(record=record, hide=secrets.hide)
 
 
 def _chain_to_first_leaf(error: BaseException) -> list[BaseException]:

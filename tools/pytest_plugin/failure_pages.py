@@ -152,7 +152,7 @@ class _FailurePages:
         if "html" in page and key not in self._written and len(self._written) < PAGES_MAX:
             with _at_most_one_line(page):
                 self._written[key] = self._write(test, page["html"])
-                return str(self._written[key])
+                return f"its page: {self._written[key]}"
         self._left_out += 1
         if "problem" in page:
             return f"no page: {page['problem']}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -52,8 +52,8 @@ class PageSubject(NamedTuple):
     """A cluster or a world that the page of a failed test can show. The functions are called only if the test fails."""
 
     seed: int
-    cluster: Callable[[], tuple[Path, ScenarioRecord] | None] = lambda: None
-    """It returns the directory of the disks and what the test did, or None if no cluster was started."""
+    cluster: Callable[[], tuple[Path, ScenarioRecord, Sized] | None] = lambda: None
+    """It returns the directory of the disks, the record and the lines of the fault log, or None if no cluster was started."""
     interrupted_at: Callable[[], list[tuple[FrameType, int]]] = list
     """It returns the frames in which the test waited when an error elsewhere ended it."""
     world: World | None = None

@@ -8,8 +8,10 @@ from itertools import pairwise
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
+from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.cuts import describe
 from shardkv.tools.common.failure_page import (
+    BEFORE_CLEANUP,
     EVENTS_TAB,
     STEP_KINDS,
     FailedTest,
@@ -21,6 +23,7 @@ from shardkv.tools.common.failure_page import (
 from shardkv.tools.common.page import BAD, Axis, Grid, Lane, Lanes, Page, Span, SpanKind
 from shardkv.tools.testkit.world.base.system import WALL_S
 from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed
+from shardkv.tools.testkit.world.network import CUT_ENDS
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world import Host, World
@@ -48,25 +51,34 @@ def render_page(test: str, world: World, events: Sequence[Event]) -> str:
     return Page(test, [chart, _event_table("What happened", events)], world.report()[0]).html()
 
 
-def failure_page(test: FailedTest, world: World, sweep_run: SweepRun | None) -> Page:
-    """Return the page of a failed test. It has all notes, but only the last packets, which a world keeps anyway."""
-    end_s, note_count, states = world._at_end or (world.now(), len(world._story), {})
+def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World, sweep_run: SweepRun | None) -> Page:
+    """Return the page of a test that has failed with the `errors`. It has all notes, but only the last packets, which a
+    world keeps anyway."""
+    end_s, note_count = world._at_end or (world.now(), len(world._story))
+    cleanup = min(first_cleanup_step(world._story, errors), note_count)
     axis = Axis(0.0, max(end_s, 0.001), unit="s", is_virtual=True)
+    sourced = zip(world._story[:note_count], world._story_sources, strict=False)
     notes = [
-        Step(1000 * at_s, text, _source_in_program(line))
-        for (at_s, text), line in zip(world._story[:note_count], world._story_sources, strict=False)
+        Step(1000 * at_s, text, _source_in_program(line), is_cleanup=index >= cleanup)
+        for index, ((at_s, text), line) in enumerate(sourced)
     ]
-    steps = sorted([*notes, *_cluster_steps(world)], key=lambda step: step.time_ms)
+    steps = sorted([*notes, *_cluster_steps(world, errors)], key=lambda step: step.time_ms)
+    raised_ms = next((step.time_ms for step in steps if step.is_cleanup), None)
+    moment = FailureMoment(1000 * end_s) if raised_ms is None else FailureMoment(raised_ms, BEFORE_CLEANUP)
+    failed_s = moment.time_ms / 1000
+    states = {host: state for index, host, state in world._state_notes if index < cleanup}
+    states = {host: state for host, state in states.items() if state != "up"}
     latest = [(kind, at_s, source, target, data) for at_s, kind, source, target, data in world._trace.latest]
     packets = [packet for packet in latest if packet[1] <= end_s]
     events: list[Event] = [*packets, *(("note", step.time_ms / 1000, step.describe(), "", b"") for step in steps)]
     table = _event_table(EVENTS_TAB, sorted(events, key=lambda event: round(event[1], 9)))
-    table.add(f"{end_s:.4f} s", f"the test fails: {test.headline()}", at=end_s, bad=True)
+    table.add(f"{failed_s:.4f} s", f"the test fails: {test.headline()}", at=failed_s, bad=True)
+    table.rows.sort(key=lambda row: round(row.at or 0, 9))
     lanes = [*step_lanes(steps, axis), *_host_lanes(world, events, end_s)]
     chart = Lanes("Hosts", lanes, (*KINDS, *STEP_KINDS), axis, timed=True)
     page = Page("", [chart, table], f"{world.report()[0]}. This page has the last {len(packets)} packets.")
-    about_faults = " ".join(_describe_faults(world, sweep_run, states, steps, end_s))
-    moment = FailureMoment(1000 * end_s, about_faults=about_faults, lanes=list(states))
+    about_faults = " ".join(_describe_faults(world, sweep_run, states, steps, failed_s))
+    moment = replace(moment, about_faults=about_faults, lanes=list(states))
     return show_failure(page, test, f"simulated, seed {world.seed}", steps, moment)
 
 
@@ -76,39 +88,43 @@ def _source_in_program(line: SourceLine | None) -> str:
     return f"{PurePath(line.code.co_filename).name}:{line.number}"
 
 
-def _cluster_steps(world: World) -> list[Step]:
+def _cluster_steps(world: World, errors: Sequence[BaseException]) -> list[Step]:
     """Return the test's calls to a simulated cluster in this world, if it has one."""
     cluster_world: Any = world._guest
     if cluster_world is None:
         return []
     from shardkv.tools.testkit.harness.scenario import steps_of
 
-    return [replace(step, time_ms=step.time_ms - 1000 * WALL_S) for step in steps_of(cluster_world._faults.lines)]
+    steps = steps_of(cluster_world._faults.lines, errors)
+    return [replace(step, time_ms=step.time_ms - 1000 * WALL_S) for step in steps]
 
 
 def _describe_faults(
-    world: World, sweep_run: SweepRun | None, states: Mapping[str, str], steps: Sequence[Step], end_s: float
+    world: World, sweep_run: SweepRun | None, states: Mapping[str, str], steps: Sequence[Step], failed_s: float
 ) -> Iterator[str]:
     """Yield sentences on the sweep's fault, and on the faults in force. Without either, name the last steps."""
     swept: list[str] = []
     if sweep_run is not None:
-        swept += filter(None, [sweep_run.fault])
-        swept += (
-            f"{crash.title}, which left: {', '.join(crash.result) or 'all writes'}" for crash in sweep_run.crashes
-        )
+        swept += [f"The sweep's fault: {sweep_run.fault}."] if sweep_run.fault else []
+        for crash in sweep_run.crashes:
+            swept.append(
+                f"The host {crash.title}. On its disk then: {', '.join(crash.result) or 'all that was written'}."
+            )
     in_force = [f"{name} {_STATES[state]}" for name, state in states.items()]
     if world.net._blocked:
         in_force.append(f"the cut {describe(world.net._blocked)}")
+    healed = (step.text for step in steps if step.is_cleanup and step.text.startswith(CUT_ENDS))
+    in_force += (f"the cut {text.removeprefix(CUT_ENDS)}" for text in healed)
+    in_force += (step.describe() for step in steps if step.until_ms > 1000 * (WALL_S + failed_s))  # of a cluster
     in_force += (
-        f"the random fault {kind} of {host}" for kind, host, since, until in world.faults if since <= end_s < until
+        f"the random fault {kind} of {host}" for kind, host, since, until in world.faults if since <= failed_s < until
     )
-    if swept:
-        yield f"In this run of the sweep, {'; then '.join(swept)}."
+    yield from swept
     if in_force:
         yield f"In force: {'; '.join(in_force)}."
     if not swept and not in_force:
         yield "No host was down, and no link was cut."
-        if last := [step.describe() for step in steps[-LAST_STEPS:]]:
+        if last := [step.describe() for step in steps if not step.is_cleanup][-LAST_STEPS:]:
             yield f"The last steps: {'; '.join(last)}."
 
 

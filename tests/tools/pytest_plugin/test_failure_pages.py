@@ -34,7 +34,11 @@ async def test_plain(shardkv_both):
         await cluster.kill("server-1-0")  # plain kill
         cluster.isolate("server-1-1")  # plain cut
         await trio.sleep(0.1)
-        assert False, "<script>alert(1)</script>"  # plain failure
+        try:
+            assert False, "<script>alert(1)</script>"  # plain failure
+        finally:
+            await cluster.start("server-1-0")
+            cluster.heal()
 
 async def test_last_step(shardkv_both):
     async with shardkv_both(**THREE) as cluster:
@@ -62,6 +66,7 @@ async def test_churn(shardkv_both, monkeypatch):
 async def test_wiped(shardkv_both):
     async with shardkv_both(**THREE) as cluster:
         await cluster.kill("server-1-0"), await cluster.wipe("server-1-0"), await cluster.replace("server-1-0")
+        await cluster.kill("server-1-1"), await cluster.wipe("server-1-1")
         assert False
 
 async def test_early(shardkv_both):
@@ -82,7 +87,7 @@ def line_of(source, comment):
 
 
 def page_line(report):
-    return re.search(r"-+ shardkv page -+\n(.*)", report)[1]
+    return re.search(r"-+ shardkv page -+\n(?:its page: )?(.*)", report)[1]
 
 
 def read_page(report):
@@ -113,9 +118,15 @@ def test_simulated_failures_explain_themselves(reports, tmp_path):
     check_teardown_is_no_incident(reports)
     check_unreadable_records(shutil.copytree(disks_of(reports["test_plain"]), tmp_path / "disks"))
     assert "before any cluster" in read_page(reports["test_early"]).words
-    assert ("server-1-0", "dashed", "loses its disk") in read_page(reports["test_wiped"]).spans
+    wiped = read_page(reports["test_wiped"])
+    assert ("server-1-0", "dashed", "loses its disk") in wiped.spans and "; wipe server-1-1 (" in wiped.words
+    assert "Data of server-1-1 is missing" not in wiped.words
+    assert ("server-1-1", "dotted", "is isolated by the test") in read_page(reports["test_plain"]).spans
     swept = read_page(reports["test_swept"]).words
     assert "--sim-crash" in swept and "From the sweep: server-1-0" in swept, swept
+    assert re.search(
+        r"is down: the sweep crashed it.*?\n[^\n]*starts, number 2", swept.partition("what happened")[2], re.S
+    )
     # Of all runs of the sweep, only the reported one leaves its disks.
     assert len(list(disks_of(reports["test_swept"]).parents[1].glob("sim-cluster-[0-9]*/copy-*"))) == 7
 
@@ -131,7 +142,7 @@ def check_first_screen(file, folder):
         assert f"In force: {killed}; isolate server-1-1 ({line_of(CLUSTERS, 'plain cut')})." in detail
         assert "pytest 'test_suite.py::test_plain[sim]' --sim-seed 1" in detail
         assert "Time, virtual" in tab.text("#chart") and "isolate server-1-1" in tab.text("#chart")
-        for selector in ".card", ".flag", "#about-incident-1 dl", ".events tbody tr:last-child":
+        for selector in ".card", ".flag", "#about-incident-1 dl", ".events tr.bad:not(:has(~ .bad))":
             box = tab.value(f"document.querySelector({selector!r}).getBoundingClientRect().toJSON()")
             assert box["height"] and box["top"] >= 0 and box["bottom"] <= 768, selector
 
@@ -167,7 +178,7 @@ def check_unreadable_records(folder):
     for text in "", "[]", "[" * 100_000, *(json.dumps(record | change) for change in changes):
         (folder / RECORD_FILE).write_text(text)
         assert read_record(folder) is None, text[:80]
-    assert sum(event.kind == "crash" for event in shardkv.disks.open(folder).timeline()) == 4
+    assert sum(event.kind == "crash" for event in shardkv.disks.open(folder).timeline()) == 5
 
 
 REAL = """
@@ -201,10 +212,13 @@ def test_the_page_of_real_processes_has_no_secret(tmp_path):
     assert [file.stat().st_mode & 0o777 for file in (record, Path(page_line(report)))] == [0o600, 0o600]
 
 
-def test_parts_of_a_token_are_hidden_and_other_numbers_stay():
+def test_parts_of_a_token_are_hidden_and_other_numbers_stay(tmp_path):
     token = "0123456789abcdef" * 4
     text = f"'{token[:12]}...{token[-13:]}' {'7e' * 32} at 1800000002099 in cluster feedbeef01"
-    assert Secrets([], token).hide(text) == "'(hidden)...(hidden)' (hidden) at 1800000002099 in cluster feedbeef01"
+    hide = Secrets([tmp_path], token).hide
+    assert hide(text) == "'(hidden)...(hidden)' (hidden) at 1800000002099 in cluster feedbeef01"
+    assert json.loads(hide(json.dumps([f"é{token}", f"\f{token}"]))) == ["é(hidden)", "\f(hidden)"]
+    assert Secrets([], token).hide(text) == text  # without real peers, these can only be hashes
 
 
 WORLDS = """
@@ -217,7 +231,10 @@ async def test_fails(world):
     world.net.unblock("server", "test")
     world.net.hosts["server"].pause()  # the pause
     await trio.sleep(1)
-    assert False, "planned"
+    try:
+        assert False, "planned"
+    finally:
+        world.net.hosts["server"].kill()
 
 async def test_passes(world):
     pass
@@ -243,7 +260,7 @@ async def test_swept(world):
     host = world.host("disk")
     await host.run(Path("note").write_text, "milk")
     host.crash()
-    assert (host.folder / "note").exists(), "no UTF-8: \\udcff"
+    assert (host.folder / "note").exists(), "no UTF-8: \\ud83d"
 """
 
 
@@ -269,7 +286,7 @@ def test_the_page_of_a_world_names_its_faults_and_outlives_the_file_of_events(tm
     page = read_page(reports["test_fails"])
     assert "In force: server is paused." in page.words and "this cut ends: server cannot reach test" in page.words
     assert page.spans[3][::2] == ("step", f"4: server is paused ({line_of(WORLDS, 'the pause')})")
-    assert "server continues" not in page.words  # only the teardown resumes it
+    assert "the test's cleanup begins" in page.words
     assert "--sim-points" in read_page(reports["test_swept"]).words
     assert '<tr data-at="0.0" data-group="">' in (events := (tmp_path / "events.html").read_text())
     assert 'class="bad"' not in events.partition("<tbody>")[2].partition("</tbody>")[0]

@@ -65,6 +65,11 @@ class ScenarioRecord:
     run: str = ""
     failure: FailedTest | None = None
 
+    @property
+    def raised_ms(self) -> int:
+        """The time by which the test had raised its error: that of the first step of its cleanup, or else its end."""
+        return next((round(step.time_ms) for step in self.steps if step.is_cleanup), self.end_ms)
+
     def as_json(self) -> str:
         """Return the text of the file."""
         return json.dumps(asdict(self))

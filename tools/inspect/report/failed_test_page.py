@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from shardkv.places import split_name
-from shardkv.tools.common.failure_page import FailureMoment
+from shardkv.tools.common.failure_page import BEFORE_CLEANUP, FailureMoment
 from shardkv.tools.common.page import group_name
 from shardkv.tools.inspect.cluster.scenario_record import ERROR, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
@@ -14,10 +14,12 @@ from shardkv.tools.inspect.timeline.scenario_events import is_teardown, peer_of_
 
 
 def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMoment:
-    """Return the time of the check that the test's error is about, or else the test's end. `events` are merged already."""
+    """Return the time of the check that the test's error is about, or else that of the error. `events` are merged."""
     causes = sorted((check for check in record.checks if check.is_cause), key=lambda check: check.time_ms)
     of_peers = [(check, parts[0]) for check in causes if (parts := split_name(check.who))]
-    moment = FailureMoment(record.end_ms, since_ms=record.ready_ms)
+    moment = FailureMoment(record.raised_ms, since_ms=record.ready_ms)
+    if any(step.is_cleanup for step in record.steps):
+        moment = replace(moment, what=BEFORE_CLEANUP)
     if of_peers:  # later failures of peers may only follow from the first
         check, gid = of_peers[0]
         what = f"{check.who} {check.text.partition(':')[0]}"
@@ -34,21 +36,25 @@ def _down_peers(
     record: ScenarioRecord, events: Sequence[Event], time_ms: float, failed: Sequence[str]
 ) -> Iterator[str]:
     """Describe the peers that were down at this time, except those that have `failed`. One reason is named only once."""
+    # In a simulation, the cleanup can start or stop a peer within the millisecond of the error.
+    cleanup = {(step.text, step.time_ms) for step in record.steps if step.is_cleanup}
+    calls = {"crash": "kill"}
+    events = [one for one in events if (f"{calls.get(one.kind, one.kind)} {one.peer}", one.time_ms) not in cleanup]
     ends: dict[str, Event] = {}
     for event in events:
         if event.time_ms <= time_ms and event.kind in ("start", "stop", "crash") and not is_teardown(event):
             ends[peer_of_disk(event.peer)] = event
-    # A restart in the millisecond of its crash can stand on either side of it.
-    started = {(event.peer, event.time_ms) for event in events if event.kind == "start"}
-    calls = (step.text.partition(" ") for step in record.steps if step.time_ms <= time_ms)
-    removed = {peer for call, _, peer in calls if call == "remove_peer"}
+    words = (step.text.partition(" ") for step in record.steps if step.time_ms <= time_ms)
+    removed = {peer for call, _, peer in words if call == "remove_peer"}
     by_reason: dict[str, list[str]] = {}
     for peer, end in sorted(ends.items()):
-        is_up = end.kind == "start" or (end.peer, end.time_ms) in started
-        if not is_up and peer not in failed and peer not in removed:
+        if end.kind != "start" and peer not in failed and peer not in removed:
             by_reason.setdefault(_reason(record, end), []).append(peer)
     for reason, peers in by_reason.items():
-        yield f"{', '.join(peers)} {'is' if len(peers) == 1 else 'are'} down: {reason}"
+        if len(peers) == 1:
+            yield f"{peers[0]} is down: {reason}"
+        else:
+            yield f"{', '.join(peers)} are down, each for this reason: {reason}"
 
 
 def _reason(record: ScenarioRecord, end: Event) -> str:

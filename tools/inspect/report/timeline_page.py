@@ -91,6 +91,7 @@ KINDS = (
     SpanKind("silent", "keeps no journal", "dashed", QUIET, minor=True),
     SpanKind("gone", "has no directory that can be read", "faint", BAD, minor=True),
     SpanKind("removed", "is no member any more", "faint", QUIET, minor=True),
+    SpanKind("frozen", "paused by the test", "half", QUIET, told=True, minor=True),
     *STEP_KINDS,
 )
 FAILS = "fails"
@@ -136,6 +137,8 @@ def page(
         lanes.append(Lane("clients", marks))
     lanes += _config_lanes(configs, begin, axis.end)
     lanes += _peer_lanes(traces, configs, list(_charted_events(found)), begin, axis.end)
+    if record:
+        lanes = [lane._replace(spans=[*lane.spans, *_fault_spans(record, lane.name, axis)]) for lane in lanes]
     rates = _write_rates(activity, begin) if activity and any(activity.ticks.values()) else None
     blocks: list[Block] = [
         Lanes("Peers over time", lanes, KINDS, axis, _uncounted_writes_note(activity), True, rates, folds=True)
@@ -152,6 +155,19 @@ def page(
         blocks.append(_draw_shard_owners(configs))
     blocks.append(_draw_logs(groups, forks or {}))
     return Page(_title(traces, begin, end), blocks, text)
+
+
+def _fault_spans(record: ScenarioRecord, peer: str, axis: Axis) -> Iterator[Span]:
+    """Yield the times in which a test has isolated or paused a peer, which that peer's journal may not show."""
+    for step in record.steps:
+        if step.until_ms and step.text in (f"isolate {peer}", f"pause {peer}"):
+            # A fault that the cleanup has ended is drawn up to the error.
+            until_ms = min(step.until_ms, record.raised_ms)
+            since, until = ((time_ms - axis.zero_ms) / 1000 for time_ms in (step.time_ms, until_ms))
+            if step.text.startswith("pause"):
+                yield Span("frozen", since, until, "is paused by the test", "paused")
+            else:
+                yield Span("down", since, until, "is isolated by the test")
 
 
 def _title(traces: Sequence[PeerTrace], begin: int, end: int) -> str:
@@ -455,7 +471,7 @@ def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | N
     failure = record.failure if record else None
     sources = {(round(step.time_ms), step.text): step.describe() for step in record.steps} if record else {}
     if record and failure:
-        end = Event(record.end_ms, TEST, NO_GROUP, FAILS, 0, failure.headline())
+        end = Event(record.raised_ms, TEST, NO_GROUP, FAILS, 0, failure.headline())
         events = sorted([*events, end], key=Event.sort_time)
     else:  # the demo tells its steps afterwards, so they have no exact times
         events = [event for event in events if event.kind != STEP]

@@ -64,9 +64,12 @@ def timeline_events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) 
     if 0 in groups:
         found += _unlogged_config_events(groups, max((event.time_ms for event in found), default=0))
     # A crash that is dated by an entry comes after that entry.
-    return sorted(
-        found, key=lambda event: (event.sort_time(), event.kind == "crash" and event.sort_time() != event.until_ms)
-    )
+    return sorted(found, key=lambda event: (event.sort_time(), event.kind == "crash" and not _restarts_at_once(event)))
+
+
+def _restarts_at_once(crash: Event) -> bool:
+    """Return whether the next start is in the same millisecond, as it can be in a simulation."""
+    return crash.sort_time() == (crash.until_ms if crash.run is None else crash.run.restart_ms)
 
 
 def _disks_by_raft_group(

@@ -30,11 +30,12 @@ def unexpected_disk_findings(disks: Callable[[], AbstractContextManager[Path]], 
     return [
         f"the disks have a fault ({finding.kind}): {Path(finding.place).name}: {finding.text}"
         for finding in findings
-        if finding.severity == "fault" and not _was_injected(finding, calls)
+        if finding.severity == "fault" and not was_injected(finding, calls)
     ]
 
 
-def _was_injected(finding: Finding, calls: Sequence[str]) -> bool:
+def was_injected(finding: Finding, calls: Sequence[str]) -> bool:
+    """Return whether the lines of a fault log explain a finding."""
     causes = EXPLAINED_BY.get(finding.kind, ())
     harmed = {words[1] for words in map(str.split, calls) if words[0] in causes}
     return bool(finding.suspects) and harmed.issuperset(finding.suspects)

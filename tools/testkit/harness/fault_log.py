@@ -13,6 +13,7 @@ from types import FrameType
 from typing import TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
+from shardkv.tools.common.cleanup_steps import note_next_step
 from shardkv.tools.inspect.cluster.scenario_record import ORDERED, KnownExit
 from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
 
@@ -51,6 +52,7 @@ class TimedLines(list[str]):
 
     def append(self, line: str) -> None:
         """Add a line, with the current time and the test's place."""
+        note_next_step(self)
         super().append(line)
         self.times_ms.append(now_ms())
         self.sources.append(calling_source())

@@ -395,9 +395,9 @@ class ProcessCluster(Cluster):
         down = self._down() if self._down_at_end is None else self._down_at_end
         return [*format_down_peers(down), *self._log_lines()]
 
-    def _disks_and_record(self) -> tuple[Path, ScenarioRecord] | None:
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[str]] | None:
         """Return None if the cluster was never started, or the test has deleted it."""
-        return (self.folder, self._record()) if (self.folder / MANIFEST_FILE).exists() else None
+        return (self.folder, self._record(), self._faults.lines) if (self.folder / MANIFEST_FILE).exists() else None
 
     def _record(self, exits: Sequence[PeerExit] | None = None) -> ScenarioRecord:
         """Return what the test has done up to the cluster's end, or up to now if it still runs. `exits` are those that the

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from shardkv.places import split_name
+from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.failure_page import FailedTest, Step
 from shardkv.tools.inspect.cluster.scenario_record import (
     ERROR,
@@ -27,14 +29,18 @@ _OF_LINKS = ("isolate", "partition", "cut_one_way", "slow_link")
 _LONG_LOGS = "the logs of group "
 """The beginning of a churn's fault of all disks of a group. They are healed together."""
 _OF_DISKS = ("slow_disk", "disk_full", "disk_error", _LONG_LOGS)
-_OF_PROCESSES = ("kill", "stop", "power_cut", "crash_group", "crash_at", "wipe", "damage")
+_OF_PROCESSES = ("kill", "stop", "power_cut", "crash_group", "crash_at")
+_OF_DATA = ("wipe", "damage")
 _ENDS = {
     "heal": _OF_LINKS,
     "partition": ("partition",),
-    **dict.fromkeys(("heal_disk", "replace"), _OF_DISKS),
-    **dict.fromkeys(("resume", "start", "kill", "stop", "power_cut"), ("pause",)),
+    "heal_disk": _OF_DISKS,
+    "replace": (*_OF_DISKS, *_OF_DATA),
+    "remove_peer": (*_OF_DISKS, *_OF_DATA, "isolate", "pause"),
+    "start": ("pause", "damage"),
+    **dict.fromkeys(("resume", "kill", "stop", "power_cut", "crash_group"), ("pause",)),
 }
-"""The lasting faults that each call ends: those of the links, or those of the call's own peer."""
+"""The lasting faults that each call ends, as far as they concern its peer or group."""
 _CHURN, _EPISODE, _FINAL_CHECKS = "churn of group ", "churn: ", "the workload ends"
 _SWEEP, _NOT_REACHED = "the sweep: ", "(not reached)"
 _ENDED_WITH, _DIES = "it ended with ", "dies of a bug: "
@@ -62,8 +68,9 @@ def complete_record(
     )
 
 
-def with_failure(record: ScenarioRecord, failure: FailedTest) -> ScenarioRecord:
-    """Add the test's error to its record, mark the checks that the error quotes, and prepare the steps for the page."""
+def with_failure(record: ScenarioRecord, failure: FailedTest, cleanup: int) -> ScenarioRecord:
+    """Add the test's error to its record, mark the checks that the error quotes, and prepare the steps for the page.
+    `cleanup` is the index of the first step after the error was raised."""
 
     def is_quoted(check: FailedCheck) -> bool:
         # The text is a label, a colon, and what is wrong. That of an operation ends with a time, which the error lacks.
@@ -72,7 +79,7 @@ def with_failure(record: ScenarioRecord, failure: FailedTest) -> ScenarioRecord:
         return is_its_death or quote in f"{failure.error}: {failure.message}"
 
     checks = [replace(check, is_cause=is_quoted(check)) for check in record.checks]
-    return replace(record, failure=failure, checks=checks, steps=_explained(record.steps))
+    return replace(record, failure=failure, checks=checks, steps=_explained(record.steps, cleanup))
 
 
 def format_bug_exit(peer: str, traceback: str = "") -> str:
@@ -80,9 +87,10 @@ def format_bug_exit(peer: str, traceback: str = "") -> str:
     return f"{peer} died of a bug:\n{traceback}"
 
 
-def steps_of(lines: TimedLines) -> list[Step]:
-    """Return the lines of a fault log as the steps of a page."""
-    return _explained([Step(*call) for call in zip(lines.times_ms, lines, lines.sources, strict=True)])
+def steps_of(lines: TimedLines, errors: Sequence[BaseException] = ()) -> list[Step]:
+    """Return the lines of a fault log as the steps of a page. The test has failed with the `errors`."""
+    calls = [Step(*call) for call in zip(lines.times_ms, lines, lines.sources, strict=True)]
+    return _explained(calls, first_cleanup_step(lines, errors))
 
 
 def _known_exit(end: PeerExit) -> KnownExit:
@@ -98,18 +106,29 @@ def _call_and_peer(line: str) -> tuple[str, str]:
     return call, peer
 
 
-def _explained(calls: Sequence[Step]) -> list[Step]:
-    """Say of each step whether it is a part of a churn, whether it is a fault, and until when that lasted."""
+def _ends(step: Step, fault: Step) -> bool:
+    """Return whether a step ends an earlier fault."""
+    call, target = _call_and_peer(step.text)
+    fault_call, peer = _call_and_peer(fault.text)
+    if fault_call not in _ENDS.get(call, ()):
+        return False
+    if call == "crash_group":
+        return (parts := split_name(peer)) is not None and str(parts[0]) == target
+    return call in ("heal", "partition") or peer in (target, "")
+
+
+def _explained(calls: Sequence[Step], cleanup: int) -> list[Step]:
+    """Say of each step whether it is a part of a churn or of the cleanup, whether it is a fault, and until when that
+    lasted. A fault that only the cleanup ends counts as lasting."""
     steps = list(_with_depths(calls))
+    steps[cleanup:] = [replace(step, is_cleanup=True) for step in steps[cleanup:]]
     lasting: list[int] = []
-    for position, step in enumerate(steps):
-        call, peer = _call_and_peer(step.text)
-        for earlier in list(lasting):
-            its_call, its_peer = _call_and_peer(steps[earlier].text)
-            if its_call in _ENDS.get(call, ()) and (its_call in _OF_LINKS or its_peer in (peer, "")):
-                steps[earlier] = replace(steps[earlier], until_ms=step.time_ms)
-                lasting.remove(earlier)
-        if call in (*_OF_LINKS, *_OF_DISKS, "pause"):
+    for position, step in enumerate(steps[:cleanup]):
+        call, _ = _call_and_peer(step.text)
+        for earlier in [earlier for earlier in lasting if _ends(step, steps[earlier])]:
+            steps[earlier] = replace(steps[earlier], until_ms=step.time_ms)
+            lasting.remove(earlier)
+        if call in (*_OF_LINKS, *_OF_DISKS, *_OF_DATA, "pause"):
             steps[position] = replace(step, is_fault=True, until_ms=LAST_MS)
             lasting.append(position)
         elif step.text.startswith(_SWEEP):

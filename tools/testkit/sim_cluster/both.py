@@ -158,8 +158,8 @@ class ClusterFactory:
         assert self._cluster is not None
         return self._cluster._all_disks()
 
-    def _disks_and_record(self) -> tuple[Path, ScenarioRecord] | None:
-        return None if self._cluster is None else (self._kept_disks, self._record())
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[str]] | None:
+        return None if self._cluster is None else (self._kept_disks, self._record(), self._faults.lines)
 
     def _interrupted_at(self) -> list[tuple[FrameType, int]]:
         """Return the frames in which the test waited when a simulated peer's bug ended it."""

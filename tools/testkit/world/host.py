@@ -230,6 +230,7 @@ class Host:
 
     def _record_state(self, state: str, text: str) -> None:
         self._states.append((self._world.now(), state))
+        self._world._state_notes.append((len(self._world._story), self.name, state))
         self._world.note(f"{self.name} {text}")
 
     def kill(self) -> None:

@@ -15,6 +15,8 @@ from shardkv.tools.testkit.world.net.links import LinkConditions, Links
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
+CUT_ENDS = "this cut ends: "
+
 
 class Network(Links):
     """All links. Hosts are given by their names; a name that is no host raises `ValueError`.
@@ -51,7 +53,7 @@ class Network(Links):
         if closed := self._blocked.mend(
             (self._check_host_name(source), self._check_host_name(target)) for source, target in links
         ):
-            self._note(f"this cut ends: {describe(closed)}")
+            self._note(f"{CUT_ENDS}{describe(closed)}")
 
     def block(self, source: str, target: str) -> None:
         """Packets from one host to another disappear. The other direction stays as it is."""

@@ -21,6 +21,7 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
+from shardkv.tools.common.cleanup_steps import note_next_step
 from shardkv.tools.common.exception_groups import unwrap_single
 from shardkv.tools.common.fault_names import OF_CONNECTIONS, resolve_fault_kinds
 from shardkv.tools.common.scheduler import seeded_scheduler
@@ -175,8 +176,10 @@ class World:
         """What happened to hosts and links, for people: (time, text)."""
         self._story_sources: list[SourceLine | None] = []
         """The program's line behind each note. The trace must not have it, or an edit of a test would change its hash."""
-        self._at_end: tuple[float, int, dict[str, str]] | None = None
-        """When the main function ended: the time, the number of notes, and the state of each host that was not up."""
+        self._at_end: tuple[float, int] | None = None
+        """When the main function ended: the time, and the number of notes."""
+        self._state_notes: list[tuple[int, str, str]] = []
+        """Each change of a host's state: the index of its note, the host, and the new state."""
         self._clock = _Clock()
         self._clock.on_standstill = self._fail_on_livelock
         self.net = Network(self.rng("net"), self._clock, self._trace, conditions or LinkConditions(), self.note)
@@ -206,6 +209,7 @@ class World:
 
     def note(self, text: str) -> None:
         """Something that the report of a failure should tell."""
+        note_next_step(self._story)
         self._story.append((self._clock.now, text))
         self._story_sources.append(calling_line(sys._getframe(1)))
         self._trace.add("note", self._clock.now, text, "")
@@ -447,7 +451,7 @@ class World:
                     found.append(await main())
                     await self._let_hosts_react()
                 finally:
-                    self._note_end()
+                    self._at_end = self.now(), len(self._story)
                     if self._sweep is not None:
                         self._sweep.end(self._disks)
                     elif self._made:
@@ -460,10 +464,6 @@ class World:
                     self._simulation.nursery.cancel_scope.cancel()
             clockwork.cancel_scope.cancel()
         active.world = None  # the rest of the run is Trio's own business
-
-    def _note_end(self) -> None:
-        states = {name: host._states[-1][1] for name, host in self.net.hosts.items() if host._states}
-        self._at_end = self.now(), len(self._story), {name: state for name, state in states.items() if state != "up"}
 
     def _fail_on_livelock(self, task: trio.lowlevel.Task) -> None:
         where = hangs.format_task_location(task)

@@ -29,6 +29,8 @@ def card_after(*calls, source="test_a.py:1"):
         (["partition a | b", "isolate c", "partition b | c"], "In force: isolate c; partition b | c."),
         (["pause a", "pause b", "disk_full a", "resume a", "heal_disk b"], "In force: pause b; disk_full a."),
         (["the logs of group 0 are long"], "In force: the logs of group 0 are long."),
+        (["pause server-1-0", "pause server-2-0", "crash_group 1"], "In force: pause server-2-0."),
+        (["isolate a", "slow_disk a by 1 s", "wipe b", "remove_peer a"], "In force: wipe b."),
         (["the sweep: a crashes", "pause b"], "From the sweep: a crashes. In force: pause b."),
         (
             ["the logs of group 0 are long", "heal_disk a", "kill a", "start a"],
