@@ -7,6 +7,7 @@ destroyed. Steady deletes may be a queue that is busy all day, so a long burst o
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -53,6 +54,12 @@ SAMPLE_KEYS = 200
 """The sample of a burst of steady deletes has this many keys."""
 
 
+def _top_prefix(key_hex: str) -> bytes:
+    """Return a key up to its first separator (see `trim_to_separator`), such as b"jobs/", or b"" if it has none."""
+    match = re.match(rb"[0-9A-Za-z\x80-\xff]*+.", bytes.fromhex(key_hex), re.DOTALL)
+    return match[0] if match else b""
+
+
 class _Burst:
     """Requests of one kind and writer, each with the time of its tick, and what the replay has shown of them."""
 
@@ -68,8 +75,10 @@ class _Burst:
         self.range = trim_to_separator(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are no paths
         self.run: WriteRun | None = None
         self.first_keys: Counter[str] = Counter()
-        self.created: Counter[int] = Counter()
-        """By time: the keys that anybody has created in its range."""
+        self.created: Counter[tuple[int, bytes]] = Counter()
+        """By time and top prefix: the keys that anybody has created in its range."""
+        self.removed: Counter[bytes | None] = Counter()
+        """By top prefix: the keys that it has removed. None stands for the requests that span several."""
 
     @cached_property
     def spikes(self) -> list[_Burst]:
@@ -112,17 +121,27 @@ class _Burst:
             self.run = self.run or replace(WriteRun.starting_at(write), kind=run.kind, is_batch=run.is_batch)
             self.run.add(write)
             self.first_keys[write.lowest] += 1
+            prefix = _top_prefix(write.lowest)
+            self.removed[prefix if prefix == _top_prefix(write.highest) else None] += write.removed
         elif write.created and write.lowest.startswith(self.range.hex()):
-            self.created[write.time_ms] += write.created
+            self.created[write.time_ms, _top_prefix(write.lowest)] += write.created
 
     def is_queue(self) -> bool:
-        """Tell whether the replay has shown that about as many keys were created in its range as it deleted."""
+        """Tell whether the replay has shown that about as many keys were created as it deleted, prefix by prefix."""
         if self.kind != "delete" or (run := self.run) is None:
             return False
-        created = sum(count for time_ms, count in self.created.items() if run.first_ms < time_ms < run.last_ms)
+        created: Counter[bytes | None] = Counter()
+        lowest, highest = _top_prefix(run.lowest), _top_prefix(run.highest)
+        for (time_ms, prefix), count in self.created.items():
+            if run.first_ms < time_ms < run.last_ms:
+                created[prefix] += count
+                created[None] += count if lowest <= prefix <= highest else 0
         # A spike is judged by itself.
-        in_spikes = sum(spike.run.removed for spike in self.spikes if spike.run)
-        return 2 * created >= run.removed - in_spikes
+        removed = self.removed.copy()
+        for spike in self.spikes:
+            removed -= spike.removed
+        unreplaced = sum(count for prefix, count in removed.items() if 2 * created[prefix] < count)
+        return unreplaced < min(KEYS_MIN, removed.total())
 
     def sample(self, written: Mapping[int, int]) -> _Burst | None:
         """Return the part to judge first, if this burst is long and may serve a queue. `written` counts puts by tick."""
@@ -139,7 +158,10 @@ class _Burst:
             if time_ms <= last_put_ms:
                 requests.append((time_ms, one))
                 keys += one.keys
-        return _Burst(requests[::-1])
+        # The sample says nothing about deletes under other prefixes.
+        sampled = {_top_prefix(one.lowest) for _, one in requests}
+        elsewhere = sum(one.keys for _, one in self.requests if _top_prefix(one.lowest) not in sampled)
+        return _Burst(requests[::-1]) if elsewhere < KEYS_MIN else None
 
     def destructive_run(self) -> WriteRun | None:
         """Return its writes, unless they destroyed little, served a queue, or wrote the same keys again and again."""
@@ -222,7 +244,7 @@ def mass_write_incidents(
 
     samples = _samples_of_steady_deletes(suspects, activity)
     listings = list(replay(list(samples.values())))
-    queues = [burst for burst, sample in samples.items() if sample.is_queue()]
+    queues = [burst for burst, sample in samples.items() if sample.removed.total() >= KEYS_MIN and sample.is_queue()]
     suspects = [burst for burst in suspects if burst not in queues]
     listings += replay(suspects)
 
@@ -231,6 +253,8 @@ def mass_write_incidents(
     unknown = [limit for listing in listings for limit in listing.limits]
     unknown += listings[-1].commit_limits(unusual)
     limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(unknown)]
+    # Without a common prefix, the keys that were created meanwhile may have nothing to do with the deleted ones.
+    queues += (one for one in suspects if not one.range and one.run and one.run.removed >= KEYS_MIN and one.is_queue())
     limits += map(_describe_passed_over, queues)
     if usual := len(accidents) - len(unusual):
         history = command("shardkv inspect history", directory)
@@ -252,7 +276,7 @@ def _samples_of_steady_deletes(suspects: Sequence[_Burst], activity: WriteActivi
 def _describe_passed_over(burst: _Burst) -> str:
     where = f" under {quote_bytes(burst.range)}" if burst.range else ""
     return (
-        f"taken for usual work, because a sample looks like a queue: {burst.keys:,} delete requests{where} "
+        f"taken for usual work, because it looks like a queue: {burst.keys:,} delete requests{where} "
         f"in {format_duration(burst.last_ms - burst.first_ms)}, from {format_time(burst.first_ms)}"
     )
 
