@@ -31,7 +31,7 @@ NO_MAJORITY_HEARD = "heard no majority"
 
 LEADERLESS = "has no leader"
 """The peer has known no leader for two seconds. It writes its journal now, and again as soon as it has a leader. So while
-it runs, it still has none unless a later line "follow" or "leader" says so."""
+it runs, it still has none unless a later line "follow" or "leader" says so, or its disk has run short of space since."""
 
 PAUSED = "paused for ms: "
 """A leader did not run for so long that a follower may have timed out. The name ends with how late its heartbeat was."""

@@ -785,7 +785,8 @@ class Node:
     def _write_journal_alone(self) -> None:
         """Write the journal without a save, to record that this peer has no leader, or has one again.
 
-        Only `inspect` needs these lines, so they must not add to a disk's trouble. If it has any, a later turn tries again.
+        Only `inspect` needs these lines, so they wait for a later turn while the disk is known to be in trouble. If the
+        commit fails all the same, that ends the peer, as any failed commit does.
         """
         state = self.core.state
         is_short = state.no_space or self.log.missing_bytes()
