@@ -109,6 +109,15 @@ WRITES = {
     "a loop of deletes": (every(40, 200, lambda n: p.Delete(b"user/%04d" % n)), "deleted 200"),
     "a paced wipe": (every(1000, 10, lambda n: delete(range(n, 600, 10))), "deleted 600"),
     "a wipe with pauses of nine seconds": (every(9000, 10, lambda n: delete(range(n, 600, 10))), "deleted 600"),
+    "a wipe of two prefixes beside another's new keys": (
+        [
+            (20, load(range(50), b"order/")),
+            (LATER - 1000, delete(range(50), b"order/")),
+            *every(1000, 10, lambda n: delete(range(n, 600, 10))),
+            *every(1000, 10, lambda n: load(range(n, 600, 10), b"job/"), LATER - 500),
+        ],
+        "deleted 650",
+    ),
     "a slow wipe": (every(300, 150, lambda n: p.Delete(b"user/%04d" % n)), "deleted 150"),
     "an overwriting load": ([(LATER, load(range(450, 650))), (LATER + 5, p.Put(b"user/0000", b""))], "overwrote 151"),
     "a load of new keys": ([(LATER, load(range(600, 800)))], None),
@@ -268,13 +277,30 @@ NOW = {
 @pytest.mark.parametrize("name", NOW)
 def test_an_outage_that_still_lasts_is_listed_if_the_running_peers_prove_it(tmp_path, name):
     journals, running, is_down = NOW[name]
-    scope = discover_peers([write_group(tmp_path, (), journals)])
+    assert [one.title for one in outages_while(tmp_path, journals, running)] == ["Group 1 is down now"] * is_down
+
+
+def outages_while(folder, journals, running):
+    scope = discover_peers([write_group(folder, (), journals)])
     disks = read_disk_facts(scope.places)
     for peer in running:
         disks[peer].facts = replace(disks[peer].facts, running=True)
     members = classify_disks(disks, scope)
     incidents = collect_incidents(members, None, [], runs_by_place(disks, members, {}))
-    assert [one.title for one in incidents if one.kind == "outage"] == ["Group 1 is down now"] * is_down
+    return [one for one in incidents if one.kind == "outage"]
+
+
+def test_a_lasting_outage_does_not_count_the_shutdown_before_it(tmp_path):
+    stop = journal_record(5000, "stop", 2)
+    journals = [[*LEADS, stop, BACK[0]], [*FOLLOWS, stop], [*FOLLOWS, stop]]
+    (outage,) = outages_while(tmp_path, journals, [0])
+    assert (outage.ongoing, outage.since_ms) == (True, BACK[0].time_ms)
+
+
+def test_a_lasting_outage_names_the_crash_that_began_it_although_that_peer_was_stopped_later(tmp_path):
+    restarted = [*FOLLOWS, BACK[0], journal_record(29_100, "stop", 2, boot=2)]
+    (outage,) = outages_while(tmp_path, [DESERTED, restarted, [*FOLLOWS, journal_record(5000, "stop", 2)]], [0])
+    assert "kill -9" in outage.cause and "server-1-1 and server-1-2 got stopped" in outage.cause
 
 
 def test_no_lane_shows_a_leader_or_its_silent_followers_after_it_has_stepped_down(tmp_path):

@@ -51,10 +51,10 @@ def compare(history):
 
 def check_outages(history, listed):
     assert listed == sorted(listed, key=lambda one: (one.groups == (0,), bool(one.doubt))), "the ranks are wrong"
-    check_shard_outages(history, [one for one in listed if one.groups != (0,)])
-    listed = [one for one in listed if one.groups == (0,)]
     for time_ms in history.shutdowns:
         assert not any(covers(one, time_ms) for one in listed), "a shutdown is an incident"
+    check_shard_outages(history, [one for one in listed if one.groups != (0,)])
+    listed = [one for one in listed if one.groups == (0,)]
     by_truth = {}
     for one in listed:
         begin_ms, end_ms = true_outage(history, one)
@@ -103,6 +103,7 @@ def check_peers_and_cause(history, one, begin_ms, end_ms):
         is_removed = run.disk and run.disk.endswith(REMOVED) and run.facts[-1].time_ms < begin_ms - 2000
         if run.disk and not is_removed and run.facts[-1].time_ms <= end_ms and back_ms > begin_ms:
             down.append(run)
+    down = [run for run in down if run.disk in one.peers or not run.died_unseen]
     assert set(one.peers) == {run.disk for run in down}, ("the peers are wrong", one)
     errors = {run.error for run in down if run.error}
     quoted = set(re.findall(r'"(.*?)"', one.cause))
@@ -114,7 +115,8 @@ def check_peers_and_cause(history, one, begin_ms, end_ms):
 
 
 def check_shard_outages(history, listed):
-    assert len(listed) == len(history.shard_outages)
+    assert len(listed) <= len(history.shard_outages), ("an outage is invented", listed)
+    assert len(listed) == len(history.shard_outages), "an outage is missed"
     for one, (killed_ms, started_ms) in zip(listed, history.shard_outages, strict=True):
         assert (one.groups, one.peers) == ((1,), ("server-1-0",)) and "kill -9" in one.cause
         assert one.earliest_ms <= killed_ms and started_ms <= one.latest_ms

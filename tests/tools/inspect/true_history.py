@@ -65,6 +65,8 @@ class ControllerRun:
     """When its log first ended at each index with an entry of the present term."""
     witnessed: bool = False
     """It was killed while the others ran, and they have written to their disks since."""
+    died_unseen: bool = False
+    """It was killed while the others were paused, so no disk may tell that from a pause."""
     error: str = ""
     """What it logged when it ended."""
     recovers: bool = False
@@ -258,7 +260,7 @@ class History:
             self.cluster.pause(other)
         self._silent.update(others)
         await trio.sleep(self.rng.uniform(0, 1.5))
-        await self._kill(name)
+        (await self._kill(name)).died_unseen = True
         await trio.sleep(10)
         for other in others:
             self.cluster.resume(other)

@@ -80,6 +80,9 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
         is_proved = until_ms - onset.time_ms >= max(LONG_MS, (until_ms - likely.time_ms) / 2)
         onset = onset if is_proved else min(onset, likely)
         first_ms = min(log.facts.journal[0].time_ms for log in group.logs)
+        # The last leader has ended the outage before this one, if a majority followed it.
+        if not following and (bounds := _first_commit_bounds(group, number))[1] < inf:
+            first_ms = max(first_ms, int(bounds[0]))
         earliest_ms = min(max(served_ms, first_ms), onset.time_ms)
         yield CommitGap(onset, until_ms, earliest_ms, latest_ms, end, term.leader, _vanished_leader_ms(term, number))
 

@@ -22,7 +22,7 @@ from shardkv.tools.inspect.incidents.journal_index import (
     known_time_or_none,
 )
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
-from shardkv.tools.inspect.timeline.peer_runs import PeerRun
+from shardkv.tools.inspect.timeline.peer_runs import DETECTION_MS, PeerRun
 
 ClusterState = Literal["running", "torn down", "down"]
 """Whether some peer runs now, or else ran until a test's teardown."""
@@ -53,11 +53,15 @@ def find_outages(
     if sum(not run.is_up for run in last_runs) < group.blocking:
         end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
     for gap in commit_gaps(group, end_ms):
-        if not gap.end and state != "down" and _is_down_at_the_end(group, gap, last_runs):
-            yield _lasting_outage(group, gap, last_runs, state)
-            continue
         pending = _pending_shutdowns(group, gap, shutdowns)
         proven = list(_spans_outside(pending, gap))
+        if not gap.end and state != "down" and _is_down_at_the_end(group, gap, last_runs):
+            # A shutdown divides the outage, and only the part after it still lasts.
+            restarts = (start_ms - DETECTION_MS for _, start_ms in pending if start_ms < inf)
+            restart_ms = max(restarts, default=0)
+            yield from (_proven_outage(group, gap, *span) for span in proven if span[1] <= restart_ms)
+            yield _lasting_outage(group, gap, last_runs, state, restart_ms)
+            continue
         yield from (_proven_outage(group, gap, *span) for span in proven)
         # A group that has left was still needed only if it took entries afterwards.
         was_needed = end_ms or any(log.facts.last_ms > gap.until_ms for log in group.logs)
@@ -246,9 +250,10 @@ def _unproven_outage(
 
 
 def _lasting_outage(
-    group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun], state: ClusterState
+    group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun], state: ClusterState, restart_ms: float
 ) -> Incident:
-    """Describe an outage that still lasts, or lasted until a test's teardown."""
+    """Describe an outage that still lasts, or lasted until a test's teardown. `restart_ms` is when the cluster was last
+    started after a shutdown, or 0."""
     down = [run for run in last_runs if not run.is_up]
     leaderless = _names(run for run in last_runs if run.is_up and ends_leaderless(run))
     states = {"Not running": _names(down), "Without a leader": leaderless}
@@ -259,6 +264,11 @@ def _lasting_outage(
     if len(exact_ends) >= group.blocking and exact_ends[group.blocking - 1] < since_ms:
         since_ms = exact_ends[group.blocking - 1]
         evidence = f"too many voters had ended by {format_time(since_ms)}"
+    if since_ms < restart_ms:
+        since_ms = restart_ms
+        evidence = f"it has had no leader since the cluster was started at {format_time(int(restart_ms))}"
+    # In a crash loop, an earlier run of a peer may have begun the outage.
+    causes = down if since_ms == inf else [*down, *_runs_down_in(group, gap, since_ms, inf)]
     # The group still worked when a majority stored its last entry.
     entry_times = sorted((log.facts.last_ms for log in group.voters), reverse=True)
     served_ms = next(iter(entry_times[group.group.size // 2 :]), 0)
@@ -273,6 +283,6 @@ def _lasting_outage(
         earliest_ms=known_time_or_none(min(max(gap.earliest_ms, served_ms), since_ms)),
         ongoing=True,
         evidence=(evidence,) if since_ms < inf else (),
-        cause=_describe_cause(group, down),
+        cause=_describe_cause(group, list(dict.fromkeys(causes))),
         advice=_ADVICE if state == "running" else "",
     )
