@@ -127,7 +127,7 @@ class _SessionProgress:
         seeds: dict[str, list[int]] = defaultdict(list)
         for nodeid, seed in self._untried.items():
             seeds[without_seed(nodeid, seed)].append(seed)
-        self._stop_reports += [f"{test}: seeds not tried: {_format_seeds(seeds[test])}" for test in seeds]
+        self._stop_reports += [f"{test}: seeds not finished: {_format_seeds(seeds[test])}" for test in seeds]
 
     def pytest_terminal_summary(self, terminalreporter: Any) -> None:
         """Print what Ctrl-C has interrupted."""

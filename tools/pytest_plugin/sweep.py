@@ -137,7 +137,9 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
         sweep.run(partial(_run_unreported, item, progress, failed))
     verdict = SweepVerdict(sweep.summary(), sweep.problem, causes=sweep.causes())
     state.play = SweepRun(marker.args, kinds=kinds)
-    if sweep.failures and not sweep.problem:  # one that is expected must not hide one that is not
+    if sweep.timed_out is not None:
+        verdict.failures = _timeout_lines(item, *sweep.timed_out, has_failures=bool(sweep.failures))
+    if sweep.failures and (sweep.timed_out or not sweep.problem):  # one that is expected must not hide one that is not
         state.play = min((play for play, _ in sweep.failures), key=lambda play: (not failed[play].failed, play.size()))
         state.play.copies = True
         verdict.fails_in = str(failed[state.play].when)
@@ -152,6 +154,13 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
     elif sweep.has_taken_shortcuts:
         verdict.summary += f"; for more after a kill or pause: {option_name(item.config, '--sim-points')} all"
     return verdict
+
+
+def _timeout_lines(item: pytest.Item, run: SweepRun, ending: RunOutcome, *, has_failures: bool) -> list[str]:
+    """Say where a timeout has struck, since the fault of that run may have made the program spin."""
+    where = f" was at {ending.place}, and" if ending.place else ""
+    lines = [f"That run{where} is repeated by: {repro_command(item, run.seed, str(run))}"]
+    return lines if has_failures else [*lines, "The events below are those of the run without a fault."]
 
 
 def _failure_lines(item: pytest.Item, causes: Sequence[FailureCause]) -> list[str]:

@@ -116,7 +116,7 @@ def test_an_interruption_reports_the_failures_so_far_and_what_is_left(tmp_path, 
     expected = {
         "sweep": [
             "3 of 6 points of a",
-            "not tried: 3 points",
+            "not tried: 3 of all 6 points",
             "AssertionError: the second point",
             "--sim-points 2:lost",
         ],
@@ -128,13 +128,16 @@ def test_an_interruption_reports_the_failures_so_far_and_what_is_left(tmp_path, 
         "folder": ["not tried: the remaining disk states", "kill: not tried", "a power cut: AssertionError: no file"],
     }
     assert all(text in output for text in expected[test]), output
+    if (test, stop) == ("sweep", "SIGALRM"):
+        assert re.search(r"That run was at .*test_suite.py:\d+, .* --sim-points 4:lost\n", output), output
+        assert "the sweep is at 2:lost" in output, "the events are those of the failure"
 
 
 @pytest.mark.slow
 def test_ctrl_c_names_the_seeds_that_are_left(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("STOP", "SIGINT")
     output = run_test_file(tmp_path, SUITE, "-k", "test_seeds", "--sim-seeds", "9")
-    assert "1 failed, 1 passed" in output and "test_suite.py::test_seeds: seeds not tried: 3-9\n" in output
+    assert "1 failed, 1 passed" in output and "test_suite.py::test_seeds: seeds not finished: 3-9\n" in output
 
 
 TIMEOUTS = """

@@ -52,7 +52,8 @@ def test_the_tests_own_power_cut_leads_the_report(limits) -> None:
     assert repeat(cause.play, keeps_records, NO_DIRECTORY_SYNC).error
 
 
-def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_enough() -> None:
+@pytest.mark.parametrize("limits", [{"most_failures": 1}, {"runs": 20}])
+def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_enough(limits) -> None:
     async def save():
         Path("new").write_text("new")
         Path("new").replace("note")
@@ -64,7 +65,7 @@ def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_e
         host.crash()
         assert (host.folder / "note").read_text() in ("old", "new"), "torn"
 
-    sweep = run_sweep(test, kinds=ALL_FOUR, most_failures=1)
+    sweep = run_sweep(test, kinds=ALL_FOUR, **limits)
     assert sweep.failures[0][0].added_faults == 1
     (cause,) = sweep.causes()
     assert cause.play.added_faults == 0 and repeat(cause.play, test).error
@@ -174,3 +175,22 @@ def test_a_failure_with_retries_held_back_counts_only_if_its_command_repeats_it(
     for cause in sweep.causes():
         assert re.fullmatch(r"\d+:pause,1:lost", str(cause.play)) and not cause.play.has_held_retries
         assert repeat(cause.play, test).error
+
+
+@pytest.mark.slow
+def test_retries_are_not_held_back_if_that_changes_which_files_are_unsynced() -> None:
+    async def test(world):
+        async def handle():
+            requests.append(None)
+            Path("log").write_text("x")
+            if len(requests) == 8:  # more than a held run has
+                Path("burst").write_text("x")
+
+        requests = []
+        host = world.host("server", serve, handle)
+        await call("server", 5)
+        host.crash()
+        if len(world._sweep.cuts) == 2 and len(requests) >= 8:
+            assert (host.folder / "burst").exists()
+
+    assert run_sweep(test, kinds=["pause"], most=3, most_failures=1).failures

@@ -249,6 +249,11 @@ class HostFolder:
         """Whether a rename counts as durable although its target folder was not synced."""
         return bool(self._names.unsynced_targets)
 
+    def unsynced_names(self) -> tuple[set[str], set[str]]:
+        """Return the paths of the files with unsynced data, and the names with an unsynced change in their directory."""
+        files = {path for path, node in self._names.walk() if isinstance(node, File) and not node.is_synced()}
+        return files, {change.name for call in self._names.pending.values() for change in call}
+
     def unsynced(self) -> UnsyncedChanges:
         """What a crash may lose."""
         return UnsyncedChanges(self._names)

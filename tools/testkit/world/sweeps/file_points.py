@@ -33,6 +33,8 @@ class FileKillPoints:
     def before_explicit_crash(self, host: HostFiles) -> None:
         """See `KillSweeper`."""
         if self._play.has_points_now(host) or self._play.sweeps_later_crash(host):
+            if self._play.retries and host.disk is not None:
+                self._play.unsynced_at[len(self._play.found) + 1] = host.disk.unsynced_names()
             self._play.offer_crash(host, OWN_CUT)
         elif "crash" not in self._play.kinds and self._play.targets_host(host.name):
             self._play.has_unswept_own_cut = True

@@ -50,6 +50,7 @@ MOST_REPEATED_RETRIES = 4
 HELD_RETRIES = "all retries during a pause (some clients were held back)"
 TORN_FILES = "most torn files and combined losses after a kill or pause"
 OWN_CUT_ALONE = 'the test\'s own power cut without another fault, which may be enough (add "crash" to `kinds`)'
+MORE_OWN_STATES = "further states of the test's own power cut, which may be enough without another fault"
 UNCAUGHT = (
     "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
     "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
@@ -87,6 +88,8 @@ class RunOutcome(NamedTuple):
     """Equal for errors of one class from one line of the user's code."""
     is_uncaught_crash: bool = False
     """The test has not expected the crash at all."""
+    place: str = ""
+    """That line of the user's code."""
 
     @classmethod
     def of(cls, error: BaseException) -> RunOutcome:
@@ -99,7 +102,7 @@ class RunOutcome(NamedTuple):
             if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", file) and not is_installed(file):
                 place = f"{file}:{line}"
         text = ": ".join([name, *str(error).strip().splitlines()[:1]])
-        return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed))
+        return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed), place=place)
 
 
 class FailureCause(NamedTuple):
@@ -199,6 +202,8 @@ class Sweep:
     """Why the sweep is worth nothing, whatever the test says."""
     first: RunOutcome = field(default_factory=RunOutcome)
     """How the run without a cut has ended."""
+    timed_out: tuple[SweepRun, RunOutcome] | None = None
+    """The run with a fault in which a timeout has stopped the sweep."""
     remarks: list[str] = field(default_factory=list)
     """For the summary."""
     gaps: set[str] = field(default_factory=set)
@@ -207,6 +212,7 @@ class Sweep:
     """The points for a power cut in the runs that have passed with a kill or a pause."""
     _least_bound: int = 0
     _runs: int = 0
+    _runs_for_own_cuts: int = 0
     _states: int = 0
     _faults: Counter[str] = field(default_factory=Counter)
     """How often each kind of fault was tried, other than power cuts."""
@@ -243,7 +249,6 @@ class Sweep:
         try:
             while steps:
                 steps.popleft()(play)
-            self._look_for_simpler_failures(play)
             self._look_for_smaller_losses(play)
         except BaseException as error:  # tidy: it is raised again
             self._stopped, self._is_interrupted = True, is_interruption(error)
@@ -297,14 +302,20 @@ class Sweep:
     def _look_for_simpler_failures(self, play: Callable[[SweepRun], RunOutcome]) -> None:
         """Try more states of the test's own power cuts, as long as an added fault gets the blame for a failure.
 
-        Too many failures can stop a sweep in its first round, when those power cuts have had only one state each."""
+        That cannot wait for their turns, because a limit or an interruption may end the sweep in its first round."""
         __tracebackhide__ = True
-        waiting = deque(point for point in self._stages[0].waiting if point.is_own_cut)
-        until = min(self._runs + AFTER_A_FAILURE, self._run_budget())
-        while waiting and self._runs < until and not self.problem:
-            if not any(cause.play.added_faults for cause in self.causes()):
-                return
-            self._try_next_fault(waiting, play)
+        stage = self._stages[0]
+        while self._runs < self._run_budget() and not self.problem and (point := self._suspected_own_cut()):
+            stage.waiting.remove(point)
+            stage.waiting.appendleft(point)
+            self._runs_for_own_cuts += 1
+            self._try_next_fault(stage.waiting, play)
+
+    def _suspected_own_cut(self) -> _PointProgress | None:
+        """Return a power cut of the test whose next state may show that a reported fault is not needed."""
+        if self._runs_for_own_cuts == AFTER_A_FAILURE or not any(cause.play.added_faults for cause in self.causes()):
+            return None
+        return next((point for point in self._stages[0].waiting if point.is_own_cut), None)
 
     def _look_for_smaller_losses(self, play: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the states of the test's own power cut after each kill or pause that is to be reported.
@@ -348,7 +359,10 @@ class Sweep:
         __tracebackhide__ = True
         passed, until = [], self._runs + runs
         while stage.waiting and self._runs < until and not self._stopped:
+            failures = len(self.failures)
             passed += self._try_next_fault(stage.waiting, play)
+            if len(self.failures) > failures:
+                self._look_for_simpler_failures(play)
         return passed
 
     def _try_next_fault(self, waiting: deque[_PointProgress], play: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
@@ -361,8 +375,9 @@ class Sweep:
         ending = play(this)
         if ending.stops:
             self.problem = f"The sweep was stopped at {this}: {ending.error}"
+            self.timed_out = this, ending
             self._is_interrupted = True
-        elif this.has_held_retries and self._needs_all_retries(this, ending):
+        elif this.has_held_retries and self._needs_all_retries(point, this, ending):
             point.limits_retries = False
             if before.cuts:  # with all retries the disk is another one, so its states begin again
                 point.next, point.tried, point.repeats = PlannedFault(point.number, "lost"), [], False
@@ -404,9 +419,12 @@ class Sweep:
             run.most_retries = MOST_REPEATED_RETRIES if before.cuts else MOST_RETRIES
         return run
 
-    def _needs_all_retries(self, run: SweepRun, ending: RunOutcome) -> bool:
+    def _needs_all_retries(self, point: _PointProgress, run: SweepRun, ending: RunOutcome) -> bool:
         """Return whether holding retries back may have spoilt this run. A failure that is known already needs no proof."""
         if run.miss_reason() or ending.skipped:
+            return True
+        # A server may sync less after a burst of requests. Then this run has not met the disk that it is meant to try.
+        if run.unsynced_at.get(point.number) != point.before.unsynced_at.get(point.number) and point.before.cuts:
             return True
         known = {failure.cause or failure.error for _, failure in self.failures}
         return bool(ending.error) and (ending.cause or ending.error) not in known
@@ -521,14 +539,18 @@ class Sweep:
         # A problem or too many failures stop a sweep. That is not early if nothing was left to try.
         if self._stopped and any(stage.waiting for stage in self._stages):
             parts.append("stopped early")
-        gaps = [f"not tried: {gap}" for gap in [*self._unfinished_points(), *sorted(self.gaps)]]
+        untried = [*self._unfinished_points(), *sorted(self.gaps)]
+        if self._suspected_own_cut():
+            untried.insert(0, MORE_OWN_STATES)
+        gaps = [f"not tried: {gap}" for gap in untried]
         return "; ".join([*parts, *self._kinds_left_out(), *self.remarks, *gaps])
 
     def _unfinished_points(self) -> list[str]:
         """Say how many points an interruption has left, if there are any."""
-        waiting = [point for stage in self._stages for point in stage.waiting if point.next is not None]
+        waiting = [point for stage in self._stages for point in stage.waiting]
         begun = sum(bool(point.tried) for point in waiting)
-        parts = [_pluralize(len(waiting) - begun, "point")] if begun < len(waiting) else []
+        total = sum(stage.found for stage in self._stages)
+        parts = [f"{len(waiting) - begun} of all {total} points"] if begun < len(waiting) else []
         parts += [f"further faults or disk states at {_pluralize(begun, 'point')}"] if begun else []
         return [", and ".join(parts)] if parts and self._is_interrupted else []
 

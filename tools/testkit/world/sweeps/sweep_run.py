@@ -186,6 +186,8 @@ class SweepRun(trio.abc.Instrument):
         """The test still ran when the sweep's pause ended."""
         self.retries = 0
         """How often its paused host was dialled."""
+        self.unsynced_at: dict[int, tuple[set[str], set[str]]] = {}
+        """What was unsynced at each of the test's own power cuts after such retries, by the number of its point."""
         self.has_held_retries = False
         """It has reached `most_retries`, so the names of its cuts do not repeat it."""
         self.has_unswept_own_cut = False
@@ -335,7 +337,9 @@ class SweepRun(trio.abc.Instrument):
             copy = None
             if self.copies and (cut is not None or len(self.crashes) < MOST_COPIES):
                 disk.copy_to(copy := disk.path.with_name(f"{host.name}.crash-{len(self.crashes) + 1}"))
-            self.crashes.append(CrashRecord(f"{host.name} crashes{where}", log.lines(), log.lost, result, copy))
+            self.crashes.append(
+                CrashRecord(f"{host.name} crashes{where or OWN_CUT}", log.lines(), log.lost, result, copy)
+            )
         return result
 
     def _loss_of(self, host: HostFiles) -> str:
