@@ -85,6 +85,7 @@ IMPURE_STDLIB = frozenset(
 STAND_ALONE = (
     "shardkv.tools.testkit.world",
     "shardkv.tools.common.cuts",
+    "shardkv.tools.common.cleanup_steps",
     "shardkv.tools.common.exception_groups",
     "shardkv.tools.common.fault_names",
     "shardkv.tools.common.progress_line",
