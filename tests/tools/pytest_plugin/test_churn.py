@@ -138,6 +138,22 @@ def test_a_leave_meanwhile_is_a_wrong_call_and_the_group_may_then_be_down(shardk
     shardkv_sim(body)
 
 
+def test_a_churn_that_waits_for_a_dead_group_names_that_first(shardkv_sim):
+    async def kill_during_a_move(cluster):
+        while "paused" not in (states := {cluster._state(name): name for name in cluster.addresses()}):
+            await trio.sleep(0.005)
+        await cluster.kill(states["paused"])
+
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, replicas=1, shards=1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kill_during_a_move, cluster)
+            with pytest.raises(AssertionError, match=r"did not end in 60 s\n  server-[12]-0 is down\n"):
+                await cluster.churn(0)
+
+    shardkv_sim(body)
+
+
 def test_a_stuck_churn_names_its_episode_and_hides_its_own_cancellation(shardkv_sim, monkeypatch):
     async def body(world):
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)

@@ -124,7 +124,8 @@ class _Churn:
             self._cluster._check_audit()  # now, so that the report's last events are those that led to it
             return
         peers = [f"{peer}: {progress}" for peer, progress in self.group.progress.items()]
-        details = filter(None, [self._mover.obstacle, *self._cluster._active_faults(), *peers])
+        # The faults come first: a change that waits for a group that is down is no fault of the controllers.
+        details = filter(None, [*self._cluster._active_faults(), self._mover.obstacle, *peers])
         headline = f"the churn is stuck: {name} did not end in {LIMIT_S:g} s"
         # The context is the time limit's own cancellation, which says nothing about the cluster.
         raise AssertionError("\n  ".join([headline, *details])) from None
