@@ -64,7 +64,7 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
     [
         ("vote", "its vote would be none"),
         ("tail", "its log would end at"),
-        ("skip", "and a replay, its state's hash would be"),
+        ("skip", "and a replay, its state's "),  # its hash, or only its time if the seed makes it skip an empty entry
         ("resume", "did not end without another request"),
     ],
 )
