@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from shardkv.tools.common.failed_test import FailedTest, Step, shortened
 from shardkv.tools.common.page import BAD, Axis, Card, Lane, Lanes, Page, Span, SpanKind
 
-HEADLINE_MAX = 190
-"""So many characters fill two lines of the header."""
 STEPS_MAX = 100
 """The list beside the chart has the last steps, this many."""
 EVENTS_TAB = "Events"
@@ -17,56 +16,6 @@ STEP_KINDS = (
     SpanKind("step", "a step of the test", "faint", 4, told=True, minor=True),
     SpanKind("failed-check", "failed check", "sign", BAD, "▲"),
 )
-
-
-@dataclass(frozen=True)
-class Step:
-    """One call of a test, at the time when it began. `source` is its place, such as "test_a.py:12", if that is known.
-
-    `depth` is 0 for the test's own call, 1 for an episode of a churn, and 2 for a call that an episode makes. A fault of a
-    link, a disk or a paused process has the time `until_ms` at which the test ended it, which may be after the test's end.
-    With `is_swept`, it is the crash that a sweep has added to this run, and with `is_cleanup` the test took
-    it after its error was raised.
-    """
-
-    time_ms: float
-    text: str
-    source: str = ""
-    depth: int = 0
-    is_fault: bool = False
-    until_ms: float = 0
-    is_swept: bool = False
-    is_cleanup: bool = False
-
-    def describe(self) -> str:
-        """Return the call with its place."""
-        return f"{self.text} ({self.source})" if self.source not in self.text else self.text
-
-
-@dataclass(frozen=True)
-class FailedTest:
-    """What pytest knows about a failure.
-
-    `name` is the test's id, and `error` the class of its exception. `source` is the test's line that has failed, and
-    `excerpt` shows the code up to there; both are empty if the error did not pass through the test. `raised_at` is the
-    line that has raised the error, if that is elsewhere. `command` runs the test again.
-    """
-
-    name: str
-    error: str
-    message: str
-    command: str
-    source: str = ""
-    excerpt: str = ""
-    raised_at: str = ""
-
-    def headline(self) -> str:
-        """Return the message's first line, with the error's class if that says more than that the test has failed."""
-        first = self.message.strip().partition("\n")[0]
-        first = first.removesuffix(":")
-        if not first or self.error not in ("AssertionError", "Failed"):
-            first = f"{self.error}: {first}".removesuffix(": ")
-        return _shortened(first)
 
 
 @dataclass(frozen=True)
@@ -87,10 +36,6 @@ class FailureMoment:
     since_ms: float = 0
     about_faults: str = ""
     headline: str = ""
-
-
-def _shortened(text: str, most: int = HEADLINE_MAX) -> str:
-    return text if len(text) <= most else f"{text[: most - 3]}..."
 
 
 def _place(axis: Axis, time_ms: float) -> float:
@@ -178,7 +123,7 @@ def show_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], 
     return replace(
         page,
         title=f"{test.name} · {run}",
-        headline=_shortened(moment.headline) or test.headline(),
+        headline=shortened(moment.headline) or test.headline(),
         subject="Test:",
         verdict="FAILED",
         bad=True,
@@ -197,7 +142,7 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
         title = f"{test.error} at {source}"
     else:
         title = f"{test.error} after {step.source}" if step and step.source else test.error
-    faults = _shortened(moment.about_faults or _describe_faults(steps, moment), 1000)
+    faults = shortened(moment.about_faults or _describe_faults(steps, moment), 1000)
     episode = step.text if step and step.depth else ""
     when = f"{axis.end - at:.3f} s before the test ended" if axis.end - at >= 0.0005 else "at the test's end"
     details = [

@@ -44,7 +44,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
-from shardkv.tools.common.failure_page import Step
+from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.page import Card
 from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
 from shardkv.tools.inspect.cluster.scenario_record import ORDERED, RECORD_FILE, KnownExit, ScenarioRecord

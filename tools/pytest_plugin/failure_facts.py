@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 from shardkv.places import SECRET_FILE, TOKEN_FILE
 from shardkv.raftlog.net.access import HIDDEN, LIKE_A_TOKEN
 from shardkv.tools.common.cleanup_steps import first_cleanup_step
-from shardkv.tools.common.failure_page import FailedTest, FailureMoment, show_failure
+from shardkv.tools.common.failed_test import FailedTest
+from shardkv.tools.common.failure_page import FailureMoment, show_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.pytest_plugin.items import PageSubject, file_of, repro_command
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text, write_private

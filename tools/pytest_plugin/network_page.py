@@ -10,13 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.cuts import describe
+from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.tools.common.failure_page import (
     BEFORE_CLEANUP,
     EVENTS_TAB,
     STEP_KINDS,
-    FailedTest,
     FailureMoment,
-    Step,
     show_failure,
     step_lanes,
 )

@@ -12,7 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
-from shardkv.tools.common.failure_page import FailedTest, Step
+from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.user_files import read_text
 
 RECORD_FILE = "test.json"

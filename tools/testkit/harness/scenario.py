@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from shardkv.places import split_name
 from shardkv.tools.common.cleanup_steps import first_cleanup_step
-from shardkv.tools.common.failure_page import FailedTest, Step
+from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.tools.inspect.cluster.scenario_record import (
     ERROR,
     LAST_MS,

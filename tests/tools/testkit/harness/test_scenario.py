@@ -4,7 +4,8 @@ import inspect
 
 import pytest
 
-from shardkv.tools.common.failure_page import FailedTest, FailureMoment, show_failure
+from shardkv.tools.common.failed_test import FailedTest
+from shardkv.tools.common.failure_page import FailureMoment, show_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.testkit.harness.fault_log import TimedLines
 from shardkv.tools.testkit.harness.scenario import steps_of
