@@ -362,7 +362,7 @@ def test_a_thread_that_has_work_left_is_not_tried(sweep):
             await trio.to_thread.run_sync(started.wait)
             nursery.cancel_scope.cancel()
 
-    assert "not tried: what threads do after" in sweep(None, abandons_a_thread, Path("f").touch, runs=1)
+    assert "not tried: what threads do after" in sweep(None, abandons_a_thread, Path("f").touch)
     for save in (on_trio, on_asyncio):  # their workers are idle
         assert "not tried" not in sweep(*save_and_load_case(save), runs=1)
 
