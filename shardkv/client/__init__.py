@@ -28,7 +28,6 @@ The way of a request:
     group_caller       finds a group's leader, and repeats requests
     controller_caller  the same for the controllers, whose addresses it learns
     in_flight          limits the bytes that are on their way to a group
-    timeouts           words the error of a call that has reached its deadline
     throttle           slows down a shard's move or a backup for a busy peer
 
 Where the code runs:

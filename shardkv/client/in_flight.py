@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.client.timeouts import format_timeout
+from shardkv.client.router import format_timeout
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, track_slow_bytes
 from shardkv.wire.limits import MAX_PAGE_BYTES

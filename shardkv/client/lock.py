@@ -36,10 +36,9 @@ import trio
 from shardkv import txn
 from shardkv.client.group_caller import repeats_calls, undecodable_reply_error
 from shardkv.client.loop import current_loop_scheduler
-from shardkv.client.router import Router
+from shardkv.client.router import Router, with_clock_hint
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
-from shardkv.client.timeouts import with_clock_hint
 from shardkv.client.watch import LOOK_S, SILENT_S, LeaderMonitors, Watch
 from shardkv.errors import _ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError

@@ -2,8 +2,7 @@
 
 The modules:
 
-    limits        the limits of fields, and their checks
-    client_ids    draws the id of a client, and marks those of the Redis port
+    limits        the limits of fields, their checks, and the ids of clients
     codes         the codes with which replies begin
     shard_copy    the format of a shard that moves
     protocol      the methods, and the encoding of commands

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from random import Random
+from typing import Any, Final
 
 from shardkv.config import MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog import features
@@ -131,3 +132,22 @@ def checked_addresses(value: Any) -> tuple[str, ...]:
 
 
 INT64_MAX = MAX_INT - 1
+
+
+# --- the ids of clients -----------------------------------------------------------------------------------------------
+
+SHARED_SUFFIX: Final = 0xED0
+"""The end of the ids of the Redis port's clients. All other ids are odd. To a peer an id is only a number, but the port
+sends the writes of many connections through one client, and an undo must not take them for the work of one program."""
+_SUFFIX_MASK: Final = 0xFFF
+
+
+def new_client_id(rng: Random, *, shared: bool = False) -> int:
+    """Draw an id, which is never 0. A `shared` client sends the writes of several programs."""
+    bits = rng.getrandbits(63)
+    return (bits & ~_SUFFIX_MASK) | SHARED_SUFFIX if shared else bits | 1
+
+
+def is_shared_client(client: int) -> bool:
+    """Return whether several programs may have written under this id. All writes without a session have the id 0."""
+    return client == 0 or client & _SUFFIX_MASK == SHARED_SUFFIX

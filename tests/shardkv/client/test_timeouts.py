@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 import shardkv
-from shardkv.client.timeouts import format_timeout
+from shardkv.client.router import format_timeout
 from shardkv.store.lmdb_engine import LmdbEngine
 
 

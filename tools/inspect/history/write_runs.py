@@ -25,7 +25,7 @@ from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading
 from shardkv.tools.inspect.history.writers import Writer
 from shardkv.tools.inspect.messages.progress import Progress, consume_progress, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.wire.client_ids import is_shared_client
+from shardkv.wire.limits import is_shared_client
 
 PAUSE_MS = 10_000
 """A longer pause ends a run. It is a client's default deadline."""
