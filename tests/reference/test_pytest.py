@@ -19,7 +19,9 @@ def test_the_table_has_the_fixtures() -> None:
 
 def test_the_table_has_the_markers_with_their_arguments() -> None:
     lines: list[str] = []
-    pytest_plugin.pytest_configure(SimpleNamespace(addinivalue_line=lambda _, line: lines.append(line)))  # type: ignore[arg-type]
+    plugins = SimpleNamespace(register=lambda plugin, name: None)
+    config = SimpleNamespace(addinivalue_line=lambda _, line: lines.append(line), pluginmanager=plugins)
+    pytest_plugin.pytest_configure(config)  # type: ignore[arg-type]
     assert listed("marker") == sorted(re.split(r"(?<=\)): ", line)[0] for line in lines)
 
 

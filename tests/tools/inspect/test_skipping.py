@@ -155,7 +155,7 @@ def test_no_state_is_restored_that_is_later_than_the_wanted_one(tmp_path: Path) 
     for key in (KEY, NEIGHBOUR, NEIGHBOUR, KEY, KEY):
         group.after(10, Put(key, b"v"))
     page, _ = counts(group.write(tmp_path, [7], snapshot=7), KEY)
-    assert [row[-1] for row in page["rows"]] == ["created", "destroyed", "destroyed"]
+    assert [to_key for *_, to_key, _token, _index in page["rows"]] == ["created", "destroyed", "destroyed"]
 
 
 def rarely_written(folder: Path, base: int) -> Path:

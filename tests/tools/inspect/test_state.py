@@ -198,8 +198,8 @@ def test_retries_mismatches_and_the_uncommitted_are_told_apart(tmp_path: Path) -
         (5, "none", "VERSION", False),
     ]
     lines = run("history", directory, "key")[1].splitlines()
-    assert "refused: the key has version 1  by unknown  [not known to be committed]" in lines[-2]
-    assert lines[-1].startswith("-- last known, at index 4 of server-0-0: key: version 1")
+    assert "refused: the key has version 1  by unknown  [not known to be committed]" in lines[-1]
+    assert lines[1].startswith("-- last known, at index 4 of server-0-0: key: version 1")
 
 
 def test_a_chunk_with_the_key_is_part_of_its_history(tmp_path: Path) -> None:
