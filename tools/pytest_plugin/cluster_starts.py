@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 BOTH = "shardkv_both"
@@ -19,6 +19,8 @@ class _Names(NamedTuple):
 
     read: set[str]
     called: set[str]
+    entered: set[str]
+    """Those whose result it enters as a context manager, outside its nested functions."""
 
 
 def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collection[str]) -> set[str]:
@@ -33,16 +35,18 @@ def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collec
     starters: set[str] = set()
     for name, used in names.items():
         if used.read & factories:
-            only_passes_it_on = name not in run_in_trio or name in called
+            # A fixture that others call may also have started the cluster itself, and yield a function such as `client`.
+            only_passes_it_on = name not in run_in_trio or (name in called and not used.entered & factories)
             (factories if only_passes_it_on else starters).add(name)
     return starters
 
 
 def _names_in(functions: Iterable[Any]) -> _Names:
     """Return the names in the bodies of these functions."""
-    names = _Names(set(), set())
-    for function in functions:
-        for node in _syntax_nodes(function):
+    names = _Names(set(), set(), set())
+    for definition in filter(None, map(_parse_function, functions)):
+        names.entered.update(_entered_names(definition))
+        for node in ast.walk(definition):
             match node:
                 case ast.Name(id=name, ctx=ast.Load()):
                     names.read.add(name)
@@ -53,11 +57,25 @@ def _names_in(functions: Iterable[Any]) -> _Names:
     return names
 
 
-def _syntax_nodes(function: Any) -> Iterable[ast.AST]:
-    """Return all nodes of a function's syntax tree, or none if its source is not available."""
+def _entered_names(parent: ast.AST) -> Iterator[str]:
+    """Yield each `name` of `async with name(...)` or `enter_async_context(name(...))`, but not from nested functions."""
+    for node in ast.iter_child_nodes(parent):
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
+                continue
+            case ast.withitem(context_expr=ast.Call(func=ast.Name(id=name))):
+                yield name
+            case ast.Call(func=ast.Attribute(attr="enter_async_context"), args=[ast.Call(func=ast.Name(id=name))]):
+                yield name
+        yield from _entered_names(node)
+
+
+def _parse_function(function: Any) -> ast.AST | None:
+    """Return a function's syntax tree, or None if its source is not available."""
     try:
         source = inspect.getsource(function)
         # A method is indented, and `dedent` fails if one of its strings has a line that is not.
-        return ast.walk(ast.parse(f"if True:\n{source}" if source[0].isspace() else source))
+        statement = ast.parse(f"if True:\n{source}" if source[0].isspace() else source).body[0]
     except (OSError, TypeError, SyntaxError):
-        return ()
+        return None
+    return statement.body[0] if isinstance(statement, ast.If) else statement

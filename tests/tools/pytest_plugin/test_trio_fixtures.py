@@ -1,6 +1,7 @@
 """Fixtures that pytest-trio would leave out either run, or get one remark."""
 
 import re
+from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
@@ -141,3 +142,31 @@ def test_a_start_of_a_cluster_is_seen_through_factory_fixtures():
 
     functions = {function.__name__: [function] for function in locals().copy().values()}
     assert cluster_starters(functions, functions.keys() - {"sync_factory"}) == {"cluster", "other_cluster", "late"}
+
+
+def test_a_fixture_that_starts_a_cluster_and_yields_a_function_is_no_factory():
+    async def connect(shardkv_both):
+        async with shardkv_both() as cluster:
+            yield cluster.client
+
+    async def connect_by_stack(shardkv_both, stack):
+        return (await stack.enter_async_context(shardkv_both())).client
+
+    async def factory(shardkv_both):
+        @asynccontextmanager
+        async def start():
+            async with shardkv_both() as cluster:
+                yield cluster
+
+        return start
+
+    async def client(connect, connect_by_stack):
+        async with connect() as kv, connect_by_stack():
+            yield kv
+
+    async def cluster(factory):
+        async with factory() as started:
+            yield started
+
+    functions = {function.__name__: [function] for function in locals().copy().values()}
+    assert cluster_starters(functions, functions.keys()) == {"connect", "connect_by_stack", "cluster"}
