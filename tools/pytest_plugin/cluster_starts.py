@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -74,8 +75,10 @@ def _parse_function(function: Any) -> ast.AST | None:
     """Return a function's syntax tree, or None if its source is not available."""
     try:
         source = inspect.getsource(function)
-        # A method is indented, and `dedent` fails if one of its strings has a line that is not.
-        statement = ast.parse(f"if True:\n{source}" if source[0].isspace() else source).body[0]
+        # The import has already warned of an invalid escape. Under the test's filters, that could be a `SyntaxError` now.
+        with warnings.catch_warnings(action="ignore"):
+            # A method is indented, and `dedent` fails if one of its strings has a line that is not.
+            statement = ast.parse(f"if True:\n{source}" if source[0].isspace() else source).body[0]
     except (OSError, TypeError, SyntaxError):
         return None
     return statement.body[0] if isinstance(statement, ast.If) else statement

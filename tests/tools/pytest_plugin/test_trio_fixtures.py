@@ -1,6 +1,8 @@
 """Fixtures that pytest-trio would leave out either run, or get one remark."""
 
 import re
+import runpy
+import warnings
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -170,3 +172,13 @@ def test_a_fixture_that_starts_a_cluster_and_yields_a_function_is_no_factory():
 
     functions = {function.__name__: [function] for function in locals().copy().values()}
     assert cluster_starters(functions, functions.keys()) == {"connect", "connect_by_stack", "cluster"}
+
+
+@pytest.mark.parametrize("action", ["error", "always"])
+def test_a_warning_about_the_source_neither_hides_a_start_nor_is_repeated(tmp_path, action):
+    (file := tmp_path / "user.py").write_text(r'async def test(shardkv_both): return shardkv_both(), "\d+"')
+    with warnings.catch_warnings(action="ignore"):
+        test = runpy.run_path(str(file))["test"]
+    with warnings.catch_warnings(record=True, action=action) as caught:
+        assert cluster_starters({"test": [test]}, {"test"}) == {"test"}
+    assert not caught
