@@ -96,7 +96,7 @@ def _snapshot_runs(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
     for objects in (3, 4, 5):
         yield [place % objects for place in places]
     # Each object executes only the repetitions of one command, however far apart they are.
-    yield commands
+    yield [bytes(command) for command in commands]  # a label must be hashable, and a `bytearray` is not
 
 
 def execute_commands(

@@ -204,3 +204,10 @@ def test_a_machine_that_cannot_be_imported_is_refused() -> None:
 def test_outcomes_are_compared_row_by_row() -> None:
     reply, state, rows = execute_commands(Names, [*COMMANDS[:3], b"list"])[3]
     assert reply == "b'ann bob cyd'" and len(state) == len(rows) == 32
+
+
+@pytest.mark.slow
+def test_commands_may_be_bytearrays() -> None:
+    check_machine(Names, map(bytearray, COMMANDS[:3]))
+    with pytest.raises(AssertionError, match="after a snapshot, command 32 of"):
+        check_machine(DropsItsCache, map(bytearray, [b"get", *[b"set"] * 30, b"get"]))
