@@ -6,7 +6,9 @@ The mark is kept on the error, because a reference to the error would keep the f
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Sized
+from collections.abc import Iterable, Iterator, Sized
+
+import trio
 
 _MARKS = "_shardkv_steps_before"
 
@@ -14,9 +16,31 @@ _MARKS = "_shardkv_steps_before"
 def note_next_step(steps: Sized) -> None:
     """Call this before a step is appended to `steps`. If an error is on its way, remember how many came before it."""
     if (error := sys.exception()) is not None:
-        vars(error).setdefault(_MARKS, {}).setdefault(id(steps), len(steps))
+        note_error(steps, error)
+
+
+def note_error(steps: Sized, error: BaseException) -> None:
+    """Remember how many steps came before this error, unless that is known already."""
+    for leaf in _leaves(error):  # a group may be unwrapped or split on its way
+        vars(leaf).setdefault(_MARKS, {}).setdefault(id(steps), len(steps))
 
 
 def first_cleanup_step(steps: Sized, errors: Iterable[BaseException]) -> int:
     """Return the index of the first step that was taken after one of these errors was raised, or else `len(steps)`."""
-    return min((vars(error).get(_MARKS, {}).get(id(steps), len(steps)) for error in errors), default=len(steps))
+    marks = (vars(marked).get(_MARKS, {}) for error in errors for marked in (error, *_cancellations_behind(error)))
+    return min((mark.get(id(steps), len(steps)) for mark in marks), default=len(steps))
+
+
+def _cancellations_behind(error: BaseException) -> list[BaseException]:
+    """Return the cancellations that a timeout has turned into this error. A `finally` inside its block sees only those."""
+    if not isinstance(error, trio.TooSlowError) or error.__context__ is None:
+        return []
+    return [leaf for leaf in _leaves(error.__context__) if isinstance(leaf, trio.Cancelled)]
+
+
+def _leaves(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from _leaves(inner)
+    else:
+        yield error

@@ -23,7 +23,7 @@ from shardkv.tools.pytest_plugin.items import (
     uses_fixture,
 )
 from shardkv.tools.pytest_plugin.options import seeds_to_run
-from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio
+from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio, watch_failures
 
 REMARKS = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
@@ -113,6 +113,7 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
     __tracebackhide__ = True
     import trio
 
+    from shardkv.tools.common.cleanup_steps import note_error
     from shardkv.tools.common.exception_groups import unwrap_single
 
     if clock is not None or instruments:
@@ -126,6 +127,7 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
     try:
         with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
             patch_pytest_trio(patch, list(further.values()))
+            watch_failures(patch, partial(note_error, factory._faults.lines))
             patch.setattr(
                 warnings, "showwarning", partial(_record_missing_await, factory._faults.missed, warnings.showwarning)
             )

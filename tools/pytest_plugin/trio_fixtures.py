@@ -10,7 +10,7 @@ gets only a remark: it may be meant for other tests, and running it could break 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -126,6 +126,19 @@ def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any]
         return ordered
 
     patch.setattr(kind, "register_and_collect_dependencies", in_order)
+
+
+def watch_failures(patch: pytest.MonkeyPatch, on_failure: Callable[[BaseException], None]) -> None:
+    """Call `on_failure` when pytest-trio catches an error of the test or a fixture, and hides it from the teardowns."""
+    kind = import_module("pytest_trio.plugin").TrioTestContext
+    crash = kind.crash
+
+    def watched_crash(context: Any, fixture: Any, error: BaseException | None) -> None:
+        if error is not None:
+            on_failure(error)
+        crash(context, fixture, error)
+
+    patch.setattr(kind, "crash", watched_crash)
 
 
 def _run_before(patch: pytest.MonkeyPatch, placeholders: Sequence[Any], test: Any) -> None:

@@ -292,6 +292,73 @@ def test_the_page_of_a_world_names_its_faults_and_outlives_the_file_of_events(tm
     assert 'class="bad"' not in events.partition("<tbody>")[2].partition("</tbody>")[0]
 
 
+HEALED_AFTER_A_TIMEOUT = """
+import pytest, trio
+
+async def waits_behind_a_cut(world):
+    world.host("server", trio.sleep_forever)
+    world.net.block("server", "test")
+    try:
+        await trio.sleep_forever()
+    finally:
+        world.net.heal()
+
+async def test_timeout(world):
+    with trio.fail_after(5):
+        await waits_behind_a_cut(world)
+
+async def test_timeout_of_a_task(world):
+    with trio.fail_after(5):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(waits_behind_a_cut, world)
+
+async def test_later_failure(world):
+    with pytest.raises(trio.TooSlowError), trio.fail_after(5):
+        await waits_behind_a_cut(world)
+    assert False
+"""
+
+
+@pytest.mark.slow
+def test_a_cut_that_is_healed_as_a_timeout_strikes_was_in_force(tmp_path):
+    reports = failure_reports(run(tmp_path, HEALED_AFTER_A_TIMEOUT))
+    in_force = {name: "In force: the cut" in read_page(report).words for name, report in reports.items()}
+    assert in_force == {"test_timeout": True, "test_timeout_of_a_task": True, "test_later_failure": False}
+
+
+HEALED_BY_A_FIXTURE = """
+import pytest, trio
+
+@pytest.fixture
+async def net(world):
+    yield world.net
+    await trio.sleep(1)
+    world.net.heal()
+
+async def test_world(world, net):
+    world.host("server", trio.sleep_forever)
+    net.block("server", "test")
+    assert False
+
+@pytest.fixture
+async def cluster(shardkv_both):
+    async with shardkv_both(ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        yield cluster
+        cluster.heal()
+
+async def test_cluster(cluster):
+    cluster.isolate("server-1-0")
+    assert False
+"""
+
+
+@pytest.mark.slow
+def test_a_cut_that_a_fixture_heals_after_the_failure_was_in_force(tmp_path):
+    reports = failure_reports(run(tmp_path, HEALED_BY_A_FIXTURE, "-k", "not [real"))
+    assert "In force: the cut" in read_page(reports["test_world"]).words
+    assert "In force: isolate server-1-0" in read_page(reports["test_cluster[sim]"]).words
+
+
 TROUBLE = """
 import pytest, signal, time, warnings
 from shardkv.tools.common.page import Page
