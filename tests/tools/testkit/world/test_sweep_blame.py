@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from shardkv.testing import HostCrashed
 from shardkv.tools.testkit.world.sweeps import sweep as sweeps
 from shardkv.tools.testkit.world.sweeps.sweep_run import OWN_CUT, PAUSE_S, PlannedFault, SweepRun
 from tests.support.inner_pytest import run_one_play, run_sweep
@@ -69,6 +70,30 @@ def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_e
     assert sweep.failures[0][0].added_faults == 1
     (cause,) = sweep.causes()
     assert cause.play.added_faults == 0 and repeat(cause.play, test).error
+
+
+def test_each_passing_state_of_the_own_power_cut_has_its_recovery_swept_when_an_added_fault_fails() -> None:
+    def recover():
+        Path("lock").touch()
+
+    async def test(world):
+        host = world.host("server")
+        try:
+            await host.run(Path("note").write_text, "x")
+        except HostCrashed:
+            raise AssertionError("an added fault") from None
+        host.crash()
+        host.start()
+        with suppress(HostCrashed):
+            await host.run(recover)
+        runs.append(str(world._sweep))
+
+    runs = []
+    sweep = run_sweep(test, recovery=True)
+    own_cut = next(point for point in sweep._stages[0].chosen if point.is_own_cut)
+    assert sweep.failures and len(own_cut.tried) > 1
+    recovered = {run.partition(",")[0] for run in runs if "," in run}
+    assert recovered >= {f"{own_cut.number}:{loss}" for loss in own_cut.tried}
 
 
 @pytest.mark.parametrize("seed", range(1, 4))

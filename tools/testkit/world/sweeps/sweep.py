@@ -243,7 +243,7 @@ class Sweep:
         self._stages = [_Stage(f"points of {', '.join(names)}")]
         if self.recovery:
             self._stages.append(_Stage("points of the recoveries, each up to its first send"))
-        most = min(filter(None, (self.most, self.runs)), default=None)
+        most = self._most_points()
         steps = deque([partial(self._try_series, first, series, most) for series in ("", FINE, AT_FILES)])
         steps.append(partial(self._try_later_cuts, most))
         try:
@@ -309,7 +309,8 @@ class Sweep:
             stage.waiting.remove(point)
             stage.waiting.appendleft(point)
             self._runs_for_own_cuts += 1
-            self._try_next_fault(stage.waiting, play)
+            if passed := self._try_next_fault(stage.waiting, play):
+                self._stages[1].add(passed, self._most_points())  # their recoveries
 
     def _suspected_own_cut(self) -> _PointProgress | None:
         """Return a power cut of the test whose next state may show that a reported fault is not needed."""
@@ -344,6 +345,10 @@ class Sweep:
                 return f"The sweep has no point for {kind!r}: {why}."
             self.gaps.add(f"{kind} ({why})")
         return ""
+
+    def _most_points(self) -> int | None:
+        """Return how many points a stage may choose."""
+        return min(filter(None, (self.most, self.runs)), default=None)
 
     def _run_budget(self) -> int:
         # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most` asks
