@@ -64,7 +64,8 @@ def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_e
         (host.folder / "note").write_text("old")
         await call("server", 100)
         host.crash()
-        assert (host.folder / "note").read_text() in ("old", "new"), "torn"
+        if (host.folder / "note").read_text() not in ("old", "new"):
+            raise AssertionError("torn")  # `assert` would put the text into the message, which names the cause here
 
     sweep = run_sweep(test, kinds=ALL_FOUR, **limits)
     assert sweep.failures[0][0].added_faults == 1
