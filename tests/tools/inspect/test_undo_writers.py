@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -194,6 +195,24 @@ def test_an_old_name_that_fits_two_tokens_is_refused_unless_it_is_given_for_both
     assert first in error and second in error
     assert len(undone(folder, old, old).values) == len(undone(folder, old, first).values) == 2
     assert undone(folder, old, "--prefix", "{a}2").values.keys() == {"{a}2"}
+
+
+def test_an_old_name_is_not_taken_for_a_token_that_wrote_at_neither_of_its_times(tmp_path, monkeypatch) -> None:
+    tokens = Tokens(monkeypatch)
+
+    async def story(world, cluster) -> None:
+        await cluster.client().put_many({"order": b"good", "a/0": b"good"}, check=True)
+        for token, key in ((1, "order"), (2, "a/0"), (1, "order")):  # only "order" is in group 2
+            await trio.sleep(1)
+            await tokens.client(cluster, token).put(key, b"new")
+        await show_life(cluster)
+
+    folder = run_write_scenario(tmp_path / "data", story)
+    first, second = (name for name in names(folder) if name.startswith("put-token."))
+    shutil.rmtree(folder / "server-2-0")
+    error = said(folder, old_name(first), "--output", FILE, code=2)
+    assert "no write at either of its two times" in error and second in error and not FILE.exists()
+    assert undone(folder, old_name(first), second, code=1).values == {"a/0": b"good"}
 
 
 def test_one_request_of_a_shared_run_is_undone_without_a_doubt(tmp_path, monkeypatch) -> None:

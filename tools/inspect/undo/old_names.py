@@ -17,7 +17,10 @@ from shardkv.tools.inspect.history.writers import Writer
 
 
 class Meaning(NamedTuple):
-    """The `names` with tokens that a given name stands for. Unless it `is_certain`, it stands for only one of them."""
+    """The `names` with tokens that a given name stands for. Unless it `is_certain`, it stands for only one of them.
+
+    There are no `names` if the disks do not show whose run it was.
+    """
 
     names: Sequence[RunName]
     is_certain: bool = True
@@ -65,9 +68,12 @@ class OldNameResolver:
         return meanings
 
     def _candidates(self, name: RunName) -> list[RunName]:
-        """Return the name with each writer that fits its two times best. Without any, return it as it is."""
+        """Return the name with each writer that fits its two times best. If it covers no write, return it as it is."""
         ends = self._ends.get(name, {})
         best = max(map(len, ends.values()), default=0)
+        if ends and not best:
+            # The run's first and last write are not on these disks, so the writes between them may be anybody's.
+            return []
         return [name._replace(writer=writer) for writer, times in ends.items() if len(times) == best] or [name]
 
     def _adds_writes(self, old: RunName, candidate: RunName, certain: Sequence[RunName]) -> bool:

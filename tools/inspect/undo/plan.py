@@ -156,6 +156,11 @@ class UndoPlan:
         # The given names keep their times, because their runs may have gone on with good writes.
         meant = [name for name in self._writes.names if name not in self._request.names]
         others = [RunName.of(run) for run in self._listing.runs if run in reverted and run not in self._named]
+        if self._writes.unresolved and others:
+            return (
+                f"the name {self._writes.unresolved[0]} has no token, and these disks have no write at either of its two "
+                f"times to show whose run it was. In its place, give those of these runs that you mean: {listed(others)}"
+            )
         why = (
             "a name with the client 0000000000000000 has no token, and here it would also revert another token's writes"
         )

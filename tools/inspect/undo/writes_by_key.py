@@ -58,6 +58,8 @@ class KeyWrites:
     def __init__(self, meanings: Mapping[RunName, Meaning], since_ms: int, until_ms: float) -> None:
         self.names = [name for meaning in meanings.values() for name in meaning.names]
         """The names that the given ones stand for."""
+        self.unresolved = [name for name, meaning in meanings.items() if not meaning.names]
+        """The given names whose token the disks do not show."""
         self.named: set[WriteRun] = set()
         """The runs in which one of `names` covers a write, also outside of the two times."""
         self.seen: set[RunName] = set()
