@@ -146,6 +146,24 @@ def test_only_writes_that_destroy_much_and_stand_out_are_incidents(tmp_path, nam
     assert titles(write_group(tmp_path, FILLED + writes)) == ([f"One client {deed} keys"] if deed else [])
 
 
+@pytest.mark.medium
+def test_a_wipe_of_two_nested_prefixes_that_passes_for_a_queue_gets_a_line(tmp_path):
+    def limits(folder, writes):
+        verdict = judge([write_group(folder, writes)])
+        return Report(verdict, traces_of(verdict)).limits
+
+    wipe = [
+        *every(1, 6, lambda n: load(range(n, 600, 6), b"app/user/"), 10),
+        (20, load(range(50), b"app/order/")),
+        (LATER - 1000, delete(range(50), b"app/order/")),
+        *every(1000, 10, lambda n: delete(range(n, 600, 10), b"app/user/")),
+        *every(1000, 10, lambda n: load(range(n, 600, 10), b"app/job/"), LATER - 500),
+    ]
+    (limit,) = limits(tmp_path / "wipe", wipe)
+    assert "looks like a queue: 650 delete requests under" in limit and "app/" in limit
+    assert not limits(tmp_path / "queue", queue(300))
+
+
 def test_deletes_of_different_keys_are_no_habit(tmp_path):
     writes = every(1, 4, lambda n: load(range(100), b"%d" % n), 10) + every(
         20_000, 4, lambda n: delete(range(100), b"%d" % n)

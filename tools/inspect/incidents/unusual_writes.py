@@ -143,6 +143,13 @@ class _Burst:
         unreplaced = sum(count for prefix, count in removed.items() if 2 * created[prefix] < count)
         return unreplaced < min(KEYS_MIN, removed.total())
 
+    def spans_prefixes(self) -> bool:
+        """Tell whether its keys have no common prefix, or lie under several longer ones, such as app/a/ and app/b/."""
+        rests = (
+            key[2 * len(self.range) :] for _, request in self.requests for key in (request.lowest, request.highest)
+        )
+        return not self.range or len(set(map(_top_prefix, rests))) > 1
+
     def sample(self, written: Mapping[int, int]) -> _Burst | None:
         """Return the part to judge first, if this burst is long and may serve a queue. `written` counts puts by tick."""
         beside = {ms: keys for ms, keys in written.items() if keys and self.first_ms <= ms <= self.last_ms}
@@ -253,8 +260,9 @@ def mass_write_incidents(
     unknown = [limit for listing in listings for limit in listing.limits]
     unknown += listings[-1].commit_limits(unusual)
     limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(unknown)]
-    # Without a common prefix, the keys that were created meanwhile may have nothing to do with the deleted ones.
-    queues += (one for one in suspects if not one.range and one.run and one.run.removed >= KEYS_MIN and one.is_queue())
+    # Across several prefixes, the keys that were created meanwhile may have nothing to do with the deleted ones.
+    large = (burst for burst in suspects if burst.run and burst.run.removed >= KEYS_MIN)
+    queues += (burst for burst in large if burst.is_queue() and burst.spans_prefixes())
     limits += map(_describe_passed_over, queues)
     if usual := len(accidents) - len(unusual):
         history = command("shardkv inspect history", directory)
