@@ -102,6 +102,16 @@ def queue(pause_ms):
     return puts + every(pause_ms, 150, lambda n: p.Delete(b"job/%d" % n), LATER + 5 * pause_ms)
 
 
+def queue_of_jobs_with(*prefixes):
+    """Each job has a key under each prefix. They are created together, and deleted one by one."""
+
+    def keys(n):
+        return [prefix + b"%d" % n for prefix in prefixes]
+
+    writes = every(40, 200, lambda n: p.Transact((), tuple(p.SetStep(key, b"x") for key in keys(n))))
+    return writes + [(LATER + 200 + 40 * n, p.Delete(key)) for n in range(200) for key in keys(n)]
+
+
 WRITES = {
     "100 deletes": ([(LATER, delete(range(100)))], "deleted 100"),
     "99 deletes": ([(LATER, delete(range(99)))], None),
@@ -135,6 +145,8 @@ WRITES = {
     ),
     "a fast queue": (queue(4), None),
     "a slow queue": (queue(300), None),
+    "a queue with two keys for each job": (queue_of_jobs_with(b"body/", b"jobs/"), None),
+    "a queue with three keys for each job": (queue_of_jobs_with(b"body/", b"jobs/", b"meta/"), None),
     "a queue's worker deletes much else": ([*queue(300), (LATER + 20_000, delete(range(200)))], "deleted 203"),
 }
 

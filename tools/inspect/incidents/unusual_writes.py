@@ -123,8 +123,11 @@ class _Burst:
             self.first_keys[write.lowest] += 1
             prefix = _top_prefix(write.lowest)
             self.removed[prefix if prefix == _top_prefix(write.highest) else None] += write.removed
-        elif write.created and write.lowest.startswith(self.range.hex()):
-            self.created[write.time_ms, _top_prefix(write.lowest)] += write.created
+        elif write.created and self.kind == "delete":
+            stored = (key for key, _, remains in write.changes[-1] if remains and key.startswith(self.range.hex()))
+            for prefix, count in Counter(map(_top_prefix, stored)).items():
+                # The replay does not tell which of the stored keys are new, only how many.
+                self.created[write.time_ms, prefix] += min(count, write.created)
 
     def is_queue(self) -> bool:
         """Tell whether the replay has shown that about as many keys were created as it deleted, prefix by prefix."""
