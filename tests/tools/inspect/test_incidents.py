@@ -333,6 +333,14 @@ def test_a_lasting_outage_names_the_crash_that_began_it_although_that_peer_was_s
     assert "kill -9" in outage.cause and "server-1-1 and server-1-2 got stopped" in outage.cause
 
 
+@pytest.mark.parametrize("ending", ["stop", "alive"])
+def test_a_restart_during_a_lasting_outage_does_not_explain_it(tmp_path, ending):
+    restarted = [*DESERTED, journal_record(28_000, ending, 2), BACK[0]]
+    restarted += [journal_record(30_000, "pre-candidate", 2, boot=2), journal_record(32_000, LEADERLESS, 2, boot=2)]
+    (outage,) = outages_while(tmp_path, [restarted, [*FOLLOWS, journal_record(5000, "stop", 2)], FOLLOWS], [0, 2])
+    assert "server-1-1 got stopped; other peers did not answer" in outage.cause and "server-1-0" not in outage.cause
+
+
 def test_no_lane_shows_a_leader_or_its_silent_followers_after_it_has_stepped_down(tmp_path):
     traces = traces_of(judge([write_group(tmp_path, (), [DESERTED, FOLLOWS, FOLLOWS])]))
     for trace in traces:

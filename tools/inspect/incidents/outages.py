@@ -166,9 +166,11 @@ def _describe_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
     return " ".join([*sentences, f"No leader had a majority, so {impact}."])
 
 
-def _describe_cause(group: GroupJournals, down: Sequence[PeerRun]) -> str:
-    causes = [crash_cause(down)]
-    if stopped := _names(run for run in down if run.has_stopped):
+def _describe_cause(group: GroupJournals, down: Sequence[PeerRun], earlier: Sequence[PeerRun] = ()) -> str:
+    """`earlier` runs have a part in the cause too, but their peers may be back, so they explain no missing answer."""
+    ended = list(dict.fromkeys([*down, *earlier]))
+    causes = [crash_cause(ended)]
+    if stopped := _names(run for run in ended if run.has_stopped):
         causes.append(f"{join_words(stopped)} got stopped")
     if _count_peers(down) < group.blocking:
         # These look alike on a disk. So do a peer whose disk is not at hand, and one that died without being missed.
@@ -268,7 +270,9 @@ def _lasting_outage(
         since_ms = restart_ms
         evidence = f"it has had no leader since the cluster was started at {format_time(int(restart_ms))}"
     # In a crash loop, an earlier run of a peer may have begun the outage.
-    causes = down if since_ms == inf else [*down, *_runs_down_in(group, gap, since_ms, inf)]
+    earlier = [] if since_ms == inf else _runs_down_in(group, gap, since_ms, inf)
+    # An orderly restart during the outage is an attempt to end it, and not its cause.
+    earlier = [run for run in earlier if not (run.has_stopped and run.alive_ms > since_ms)]
     # The group still worked when a majority stored its last entry.
     entry_times = sorted((log.facts.last_ms for log in group.voters), reverse=True)
     served_ms = next(iter(entry_times[group.group.size // 2 :]), 0)
@@ -283,6 +287,6 @@ def _lasting_outage(
         earliest_ms=known_time_or_none(min(max(gap.earliest_ms, served_ms), since_ms)),
         ongoing=True,
         evidence=(evidence,) if since_ms < inf else (),
-        cause=_describe_cause(group, list(dict.fromkeys(causes))),
+        cause=_describe_cause(group, down, earlier),
         advice=_ADVICE if state == "running" else "",
     )
