@@ -371,7 +371,8 @@ def test_every_key_comes_back_from_the_copies_of_a_whole_group(in_a_folder):
     assert (in_a_folder / "server-1-0.replaced" / copy.name / "log/data.mdb").exists()
     assert rescued_copy(peers[0]) is None
     until(lambda: call("status").exit_code == 0)
-    assert "rescued" not in do("inspect shardkv-data")
+    # The past outage quotes the peers' errors as its cause. Nothing else may still speak of a copy.
+    assert "rescued" not in re.sub(r'cause: .*?may not"', "", do("inspect shardkv-data"))
 
 
 @pytest.mark.process
