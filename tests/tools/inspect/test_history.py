@@ -407,7 +407,8 @@ def test_no_disk_speaks_for_keys_that_it_does_not_serve(used_disks) -> None:
         json.loads(run("scan", folder / f"server-{gid}-1", "--json")[1].splitlines()[1])["key"] for gid in (1, 2)
     )
     _, out, err = run("history", folder, key)
-    assert "server-1-0.removed" in err and "inspect log DIR --key KEY" in err
+    # The removed peer's disk has no write that its group lacks, so it is no doubt.
+    assert (folder / "server-1-0.removed").exists() and err == "" and "-- not known" not in out
     assert key in run("log", folder, "--key", key)[1]
     for words in (("get", folder, key), ("sessions", folder)):
         assert f"such as {folder / 'server-1-1'}" in run(*words)[2]
