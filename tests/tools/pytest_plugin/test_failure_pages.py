@@ -273,7 +273,9 @@ def pages_in(folder):
     "where", [(), ("-n", "2"), ("--sim-executor", "concurrent.futures:ThreadPoolExecutor"), ("--shrink",)], ids=str
 )
 def test_each_failed_function_gets_one_page_wherever_it_runs(tmp_path, where):
-    output = run(tmp_path, WORLDS, "--sim-seeds", "2", *where)
+    # xdist cannot send pytest's own report if the assertion's message has a lone surrogate, with or without our plugin.
+    tests = WORLDS.replace("\\ud83d", "") if "-n" in where else WORLDS
+    output = run(tmp_path, tests, "--sim-seeds", "2", *where)
     names = [name.partition("-")[0] for name in pages_in(tmp_path)]
     assert names == ["test_fails", "test_swept", "test_teardown"], output
     assert f"are in {tmp_path / 'runs/shardkv-pages'} (3 written, 3 left out)" in output
