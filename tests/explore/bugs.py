@@ -83,6 +83,7 @@ BUGS = MUTANTS | {mutant.name: mutant for mutant in OWN}
 TWO_LEADERS, CORE_CHECK = "two leaders in one term", "a check of the core fails"
 NO_LEADER, NOT_SERVING = "no leader is elected", "the leader does not serve"
 LACKS, OLD_COPY = "a leader lacks a committed entry", "a peer wrongly believes that its disk is an old copy"
+NO_MAJORITY = f"{CORE_CHECK} (InvariantBroken: peer N (term N, leader): it committed LogId(term=N, index=N), which no"
 
 IN_CI = {
     "failed-replacement-shuts-out-the-leader": ("-e 1 -c 1 --only replace", "a member never catches up"),
@@ -92,7 +93,7 @@ IN_CI = {
     "old-disk-replies-until-the-commit": (f"{REPLACING} --depth 7", TWO_LEADERS),
     "superseded-disk-campaigns": (f"{REPLACING} --depth 7", TWO_LEADERS),
     "superseded-disk-takes-over": (HANDING_OVER_TO_AN_OLD_DISK, CORE_CHECK),
-    "learner-completes-a-majority": (WRITING_WITH_A_LEARNER, LACKS),
+    "learner-completes-a-majority": (WRITING_WITH_A_LEARNER, NO_MAJORITY),
     "vote-for-a-shorter-log": ("-e 1 -w 1 --safety-only", LACKS),
     "no-consistency-check": ("-e 2 -w 1 --safety-only", "a committed entry is changed"),
     "read-early-before-the-noop": ("-e 1 -r 1 -f 1 --only restart", CORE_CHECK),
