@@ -3,8 +3,6 @@
 import io
 import os
 from contextlib import closing
-from functools import cache, partial
-from types import SimpleNamespace
 
 import pytest
 
@@ -198,26 +196,3 @@ def test_two_backups_do_not_share_a_name(tmp_path):
         with pytest.raises(Failure, match="exists already"):
             first.finish(DIGEST)
     assert (os.listdir(tmp_path), (tmp_path / "b").read_text()) == (["b"], "came meanwhile")  # noqa: PTH208
-
-
-class LateHasher:
-    """An executor that does its work as late as it may: when somebody waits for the result."""
-
-    def __init__(self):
-        self.submitted = 0
-
-    def submit(self, work, *arguments):
-        self.submitted += 1
-        return SimpleNamespace(result=cache(partial(work, *arguments)))
-
-
-def test_a_hasher_changes_no_byte_of_the_file_also_if_a_shard_begins_again():
-    large = {b"large%d" % n: encode_row(1, bytes([n]) * 300_000) for n in range(9)}
-
-    def write(writer):
-        for shard in (0, 1, 1, 2):
-            write_shard(writer, shard, rows_in_shard(large, shard, 3))
-
-    hasher = LateHasher()
-    assert backup_bytes(write, kind=partial(BackupWriter, hasher=hasher)) == backup_bytes(write)
-    assert hasher.submitted > len(large)

@@ -102,7 +102,7 @@ class ExportWriter(FrameWriter):
     def end(self) -> Row:
         """Write the trailer. Returns {tables, records, bytes}."""
         self._finish_table()
-        self._frame(b"Z", dumps([self._tables, self._records, self._current_hash().digest()]))
+        self._frame(b"Z", dumps([self._tables, self._records, self._sha.digest()]))
         return {"tables": self._tables, "records": self._records, "bytes": self._offset}
 
 
