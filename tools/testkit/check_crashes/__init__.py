@@ -1,4 +1,4 @@
-"""`check_crashes`, and its engine for `folder=`: record a real process, and check each disk state in a new fork.
+"""`check_crashes`, and its engine for `folder=`, which records a real process and checks each disk state in a fork.
 
 The *action* is the user's function that gets the faults, and the *check* the one that verifies its files afterwards. A
 *state* is what a fault leaves of the files. A *sweep* tries one kind of fault at many points of the action, and checks

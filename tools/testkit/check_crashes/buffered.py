@@ -1,10 +1,12 @@
-"""Offer the buffered writes of a fork as points for an interrupt, although they make no system call.
+"""Hooks that let a test send SIGINT at the buffered writes of a forked process, although those make no system call.
 
-`print`, `csv`, `pickle` and `writelines` call a file's `write` from C, where no trace or profile hook sees it. So the fork
-replaces that method in Python's file classes. At a point it makes a system call, during which the injector can send SIGINT.
+`print`, `csv`, `pickle` and `writelines` call a file's `write` from C, where no trace or profile hook sees it. So the
+fork replaces that method in Python's file classes. At a *point* (a write that is chosen for an interrupt), the
+replacement makes a system call, during which the injector can send SIGINT.
 
-Our code must never run the signal's handler, or it would raise where Python does not, as between the items of
-`writelines(["a", "b"])`. So the hooks remove themselves before the signal comes, and return while it is still pending.
+The hooks must never run the signal's handler, or it would raise in a place where Python normally does not, such as
+between the items of `writelines(["a", "b"])`. So they remove themselves before the signal arrives, and return while it
+is still pending.
 """
 
 from __future__ import annotations
@@ -28,9 +30,11 @@ from shardkv.tools.testkit.check_crashes.strace_parser import BUFFERED
 
 BEFORE, AFTER = "before", "after"
 TURNS = {BEFORE: (1,), AFTER: (1, 2, 3, 10, 100)}
-"""Which writes of each source line get a point. `json.dump` writes once for each token."""
+"""Which writes of each source line (the first, the second, ...) get an interrupt before or after them. Not all do,
+because `json.dump` writes once for each token."""
 MOST_WRITES = 20_000
-"""After so many writes the hooks end, so that they cannot slow a program down until it times out."""
+"""The number of writes after which the hooks remove themselves, so that they cannot slow a program down until it times
+out."""
 ANNOUNCEMENT = f"{BUFFERED} buffered write ".encode()
 _PATH = "_shardkv_path"
 _LAYERS = ("raw", "gzip_file", "fileobj", "_fp", "_fileobj", "raw")
@@ -46,7 +50,11 @@ class WritePoint(NamedTuple):
 
 
 class BufferedWrites:
-    """The hooks of one fork. They announce the point `chosen`, or else all points, on the descriptor `marks`."""
+    """The `write` hooks of one forked process.
+
+    They announce interrupt points by writing to the descriptor `marks`: only the point `chosen`, or all points if that
+    is None.
+    """
 
     def __init__(self, folder: str, marks: int, chosen: WritePoint | None) -> None:
         self.is_armed = False
@@ -56,13 +64,13 @@ class BufferedWrites:
         os.register_at_fork(after_in_child=self.remove)
 
     def remove(self) -> None:
-        """Give the file classes their own methods back."""
+        """Restore the original `write` methods of the file classes."""
         self.is_armed = False
         for hook in self._hooks:
             hook.remove()
 
     def remarks(self) -> list[str]:
-        """Say which writes got no point, for the summary."""
+        """Return remarks for the summary that say which writes were not tried as interrupt points."""
         remarks = []
         if any(moment == AFTER and turn > 3 for (moment, _), turn in self._turns.items()):
             remarks.append(f"at most {len(TURNS[AFTER])} buffered writes of each source line")
@@ -71,7 +79,7 @@ class BufferedWrites:
         return remarks
 
     def path_of(self, file: Any) -> str:
-        """Return the path of a file object in the folder, or "" if its writes are no points."""
+        """Return the path of `file` relative to the tested folder, or "" if its writes are not interrupt points."""
         attributes = file.__dict__
         if _PATH not in attributes:
             attributes[_PATH] = ""
@@ -91,7 +99,11 @@ class BufferedWrites:
         return os.path.relpath(path, self._folder) if is_in_folder(self._folder, path) else ""
 
     def announce_point(self, moment: str, file: object) -> Iterator[int]:
-        """Count a write of the hook's caller. Return an iterator that announces its point, if it has one, from C code."""
+        """Count a buffered write to `file`, and return an iterator that announces the write if it is an interrupt
+        point.
+
+        The announcement is made when the caller consumes the iterator, which runs no Python code.
+        """
         point, messages = self._count_write(moment) if self.is_armed else None, []
         if point and self._chosen in (None, point):
             messages.append(ANNOUNCEMENT + json.dumps([self.path_of(file), point]).encode())

@@ -46,7 +46,7 @@ from shardkv.tools.testkit.powercut.recording import SHARED_FILES, BadTrace
 from shardkv.tools.testkit.world.in_process_check import NOT_STRICT, CleanExit, takes_returned_flag
 
 WATCHED_CHECKS = 10
-"""So many checks run under strace at most, until one has looked at the folder."""
+"""The maximum number of checks that run under strace. Tracing stops as soon as a check has looked at the folder."""
 ACKNOWLEDGE = "Write `action(acknowledge)`, call `acknowledge(value)` in it, and write `check(returned, acknowledged)`"
 ACTION, RECOVERY = "setup or the action", "the recovery"
 W = TypeVar("W", bound=TraceParser)
@@ -74,24 +74,24 @@ class RecordedRun:
     values: list[object]
     injector: Injector | None
     changed: list[int] = field(default_factory=list)
-    """The variables that the check uses and the run has changed."""
+    """The variables that the check uses and this run has changed, as indexes into `InheritedState.variables`."""
     times: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The access and change times of the files after `setup`, by path."""
     gaps: set[str] = field(default_factory=set)
     bounds: list[str] = field(default_factory=list)
-    """Remarks on the buffered writes that got no point."""
+    """Remarks for the summary about buffered writes that were not tried as interrupt points."""
     ending: str = ""
     """How the run has ended after an injected fault. Empty if the function returned normally."""
     hang: ForkFailure | None = None
 
     @property
     def parser(self) -> TraceParser:
-        """Return the `TraceParser` that has parsed this run's trace of system calls."""
+        """The `TraceParser` that has parsed this run's trace of system calls."""
         return self.end.parser
 
     @property
     def has_threads(self) -> bool:
-        """Return whether more than one thread or process has changed files in this run."""
+        """Whether more than one thread or process has changed files in this run."""
         return len(self.parser.threads) > 1
 
 
@@ -107,7 +107,11 @@ class _TraceHandle(NamedTuple):
 
 @dataclass
 class CrashTest:
-    """The folder is moved aside already, and `before` is what it held."""
+    """The user's functions and options for one call of `check_crashes`, with methods that record runs and check disk
+    states.
+
+    The user's folder must already have been moved aside. `before` is its original contents.
+    """
 
     forks: ForkRunner
     before: Tree
@@ -133,12 +137,15 @@ class CrashTest:
     # --- in the forks ----------------------------------------------------------------------------------------------------
 
     def _run_program(self, who: str, injector: Injector | None, names_lines: bool, probe: _TraceHandle) -> list[object]:
-        """Returns which of the check's variables it has changed, what it raised after a fault, what was not tried, the
-        times of the files after `setup`, and the bounds on buffered writes that it has reached."""
+        """Run `setup` and the action, or else the recovery, depending on `who`. This is called inside the fork.
+
+        Return five items: which of the check's variables the run has changed, what it raised after a fault, what could
+        not be tested, the times of the files after `setup`, and remarks on the buffered writes that were not tried.
+        """
         self._memory.clear_caches()
         function, changed, times = partial(call, self.runner, self.recover or self.action), [], {}
         if who == ACTION:
-            random.setstate(self._random)  # a fork seeds it anew
+            random.setstate(self._random)  # a fork reseeds `random`
             if self.setup:
                 call(self.runner, self.setup)
                 times = {} if injector and injector.fault else read_times(self.forks.folder)
@@ -161,7 +168,11 @@ class CrashTest:
         return [changed, raised, gaps, times, injector.coverage_gaps() if injector else []]
 
     def _check(self, owed: Acknowledged, values: list[object]) -> list[int | str]:
-        """Returns the positions of the variables that it has changed, and a remark if it has ended with `sys.exit(0)`."""
+        """Run the user's recovery, if any, and then the check. This is called inside the fork.
+
+        Return the indexes of the variables that the check has changed, followed by a remark if it ended with
+        `sys.exit(0)`.
+        """
         self._memory.clear_caches()
         if self.recover:
             call(self.runner, self.recover)
@@ -343,7 +354,8 @@ class CrashTest:
         __tracebackhide__ = True
         for at in changed:
             variable = self._memory.variables[at]
-            if variable.is_direct or at not in self._changed_by_checks:  # otherwise it is a cache that gets filled anew
+            # Otherwise it is a cache that the check refills.
+            if variable.is_direct or at not in self._changed_by_checks:
                 self._warn_or_refuse(
                     f"the check uses `{variable.name}`, which setup or the action has changed in another process, so the "
                     "check sees the old value. Make new objects in the check; pass it values with `action(acknowledge)` and "

@@ -1,7 +1,8 @@
 """Run the `atexit` handlers that the action has registered, and none of the test or its `setup`.
 
-Python runs the newest handler first. So one that never returns is registered before the action. `atexit._clear()` would be
-shorter, but it finalizes the objects that only a handler holds, and thus deletes temporary files of the test.
+Python runs the newest handler first. So a handler that ends the process is registered just before the action, and the
+older ones are never reached. `atexit._clear()` would be shorter, but it finalizes the objects that only a handler
+holds, and thus deletes temporary files of the test.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any
 
 
 class ExitHandlers:
-    """The handlers that this process registers from now on."""
+    """The `atexit` handlers that this process registers after this object is created."""
 
     def __init__(self) -> None:
         self._then: Callable[[], None] | None = None

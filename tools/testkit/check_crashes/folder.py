@@ -1,4 +1,7 @@
-"""The user's folder. Its files are moved aside by one rename. They are written only if the program deletes them there."""
+"""Moving the user's folder aside for a test and back, and reading and writing directory trees at its path.
+
+The original files are moved aside by one rename. They are rewritten only if the tested program deletes them there.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,11 @@ _ENDINGS = (signal.SIGTERM, signal.SIGHUP)
 
 
 class Entry(NamedTuple):
-    """A file (bytes), a symbolic link or `SOCKET` (str) or a directory (None). Hard links have the same `inode`."""
+    """One item of a directory tree.
+
+    `content` is bytes for a file, None for a directory, and a str for a symbolic link (its target) or a socket
+    (`SOCKET`). Hard links have the same `inode`.
+    """
 
     content: bytes | str | None
     inode: int
@@ -33,16 +40,16 @@ class Entry(NamedTuple):
 
 
 Tree = dict[str, Entry]
-"""By relative path. A directory comes before what is in it."""
+"""The contents of a folder, by relative path. A directory comes before the items in it."""
 
 
 def is_in_folder(folder: Path | str, path: str) -> bool:
-    """Whether the path is the folder, or below it."""
+    """Return whether `path` is `folder` itself or is below it."""
     return f"{path}/".startswith(f"{str(folder).rstrip('/')}/")
 
 
 def open_descriptors() -> dict[int, str]:
-    """What this process has open."""
+    """Return the path of each file descriptor that this process has open, by descriptor number."""
     found = {}
     for number in os.listdir("/proc/self/fd"):
         with suppress(OSError):
@@ -52,7 +59,10 @@ def open_descriptors() -> dict[int, str]:
 
 @contextmanager
 def moved_aside(folder: Path) -> Iterator[Tree]:
-    """Yields what the folder holds. During the block, another directory is at its path."""
+    """Rename `folder` out of the way for the duration of the block, and yield its contents.
+
+    The block can put other files at that path. Afterwards the original is restored, even after SIGTERM or SIGHUP.
+    """
     __tracebackhide__ = True
     lock = Path(f"{folder}.before-crashes")
     aside = lock / folder.name
@@ -142,7 +152,8 @@ def _raise_on_termination() -> Iterator[None]:
 
 @contextmanager
 def _defer_signals() -> Iterator[None]:
-    """Ctrl-C, pytest-timeout and `_ENDINGS` strike after the block."""
+    """Delay SIGINT, SIGALRM (from pytest-timeout), SIGTERM and SIGHUP until the block ends. This works only in the main
+    thread."""
     numbers = (
         (signal.SIGINT, signal.SIGALRM, *_ENDINGS) if threading.current_thread() is threading.main_thread() else ()
     )
@@ -173,7 +184,8 @@ def _refuse_if_in_use(folder: Path) -> None:
 
 
 def read_tree(folder: Path) -> Tree:
-    """Raises `NotSimulated` if the folder is too large, or has special files."""
+    """Read everything below `folder` into memory. Raises `NotSimulated` if it is too large, or contains a device or a
+    FIFO."""
     tree, size_bytes, paths = {}, 0, sorted(folder.iterdir())
     for path in paths:
         status = path.lstat()
@@ -208,7 +220,11 @@ def read_times(folder: Path) -> dict[str, tuple[int, int]]:
 
 
 def write_tree(folder: Path, tree: Tree, *real: Tree) -> None:
-    """Replace the folder. A missing mode comes from the `real` trees, and so do the times of a file with equal content."""
+    """Replace the contents of `folder` with `tree`.
+
+    An entry without a mode takes it from the same path in the `real` trees. A file also takes its times from there, if
+    the content is equal.
+    """
     _remove(folder)
     folder.mkdir(0o700, parents=True)
     _write_entries(folder, tree, *real)
@@ -238,7 +254,7 @@ def _write_entries(folder: Path, tree: Tree, *real: Tree) -> None:
 
 
 def _remove(path: Path) -> None:
-    """Also read-only directories. It follows no link."""
+    """Delete `path` recursively if it exists, including read-only directories. Symbolic links are not followed."""
     with suppress(FileNotFoundError):
         if not stat.S_ISDIR(path.lstat().st_mode):
             path.unlink()

@@ -26,27 +26,33 @@ from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 Function = Callable[..., object]
 OUR_FILES = __file__.removesuffix("functions.py")
 NOT_ON_TRIO = ("no running event loop", "no current event loop", "trio.run received unrecognized yield")
-"""What asyncio and Trio say when Trio runs a coroutine of asyncio."""
+"""Parts of the error messages that appear when Trio runs a coroutine that was written for asyncio."""
 noted_errors: list[BaseException] = []
 """In a forked process, this collects the errors of threads and subtests. They make the run fail even if its function
 returns."""
 
 
 class NeedsAsyncio(BaseException):
-    """A coroutine does not tell its library before it runs. So the call begins on Trio, and after this begins again."""
+    """Raised when a user's coroutine turns out to need asyncio, so that `check_crashes` starts over with it.
+
+    There is no way to tell which library a coroutine needs before it runs, so Trio is tried first.
+    """
 
 
 class Misuse(TypeError):
-    """A mistake in the test, whatever is on the disk."""
+    """Raised for a mistake in the user's test itself, as opposed to a bad state of the files."""
 
 
 def refusal_error(text: str) -> NotSimulated:
-    """The error for a test that cannot be judged."""
+    """Return the `NotSimulated` error for a test that `check_crashes` cannot judge. `text` gives the reason."""
     return NotSimulated(f"check_crashes: {text}")
 
 
 def requires_argument(function: Function, position: int, name: str) -> bool:
-    """Whether the function needs an argument there. A decorator may supply some itself, so behind one the name decides."""
+    """Return whether `function` has a required positional parameter at index `position`.
+
+    A decorator may supply arguments itself, so a parameter of a wrapped function counts only if it is called `name`.
+    """
     for wrapped in (False, True):
         with suppress(ValueError, IndexError):
             one = list(inspect.signature(function, follow_wrapped=wrapped).parameters.values())[position]
@@ -85,7 +91,7 @@ def _call(runner: asyncio.Runner | None, function: Function, *args: object) -> o
 
 
 def has_busy_threads() -> bool:
-    """Whether another thread has work left. Executors and Trio keep idle ones."""
+    """Return whether any other thread is still working. Idle worker threads of executors and of Trio do not count."""
     busy = 0
     for top in sys._current_frames().values():
         files = {frame.f_code.co_qualname: frame.f_code.co_filename for frame, _ in traceback.walk_stack(top)}
@@ -103,7 +109,8 @@ def _runs_a_job_of_trio(top: FrameType) -> bool:
 
 
 def forget_event_loops() -> None:
-    """The test may be async. Its loop and its worker threads do not run in a fork."""
+    """Clear the asyncio and Trio state that a fork inherits from an async test, whose loop and threads do not run in
+    the fork."""
     check_private_names(
         "_run.GLOBAL_RUN_CONTEXT", "_thread_cache.THREAD_CACHE._idle_workers", "_thread_cache.WorkerThread._handle_job"
     )
@@ -118,7 +125,7 @@ def forget_event_loops() -> None:
 
 
 class ForkFailure(NamedTuple):
-    """How a fork has failed, in values that JSON has."""
+    """A description of how a forked process has failed, which can be sent to the test as JSON."""
 
     title: str
     cause: str
@@ -126,13 +133,14 @@ class ForkFailure(NamedTuple):
     message: str = ""
     classes: Sequence[str] = ()
     ends_test: bool = False
-    """It is no verdict on a disk state: a skip, a refusal, or Hypothesis' `assume`."""
+    """Whether the error ends the whole test and says nothing about the disk state: a skip, a refusal, or Hypothesis'
+    `assume`."""
     side_effect: str = ""
-    """How `check_crashes` itself may have caused it."""
+    """An explanation of how `check_crashes` itself may have caused the failure, or ""."""
 
     @classmethod
     def of(cls, error: BaseException) -> ForkFailure:
-        """In the fork."""
+        """Build the description of the exception `error`. This is called in the fork."""
         ending, told = RunOutcome.of(error), traceback.TracebackException.from_exception(error)
         told.stack[:] = [frame for frame in told.stack if not frame.filename.startswith(OUR_FILES)]
         classes = [_class_id(kind) for kind in type(error).__mro__]
@@ -141,7 +149,10 @@ class ForkFailure(NamedTuple):
         return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, explain_side_effect(error))
 
     def error(self) -> BaseException:
-        """In the test: an exception of the same class, or of the nearest base class that a message is enough for."""
+        """Rebuild the exception in the test's process, with the fork's traceback as a note.
+
+        It has the original class, or else the nearest base class that can be constructed from a message alone.
+        """
         kinds = [BaseException]
         for kind in kinds:
             kinds += type.__subclasses__(kind)

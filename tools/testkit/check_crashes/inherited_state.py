@@ -1,4 +1,7 @@
-"""What a check inherits from the test. A variable that one fork changes keeps its old value in all others."""
+"""Detection of changes to the variables and caches that a check inherits from the test's process.
+
+They matter because a variable that one fork changes keeps its old value in all other forks.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,20 @@ from shardkv.tools.testkit.world.files.cache_detection import can_cache
 
 
 class Variable(NamedTuple):
-    """One that the check may read."""
+    """A variable that the user's check may read. `read` returns its current value."""
 
     name: str
     read: Callable[[], Any]
     is_direct: bool = True
-    """False for a global that only a called function names. That may be the program's, which a restart resets too."""
+    """False for a global that only a function called by the check uses. Such a global may belong to the tested program,
+    and a real restart would reset it too."""
     is_near: bool = True
-    """False if that function is in another module than the check."""
+    """False if the function that uses this global is in a different module from the check."""
 
 
 class InheritedState(ModuleState):
-    """The variables that a check names, also through the user's functions that it calls. It is made before any fork."""
+    """The variables that a check uses, directly or through the user's functions that it calls. It is built before any
+    fork."""
 
     def __init__(self, check: Callable[..., object]) -> None:
         super().__init__()
@@ -46,12 +51,12 @@ class InheritedState(ModuleState):
         self.first = self.fingerprints()
 
     def clear_caches(self) -> None:
-        """Those of `functools`, as in a new process."""
+        """Empty the inherited `functools` caches, so that they are as in a new process."""
         for function in self.caches:
             function.cache_clear()
 
     def fingerprints(self) -> list[int]:
-        """One for each variable."""
+        """Return a hash of the current value of each of `variables`, in order."""
         found = []
         for variable in self.variables:
             try:
@@ -61,7 +66,8 @@ class InheritedState(ModuleState):
         return found
 
     def changed(self, since: list[int]) -> list[int]:
-        """Positions in `variables`."""
+        """Return the indexes in `variables` of those whose fingerprint differs from the earlier fingerprints
+        `since`."""
         return [at for at, now in enumerate(self.fingerprints()) if now != since[at]]
 
     def _variables_of(self, thing: Any, by: Variable) -> Iterator[Variable]:
@@ -107,14 +113,15 @@ class InheritedState(ModuleState):
                     yield one._replace(name=f"{one.name}.{name}", read=partial(vars(owner).get, name))
 
     def _attribute_owners(self, thing: Any) -> list[Any]:
-        """The user's modules, functions and classes in which an attribute of this is looked up."""
+        """Return the user's modules, functions and classes in which an attribute of `thing` would be looked up."""
         if type(thing) is ModuleType:
             return [thing] if self._is_user_module(thing.__name__) else []
         owners = [thing] if type(thing) is FunctionType else (thing if isinstance(thing, type) else type(thing)).__mro__
         return [owner for owner in owners if self._is_user_module(owner.__module__)]
 
     def _summary_and_children(self, thing: Any) -> tuple[Any, Iterable[Any]]:
-        """Also what tests note progress in: events, futures, mocks and arrays."""
+        """Extend the base method to the objects in which tests record progress: events, futures, queues, mocks and
+        arrays."""
         kind = type(thing)
         if kind is _lru_cache_wrapper:
             return kind, ()
