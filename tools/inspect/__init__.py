@@ -1,7 +1,7 @@
 """`shardkv inspect`: read what is on a peer's disk, whether the peer is stopped, running or damaged.
 
 A damaged file may kill the process that reads it. So one process prints (`shardkv.tools.cli.inspect`), and another one
-reads. In each list below, a part imports none of those after it.
+reads. In each list below, no part imports a part that is listed after it.
 
 Both processes use:
 

@@ -75,8 +75,9 @@ class Operation:
     seq: int | None
     """Its number in that session."""
     token: str | None
-    """Who has sent it: the id of a token in hex, ``"admin"`` for the operator's token, ``"peer"`` for the cluster's secret,
-    ``"self"`` for the leader itself, or ``""`` in a cluster without tokens. None in entries below level 3."""
+    """Who sent the operation: the id of a token in hex,
+    ``"admin"`` for the operator's token, ``"peer"`` for the cluster's secret, ``"self"`` for the leader itself, or ``""``
+    in a cluster without tokens. None in entries below level 3."""
     text: str
     """The operation in words, for people. A later release may use other words."""
 
@@ -94,9 +95,10 @@ class Entry:
     kind: str
     """``"command"``, ``"noop"`` or ``"membership"``."""
     committed: bool | None
-    """As all peers in the same directory show it: True, False if it can never be, None if that is not known."""
+    """Whether the entry is committed, judging by all peers in the same directory. False means that it can never be
+    committed, and None that the disks do not show it."""
     operations: tuple[Operation, ...]
-    """Those of a command entry, in order."""
+    """The operations of a command entry, in order. Empty for other kinds."""
     text: str
     """The entry in words, one line for each operation."""
 
@@ -108,12 +110,13 @@ class State:
     index: int | None
     """The last entry that is applied. None for a folder or a kvsrv, which have no log."""
     values: Mapping[bytes, tuple[bytes, int]]
-    """The value and the version of each key, in order of the keys. Also of shards that are frozen or still arriving.
-    A key whose time is over stays until an entry has let it expire."""
+    """The value and the version of each key, sorted by key. Shards that are frozen or still arriving are included. A
+    key whose ttl has run out is listed until a log entry expires it."""
     configuration: ShardConfig | None
-    """Of a controller: the configuration in force. None before the first one, and for other peers."""
+    """For a controller, the current configuration. None before the first configuration, and for other peers."""
     next_configuration: ShardConfig | None
-    """Of a controller: the goal of a change that has not ended, also if it is being cancelled. None if there is none."""
+    """For a controller, the target of an unfinished change, even one that is being cancelled. None if there is no such
+    change."""
 
 
 @dataclass(frozen=True)
@@ -123,7 +126,7 @@ class Peer:
     name: str
     """The name of its directory, such as ``"server-1-0"``."""
     directory: Path
-    """Where it is."""
+    """The path of its directory."""
     gid: int
     """Its group. The controllers are group 0, and a folder has 0 too."""
     running: bool
@@ -134,7 +137,7 @@ class Peer:
     """The last index of its log, 0 if it has none."""
     snapshot: int | None = None
     """The index of its snapshot: state/ has the effects of the entries up to there, and a start applies the later ones
-    again. 0 if it has none of them, or no log. None if state/ cannot be read."""
+    again. 0 if no entry is in state/ yet, or if the peer has no log. None if state/ cannot be read."""
     vote: str | None = None
     """The name of the peer that it has voted for in `term`, which may be its own. None if it has not voted in that term. A
     peer with a new or repaired disk stores its own name when it has caught up, so that it cannot vote twice in that term."""
@@ -189,7 +192,7 @@ class Peer:
                 # The verb has no defaults for these. "uncommitted" allows an index after the commit index.
                 options |= {"to": str(index), "export": None, "uncommitted": True, "key": None}
                 heading, *rows, end = ask("replay", self.directory, **options)
-            # The reader skips damaged rows, but a state without them must not pass for complete.
+            # The reader skips damaged rows, but a state without them must not look complete.
             for damage in end.get("unreadable", ()):
                 raise DiskError(f"{self.directory}: {damage}")
             values = {bytes.fromhex(row["key"]): (bytes.fromhex(row["value"]), row["version"]) for row in rows}
@@ -201,7 +204,7 @@ class Peer:
 
 
 def _is_controller(head: PeerSummary) -> bool:
-    """Return whether the peer is a controller. A folder is in group 0 too, but in no cluster."""
+    """Return whether the peer is a controller. An embedded store is in group 0 too, but belongs to no cluster."""
     # The id of a folder's cluster is all zeros.
     return bool(head.gid == 0 and head.cluster.strip("0"))
 
@@ -237,10 +240,11 @@ def _parse_configurations(records: Mapping[bytes, tuple[bytes, int]]) -> tuple[S
 
 @dataclass(frozen=True)
 class Verdict:
-    """What the disks say together, as `shardkv inspect DIR` prints it."""
+    """The result of checking all disks together, as `shardkv inspect DIR` prints it."""
 
     result: Literal["fine", "partial", "faulty"]
-    """``"fine"`` only if every peer's log and state was checked; ``"partial"`` if there is no fault in what could be."""
+    """``"fine"`` if every peer's log and state was checked and no fault was found, ``"partial"`` if no fault was found
+    but something could not be checked, and ``"faulty"`` otherwise."""
     findings: tuple[Finding, ...]
     """The faults come first, and the notes last."""
     suspects: tuple[str, ...]
@@ -254,7 +258,8 @@ class Event:
     time_ms: int
     """When it happened, or 0 if that is unknown. Of a crash: the peer's last sign of life."""
     peer: str
-    """The peer whose journal or entry it is, or ``"group-N"`` if that is unknown. An old disk has its directory's name."""
+    """The peer whose journal or log entry records the event, or ``"group-N"`` if that is unknown. An old disk is named
+    after its directory."""
     gid: int
     """The peer's group."""
     kind: str
@@ -271,11 +276,13 @@ class Event:
     last_index: int | None = None
     """Of a truncation: the last dropped entry."""
     until_ms: int | None = None
-    """Of a crash: the next start on that disk. Also the end of a pause, or of a deposed leader's ignorance."""
+    """For a crash, the time of the next start on that disk. For a pause, its end. For a deposed leader, the time at
+    which it learned that it was deposed."""
     likely_until_ms: int | None = None
-    """Of a crash: when another peer first missed this one. That is no proof: it may have been paused or cut off then."""
+    """For a crash, the time at which another peer first missed this one. That is only an estimate: this peer may have
+    been paused or cut off at that time."""
     boot: int | None = None
-    """The number of the start after which the peer recorded it."""
+    """The sequence number of the peer's start after which it recorded the event."""
     start: Start | None = None
     """Of a start: what the peer recovered."""
     cause: str | None = None
@@ -288,14 +295,15 @@ class Disks:
     """The directory of a cluster, a peer or a folder. Nothing stays open, so there is nothing to close."""
 
     directory: Path
-    """What was opened."""
+    """The directory that was opened."""
     peers: Mapping[str, Peer] = field(hash=False)
     """The peers that can be read, by name. If directories on several machines have one name, all but the last are under their
     relative paths."""
     unreadable: Mapping[str, str] = field(hash=False)
-    """The others, also those whose directory is missing: the reason by name."""
+    """For each peer that cannot be read or whose directory is missing, the reason, by the peer's name."""
     set_aside: tuple[Path, ...] = ()
-    """Directories of peers in it that are not in `peers`, such as the old disks of removed ones. `open` reads each."""
+    """Further peer directories inside `directory` that are not in `peers`, such as the old disks of removed peers. Pass
+    one to `open` to read it."""
 
     def configurations(self) -> tuple[ShardConfig, ...]:
         """Return the configurations that have been in force, oldest first, as the controllers' disks show them.
@@ -324,8 +332,9 @@ class Disks:
     ) -> tuple[Event, ...]:
         """Return the events of ``inspect timeline`` in order: of all groups, or of group `gid`.
 
-        `since` and `until` are times as for `cluster_state`. They keep each crash that may lie between them. The logger
-        ``shardkv`` warns of disks and entries that cannot be read. Raises `DiskError` if no peer, or none of that group, can.
+        `since` and `until` are times as for `cluster_state`. A crash is included if it may have happened between them.
+        The logger ``shardkv`` warns of disks and entries that cannot be read. Raises `DiskError` if no peer (with
+        `gid`, no peer of that group) can be read.
         """
         gid = None if gid is None else operator.index(gid)
         with _as_disk_errors():
@@ -341,7 +350,8 @@ class Disks:
         return tuple(Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
 
     def _read_traces(self) -> tuple[list[PeerTrace], list[PeerTrace]]:
-        """Read the present disks and the old ones, and warn of what is missing."""
+        """Return the traces of the current disks and those of the old disks. Log a warning for whatever cannot be
+        read."""
         scope = discover_peers([self.directory])
         traces, old = readable_traces(scope.places), readable_traces(scope.aside)
         unread = {*scope.places, *scope.lost, *scope.aside} - {trace.place for trace in (*traces, *old)}
@@ -361,15 +371,16 @@ class Disks:
     def lost_writes(self, *others: str | os.PathLike[str]) -> LostWrites:
         """Find the committed writes that a disk holds and the cluster has lost.
 
-        `others` are more directories of its peers. What cannot be read is among the limits. Raises `DiskError` if nothing
-        can be read, or without temporary space.
+        `others` are further directories of the cluster's peers. Whatever cannot be read is listed in the result's
+        `limits`. Raises `DiskError` if nothing can be read, or if there is no space for temporary files.
         """
         with _as_disk_errors():
             return lost_writes([self.directory, *map(Path, others)])
 
 
 def _time_bound_ms(time: datetime | float | str | None, end_ms: int) -> int | None:
-    """Return a bound of a range in ms. Raises `ValueError` if it is no date, such as milliseconds in place of seconds."""
+    """Convert `time` to ms since 1970, or return None for None. "end" means `end_ms`. Raises `ValueError` if `time` is
+    not a plausible date, for example milliseconds in place of seconds."""
     return None if time is None else parse_time(time, lambda: end_ms) or end_ms
 
 
@@ -417,7 +428,7 @@ class ClusterState:
     notes: tuple[str, ...]
     """Other warnings, such as directories that were not read."""
     at_ms: int | None = field(default=None, compare=False)
-    """The time that was understood, in ms since 1970. None for the end of the disks, and for a backup."""
+    """The time that `at` was interpreted as, in ms since 1970. None for the end of the disks, and for a backup."""
 
 
 def cluster_state(

@@ -10,16 +10,16 @@
     doubts            knows the disks at hand, and why an answer from them may be wrong. All commands ask it
     old_disks         finds the writes that only the disk of a replaced or removed peer has
 
-A check decides what is wrong, and a module beside it has the words:
+Each check decides what is wrong, and a companion module words its findings:
 
     peer_check        peer_findings      one peer: its damage, why it ended, whether it is behind
     member_check      member_findings    missing, copied, misplaced, replaced and foreign disks
     replica_check     replica_findings   the peers of a group against each other
     shard_check       cluster_findings   the groups against the configuration and each other
 
-A *place* is a directory, or the address of a running peer, and a *disk* is what was read there. Its *owner* is the peer
-that it says it belongs to, and its *incarnation* tells it from that peer's earlier and later disks. A peer's *journal*
-is on its disk. Its *log of events* is a file outside, and so survives a rollback of the disk.
+A *place* is a directory, or the address of a running peer, and a *disk* is what was read there. A disk's *owner* is the
+peer that is recorded on it, and its *incarnation* distinguishes it from that peer's earlier and later disks. A peer's
+*journal* is on its disk. Its *log of events* is a file outside, and so survives a rollback of the disk.
 
 A *twin* is a second copy of a member's disk. An *old disk* no longer counts: it was replaced or set aside, its peer was
 removed, or it is from before a *renewal*, in which `shardkv ctrl renew` makes new, empty controllers. An *old copy* is

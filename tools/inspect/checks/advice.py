@@ -28,12 +28,14 @@ def replace_disk_command(disk: InspectedDisk) -> str:
 
 
 def start_group_command(place: Path) -> str:
-    """Return the command that starts the peer with this directory, and in a cluster of `shardkv up` also its group."""
+    """Return the command that starts the peer whose directory is `place`. In a cluster made by `shardkv up`, that
+    command also starts the rest of its group."""
     return start_command(place) if is_run_by_serve(place) else UP
 
 
 def new_controllers_advice(place: Path) -> str:
-    """Say how to go on without the controllers, as the second half of a sentence. `place` is the directory of one."""
+    """Return advice on renewing and rebuilding lost controllers, worded as the second half of a sentence. `place` is
+    the directory of any controller."""
     # A rebuild asks the shard groups, so they must run.
     start = "start the new controllers as it says, and all other peers" if is_run_by_serve(place) else UP
     return (
@@ -43,8 +45,8 @@ def new_controllers_advice(place: Path) -> str:
 
 
 def exclude_lost_groups(advice: str, lost: Sequence[int]) -> str:
-    """Revise the rebuild that `new_controllers_advice` has put into `advice`, so that it does not wait for the `lost`
-    groups."""
+    """Return `advice` (from `new_controllers_advice`) with `--lost` added to its rebuild command, so that the rebuild
+    does not wait for the groups in `lost`."""
     if not lost:
         return advice
     rebuild = command("shardkv ctrl rebuild", lost=list(lost), dir="DIR")
@@ -53,7 +55,8 @@ def exclude_lost_groups(advice: str, lost: Sequence[int]) -> str:
 
 
 def recover_group_advice(gid: int) -> str:
-    """Say how to go on without a shard group. `gid` is below 1 if its number is unknown."""
+    """Return advice on recovering the shards of the lost group `gid`. A `gid` below 1 means that its number is
+    unknown."""
     recover = command("shardkv recover", gid if gid > 0 else "GID", from_="SURVIVOR_OR_BACKUP", dir="DIR")
     return (
         f"`{recover}` takes this group's shards from an intact copy or a backup (if it is the only group, add --to and a "
@@ -62,8 +65,11 @@ def recover_group_advice(gid: int) -> str:
 
 
 def lost_disk_advice(gid: int, place: Path, replacement: str, intact: Sequence[str], size: int, *, whole: bool) -> str:
-    """Say what to do if the disk at `place` is lost for good. The command `replacement` needs a majority of the `size`
-    voters of group `gid`. `whole`: all disks of the cluster were read."""
+    """Return advice for the case that the disk at `place`, in group `gid`, is permanently lost.
+
+    The command `replacement` is advised only if the `intact` peers are, or may be, a majority of the group's `size`
+    voters. `whole` says whether all disks of the cluster were read.
+    """
     if 2 * len(intact) > size > 0:
         return f"If it is lost, start the other peers and run {replacement}. Do not use an old copy."
     if gid == 0 and not whole and size not in (1, 2):  # the others may be intact elsewhere

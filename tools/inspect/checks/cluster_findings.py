@@ -23,7 +23,8 @@ NEWEST = "Do not start the cluster. Keep copies. Put the newest directories of {
 
 
 def stale_group(group: ReplicaGroup, missed: list[tuple[int, RequiredMoveStep]], with_controllers: bool) -> Finding:
-    """Report a group that has missed these steps of shards."""
+    """Report a group whose disks are too old to show shard moves that it must have made. `missed` has (shard, step)
+    pairs, and `with_controllers` says whether the controllers were read too."""
     reasons: dict[str, list[int]] = {}
     for shard, (num, gains, other) in missed:
         done = "gave it" if gains else "took from it"
@@ -45,7 +46,8 @@ def _stale_controllers_advice(controllers: ReplicaGroup) -> str:
 
 
 def stale_controllers(controllers: ReplicaGroup, posted: int, ahead: Mapping[int, int]) -> Finding:
-    """Report controllers that know no change after `posted`. `ahead` has the last change of each group that does."""
+    """Report that the controllers know of no change after number `posted`, although some groups do. `ahead` maps each
+    such group to its latest change."""
     text = f"the controllers are older than the groups: they know no change after {posted}"
     evidence = tuple(f"group {gid} has done a step of change {num}" for gid, num in ahead.items())
     cause = ALL_BACK if posted else "the controllers are new"
@@ -54,7 +56,7 @@ def stale_controllers(controllers: ReplicaGroup, posted: int, ahead: Mapping[int
 
 
 def controllers_before_rebuild(controllers: ReplicaGroup, later: Sequence[int]) -> Finding:
-    """Report controllers whose epoch is lower than that of the groups `later`."""
+    """Report controllers that date from before a rebuild: the groups in `later` have seen a higher epoch."""
     text = "the controllers are older than the last rebuild: the groups refuse them"
     evidence = tuple(f"group {gid} has obeyed controllers of a later epoch" for gid in later)
     suspects = tuple(disk.label for disk in controllers.disks)
@@ -71,7 +73,8 @@ def recorded_repair(place: str, kind: str, num: int, text: str) -> Finding:
 
 
 def unfinished_change(place: str, stage: ControllerRecords, progress: Mapping[tuple[int, str], list[int]]) -> Finding:
-    """Report a change that is posted, but not in force. `progress` has its shards, by group and state."""
+    """Report a configuration change that has begun but is not finished. `progress` lists its shards by (gid, shard
+    state)."""
     evidence = tuple(
         f"in the stored state of group {gid}: {format_numbered('shard', shards)} {state}"
         for (gid, state), shards in progress.items()
@@ -85,7 +88,7 @@ def unfinished_change(place: str, stage: ControllerRecords, progress: Mapping[tu
 
 
 def cancelled_change(place: str, stage: ControllerRecords) -> Finding:
-    """Report a cancelled change that is over."""
+    """Report that the last configuration change was cancelled, and that the cancellation is complete."""
     stayed = (
         f": {format_numbered('shard', stage.open)} did not move" if stage.open else ", after all its shards had moved"
     )
@@ -109,7 +112,7 @@ class UnservedReason(NamedTuple):
 
 
 def unserved_shards(shards: Sequence[int], outage: UnservedReason) -> Finding:
-    """Report shards that have no service for one reason."""
+    """Report that `shards` cannot be served, for the reason `outage`."""
     why = OUTAGES[outage.why].format(number=outage.number)
     return Finding("note", "not-served", TOGETHER, f"{format_numbered('shard', shards)} cannot be served {why}")
 
@@ -136,7 +139,7 @@ def unreadable_manifest(folder: ClusterFolder) -> Finding:
 
 
 def folder_not_read(path: Path) -> Finding:
-    """Report a folder with further peers inside a cluster's directory."""
+    """Report a subfolder of the cluster's directory that holds more peer directories, which were not read."""
     text = "it has more directories of peers, which were not read"
     return Finding("note", "not-read", str(path), text, advice="If its peers belong to the cluster, name it, too.")
 
@@ -148,5 +151,6 @@ def group_not_compared(group: ReplicaGroup) -> Finding:
 
 
 def compacted_gap(group: ReplicaGroup, last: int) -> str:
-    """Say that the entries up to index `last` were not compared."""
+    """Return a warning that the entries up to index `last` were not compared, because some peers have compacted
+    them."""
     return f"{group.place}: entries 1..{last} are compacted on some peers, so a fork among them may go unseen"

@@ -1,4 +1,5 @@
-"""The runs on the disks that a verdict has read (see `timeline.peer_runs`)."""
+"""The runs of the peers (each from a start to the next stop or crash) on the disks that a verdict has read. See
+`timeline.peer_runs`."""
 
 from __future__ import annotations
 
@@ -16,7 +17,8 @@ from shardkv.tools.inspect.timeline.peer_runs import DiskRecord, PeerRun, find_r
 
 
 def old_logs(group: ReplicaGroup, members: ClassifiedDisks) -> list[PeerLog]:
-    """Return the logs on a group's replaced and removed disks. Other old disks may be of another history."""
+    """Return the logs on a group's replaced and removed disks. Other old disks are left out, because they may belong to
+    a different history."""
     old = (one.disk for one in members.old if one.why in ("replaced", "removed"))
     return ReplicaGroup(group.gid, [disk for disk in old if disk.owner and disk.owner.gid == group.gid]).logs
 
@@ -24,7 +26,8 @@ def old_logs(group: ReplicaGroup, members: ClassifiedDisks) -> list[PeerLog]:
 def runs_by_place(
     disks: Iterable[InspectedDisk], members: ClassifiedDisks, events: Mapping[Path, EventLogSummary | None]
 ) -> dict[Path, Sequence[PeerRun]]:
-    """Return the runs on each of the `disks` that has a log. `events` are the peers' logs of events."""
+    """Return the peer's runs (from start to stop or crash) for each of `disks` that has a log, by path. `events` has
+    the summary of each peer's event log."""
     histories = [[*group.logs, *old_logs(group, members)] for group in members.groups.values()]
     in_a_group = {log.disk.place for logs in histories for log in logs}
     # The other disks, such as twins, say nothing about each other.
@@ -39,13 +42,13 @@ def runs_by_place(
 
 def _disk_record(log: PeerLog, events: EventLogSummary | None) -> DiskRecord:
     facts, owner, place = log.facts, log.disk.owner, log.disk.place
-    # The log of events is found by the directory's name. If that is not this peer's, neither are the events.
+    # The event log is found by the directory's name. If the directory is named after another peer, so is the event log.
     ends = known_ends(place, events) if owner and owner.name == canonical_peer_path(place).name else []
     if facts.failed and facts.journal and not (events and events.dead):
         # The peer could not log its error, but the database has a mark of it.
         text = f"a commit to {join_words(f'{name}/' for name in facts.failed)} failed"
         ends.append(KnownEnd("error", facts.journal[-1].time_ms, text, is_exact=False))
-    # The entry may be of an earlier term than the last. The leader of that last term ran even later, so that does no harm.
+    # The time may come from an entry of an earlier term. That is harmless: the last term's leader ran even later.
     entry_times = {log.shape.last.term: facts.last_ms}
     incarnation = owner.incarnation if owner else 0
     return DiskRecord(log.label, log.shape.peer, incarnation, facts.running, facts.journal, entry_times, ends)

@@ -1,7 +1,7 @@
-"""The disks at hand, and the reasons why an answer from them may be wrong or incomplete.
+"""The available disks, and the *doubts*: reasons why an answer based on those disks may be wrong or incomplete.
 
-Every question takes these *doubts* from `AvailableDisks`, which finds them with the verdict's own checks, but without
-reading each record. A question adds only what it meets while it reads: compacted and corrupt entries.
+Every query takes its doubts from `AvailableDisks`, which finds them with the verdict's own checks, but without reading
+every record. A query adds only the problems that it meets while reading: compacted and corrupt entries.
 """
 
 from __future__ import annotations
@@ -58,9 +58,10 @@ CATCH_UP_PAUSES_S = (0, 0.05, 0.2, 0.75, 2)
 
 
 class Doubt(NamedTuple):
-    """A doubt about group `gid`, or None for any group. `text` follows the words "not known:".
+    """One reason why an answer may be wrong or incomplete.
 
-    `is_damage`: a disk is corrupt, or two contradict each other.
+    `gid` is the group concerned, or None if it may be any group. `text` is worded to follow "not known:". `is_damage`
+    is true if a disk is corrupt or two disks contradict each other.
     """
 
     kind: Kind
@@ -70,23 +71,25 @@ class Doubt(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """The text for a place where it stands alone."""
+        """`text` as a message of its own, prefixed with "not known:" unless the kind is "unread"."""
         return self.text if self.kind == "unread" else f"not known: {self.text}"
 
 
 class _ShardMoves(NamedTuple):
-    """The controllers' `last` change, 0 if none is known, and the (change, shard, old group, new group) of all moves."""
+    """The shard moves that the controllers know of. `last` is the number of their latest change (0 if none is known),
+    and `rows` has a (change, shard, old gid, new gid) for each move."""
 
     last: int
     rows: Sequence[tuple[int, int, int, int]]
 
     def owners(self, shard: int | None = None) -> set[int]:
-        """Return the groups that were ever given this shard, or any."""
+        """Return the groups that were ever assigned `shard`, or any shard if `shard` is None."""
         return {new for _, moved, _, new in self.rows if shard in (None, moved)} - {NOBODY}
 
 
 class AvailableDisks(PeerCache):
-    """The peers of one command, their answers, and the doubts. Each `..._doubts` selects those of a question."""
+    """The peers that one command reads, with their cached answers. Each `..._doubts` method returns the reasons why one
+    kind of query may get a wrong or incomplete answer from them."""
 
     def __init__(self, scope: InspectScope, cluster: str | None = None) -> None:
         super().__init__(scope, cluster)
@@ -94,10 +97,10 @@ class AvailableDisks(PeerCache):
 
     @cached_property
     def configurations(self) -> list[Configuration]:
-        """The configurations that the controllers at hand know, oldest first."""
+        """The configurations that the available controllers know of, oldest first."""
         from shardkv.tools.inspect.timeline.merge_events import configurations  # which takes long to load
 
-        # The survey comes first, so that running controllers know each change of which it shows a step.
+        # Read all disks' facts first, so that running controllers know of every change that those facts show a step of.
         controllers = [place for place in self.disks if self.heads[place].gid == 0]
         return configurations(group_histories(readable_traces(controllers)))
 
@@ -108,7 +111,7 @@ class AvailableDisks(PeerCache):
     @cached_property
     def _moves(self) -> _ShardMoves:
         known = committed_config(self._members.groups.get(0))
-        # The survey usually has them all, which saves reading the controllers' logs.
+        # The disks' facts usually list all moves, which saves reading the controllers' logs.
         if known and 0 < known.stage.current <= CHANGES_MAX:
             stages = (stage for facts in self.facts_of(0) for stage in facts.stages or ())
             latest = max(self._last_change(None), *(stage.posted for stage in stages))
@@ -132,11 +135,11 @@ class AvailableDisks(PeerCache):
     # --- the questions -----------------------------------------------------------------------------------------------
 
     def group_doubts(self, gid: int) -> list[Doubt]:
-        """Return the doubts about the entries of one of `gids`."""
+        """Return the doubts about the log entries of group `gid`, which must be in `gids`."""
         return [*self.unread([gid]), *self.faults(gid), *self._minority_doubts(gid)]
 
     def write_doubts(self) -> list[Doubt]:
-        """Return the doubts about the writes to all keys."""
+        """Return the doubts that apply to a query about the writes to all keys, in all shard groups."""
         gids = [gid for gid in self.gids if gid]
         owners = self._moves.owners()
         doubts = self.unread({*gids, *owners} if self._moves.last else None)
@@ -150,7 +153,8 @@ class AvailableDisks(PeerCache):
     def shard_doubts(self, shard: int, serving: int | None = None, given_to: int | None = None) -> list[Doubt]:
         """Return the doubts about the writes to one shard.
 
-        A caller that has replayed the logs adds the group that is `serving` it at their end, or that it was `given_to`.
+        A caller that has replayed the logs can pass the group that serves the shard at the end of the logs (`serving`),
+        or the group to which the shard was handed over (`given_to`).
         """
         owners = self._moves.owners(shard)
         gids = [gid for gid in self.gids if gid]
@@ -180,7 +184,8 @@ class AvailableDisks(PeerCache):
         return list(dict.fromkeys(doubts))
 
     def given_peer_doubts(self, gid: int | None = None) -> list[Doubt]:
-        """Return those of `cluster_doubts`. But who names single peers is not told that the others are absent."""
+        """Return `cluster_doubts(gid)` if a cluster's directory was given. If the user named individual peers, leave
+        out the doubts that only say that other peers are absent."""
         if self.scope.folders:
             return self.cluster_doubts(gid)
         if len(self.scope.places) == len(self.heads) == 1:
@@ -188,7 +193,8 @@ class AvailableDisks(PeerCache):
         return [doubt for one in self.gids if gid in (None, one) for doubt in self.faults(one)]
 
     def log_doubts(self, gid: int | None, wanted: Row) -> list[Doubt]:
-        """Return the doubts about the entries of a cluster that meet `wanted`, the conditions of `dump_log.EntryFilter`."""
+        """Return the doubts about a listing of the log entries of group `gid` (None for all groups) that match
+        `wanted`, the conditions of a `dump_log.EntryFilter`."""
         if gid is not None or not any(self.gids) or all(wanted[name] is None for name in ("key", "prefix", "shard")):
             doubts = self.cluster_doubts(gid)
         elif (shard := self._filtered_shard(wanted)) is not None:
@@ -211,7 +217,8 @@ class AvailableDisks(PeerCache):
     # --- what is absent ----------------------------------------------------------------------------------------------
 
     def unread(self, gids: Collection[int] | None = None) -> list[Doubt]:
-        """Return a doubt for each directory of these groups that is missing or out of reach, and for any damaged one."""
+        """Return a doubt for each missing or unreachable directory of the groups `gids` (None for all), and for each
+        damaged directory of any group."""
         doubts = [Doubt("unread", _gid_of(place), f"{place.name} is missing or empty") for place in self.scope.lost]
         for place, error in self.errors.items():
             # A peer that is only out of reach may be intact. Any other error is damage.
@@ -219,12 +226,12 @@ class AvailableDisks(PeerCache):
         return [doubt for doubt in doubts if gids is None or doubt.gid in (None, *gids) or doubt.is_damage]
 
     def unread_folder_doubts(self) -> list[Doubt]:
-        """Return a doubt for each folder with more peers inside the cluster's directory."""
+        """Return a doubt for each subfolder of the cluster's directory that holds more peers and was not read."""
         return [Doubt("aside", None, f"what {folder} has: it was not read") for folder in self.scope.beside]
 
     @cached_property
     def old_disks(self) -> list[OldDiskWrites]:
-        """What the disks of replaced and removed peers have, and their groups do not."""
+        """For each disk of a replaced or removed peer, the writes that it holds and its group lacks."""
         return [compare_old_disk(place, self) for place in self.scope.aside]
 
     def old_disk_doubts(
@@ -232,7 +239,8 @@ class AvailableDisks(PeerCache):
     ) -> Iterator[Doubt]:
         """Yield a doubt for each old disk that could change an answer about all keys, or about those of a `shard`.
 
-        `matters` says whether a write would change it, and `lacks_past` whether older entries could.
+        `matters(write)` says whether that write would change the answer. `lacks_past` says whether entries older than
+        the group's current logs could change it.
         """
         for place, gid, unshared, extends_past in self.old_disks:
             # A group that has never had the shard can matter only by a write that was seen.
@@ -254,7 +262,8 @@ class AvailableDisks(PeerCache):
             yield Doubt("minority", gid, text + proof)
 
     def _first_missed_change(self, gid: int) -> int:
-        """Return the first change in force whose move the disks of a shard group certainly lack, or 0."""
+        """Return the number of the first finished change whose shard move is certainly missing from the disks of group
+        `gid`, or 0 if there is none."""
         known, facts = committed_config(self._members.groups.get(0)), self.facts_of(gid)
         # A running peer may only have been read early, and a log without its state does not show compacted moves.
         if not known or not facts or any(one.running or one.shards is None for one in facts):
@@ -270,7 +279,8 @@ class AvailableDisks(PeerCache):
         return min(missed, default=0)
 
     def _unknown_group_doubts(self, shard: int | None = None) -> Iterator[Doubt]:
-        """Yield a doubt if the configurations may not name all groups, or all that have had `shard`."""
+        """Yield a doubt if the known configurations may omit a group: any group, or with `shard`, a group that has
+        owned that shard."""
         if not self._moves.last:
             if all(head.without_state == OWN_MACHINE for head in self.heads.values()):  # such a group has no cluster
                 return
@@ -286,18 +296,21 @@ class AvailableDisks(PeerCache):
     # --- where a shard is --------------------------------------------------------------------------------------------
 
     def may_have_had_shard(self, gid: int, shard: int) -> bool:
-        """Return whether a disk of this group has a trace of the shard, or none has a state that would show one."""
+        """Return whether group `gid` may ever have held `shard`: one of its disks records the shard, or none of its
+        disks has a readable state."""
         facts = self.facts_of(gid)
         return knows_shard(facts, shard) or all(one.shards is None for one in facts)
 
     def _last_change(self, shard: int | None) -> int:
-        """Return the last change of which a disk has a step: for this shard, or for any."""
+        """Return the number of the latest change in which any shard group's disk records a move step for `shard` (None
+        for any shard), or 0."""
         facts = [one for gid in self.gids if gid for one in self.facts_of(gid)]
         shards = {number for one in facts for number in (*(one.shards or ()), *one.moves)}
         return max((last_change_reached(facts, number)[0] for number in shards if shard in (None, number)), default=0)
 
     def _serves_at_end(self, gid: int, shard: int) -> bool:
-        """Return whether a stored state serves the shard, and no disk of the group has a later step."""
+        """Return whether a stored state of group `gid` serves `shard`, and no disk of the group records a later move
+        step for that shard."""
         facts = self.facts_of(gid)
         records = (record for one in facts if (record := (one.shards or {}).get(shard)))
         return any(
@@ -311,7 +324,8 @@ class AvailableDisks(PeerCache):
         return next((gid for gid in latest if self._serves_at_end(gid, shard)), None)
 
     def _lacks_a_move(self, gid: int, shard: int) -> bool:
-        """Return whether a group's disks end before it got or lost a shard that another group serves."""
+        """Return whether the disks of group `gid` end before the group gained or lost `shard`. The caller knows that
+        another group serves the shard."""
         moves = (num for num, moved, old, new in self._moves.rows if moved == shard and gid in (old, new))
         done = last_change_reached(self.facts_of(gid), shard)
         return self._serves_at_end(gid, shard) or any(done < (num, True) for num in moves)
@@ -319,10 +333,11 @@ class AvailableDisks(PeerCache):
     # --- what is wrong -----------------------------------------------------------------------------------------------
 
     def faults(self, gid: int) -> list[Doubt]:
-        """Return the doubts about one of `gids` that no further disk would remove."""
+        """Return the doubts about group `gid` that come from faults (forks, rollbacks, diverged states) and not from
+        absent disks. `gid` must be in `gids`."""
         doubts = [doubt for doubt in self._mismatches if doubt.gid == gid]
         places = self.group(gid).places
-        # Renewed controllers begin a new log, which is no fork.
+        # Renewed controllers begin a new log, which is not a fork.
         pairs = [pair for pair in self.forks(gid) if not any(self.is_renewed_since(places[name]) for name in pair)]
         if not pairs:
             return doubts
@@ -331,7 +346,8 @@ class AvailableDisks(PeerCache):
         return [Doubt("fork", gid, text, is_damage=True), *(doubt for doubt in doubts if doubt.kind == "old")]
 
     def forks(self, gid: int) -> list[tuple[str, str]]:
-        """Return the pairs of a group's disks, by their names in `group`, that hold different histories."""
+        """Return the pairs of disks of group `gid` that hold conflicting histories. The disks are named as in
+        `group(gid)`."""
         if gid not in self._forks:
             history = self.group(gid)
             logs = {}
@@ -356,12 +372,13 @@ class AvailableDisks(PeerCache):
 def mismatch_doubts(
     members: ClassifiedDisks, words: Mapping[Path, EventLogSummary | None], explained: Collection[int] = ()
 ) -> Iterator[Doubt]:
-    """Yield a doubt for each group of which the verdict says that it has lost entries, or that its states differ.
+    """Yield a doubt for each group that, by the verdict's checks, has lost entries or has peers whose states differ.
 
-    `words` are the peers' logs of events, read before their disks. Of the `explained` groups, only these count.
+    `words` has the peers' event logs, which were read before their disks. The groups in `explained` are checked only
+    against those event logs.
     """
     known = committed_config(members.groups.get(0))
-    # A group that was given up has missed its moves, and that is no news.
+    # A group that was given up is expected to have missed its moves.
     in_use = {gid: group for gid, group in members.groups.items() if not known or gid not in known.stage.retired}
     missed = list(shard_check(in_use, known))
     for gid, group in members.groups.items():
@@ -369,7 +386,7 @@ def mismatch_doubts(
         compared = [] if gid in explained else list(compare_replicas(group))
         # A finding about the whole group is a fork or a majority's loss, so it counts by itself.
         of_all = [finding for finding in compared if finding.place == group.place]
-        # The relapse of one peer is a note. Only that of a majority can lose writes.
+        # One peer's start on an old copy is only a note. Writes can be lost only if a majority does so.
         losses = [finding for finding in stale_disk_starts(group, events) if finding.severity != "note"]
         losses += [finding for finding in of_all if finding.kind != "diverged"]
         old = [finding for finding in missed if finding.place == group.place and gid not in explained]
@@ -383,7 +400,8 @@ def mismatch_doubts(
 def _stale_majority_findings(
     group: ReplicaGroup, compared: list[Finding], events: Mapping[Path, EventLogSummary | None]
 ) -> list[Finding]:
-    """Return the findings that single disks are old copies, if those are a majority."""
+    """Return the "rolled-back" findings about individual disks of `group` if there are more such disks than the group
+    tolerates. Otherwise return an empty list."""
     findings = [finding for disk in group.disks for finding in event_log_findings(disk, events[disk.place])]
     old = [finding for finding in findings + compared if finding.kind == "rolled-back" and finding.place != group.place]
     # While only a minority went back, another peer still has each committed write. If no disk names the voters,
@@ -405,7 +423,8 @@ def _gid_of(place: Path) -> int | None:
 
 
 def format_doubts(doubts: Iterable[Doubt]) -> list[str]:
-    """Return the doubts as sentences, for a command that has named the directories which it could not read."""
+    """Return the doubts as sentences, except those of the kind "unread": the calling command has already listed the
+    unreadable directories."""
     return [doubt.sentence for doubt in doubts if doubt.kind != "unread"]
 
 
@@ -413,9 +432,10 @@ def format_doubts(doubts: Iterable[Doubt]) -> list[str]:
 
 
 def doubts_of_peer(peer: PeerWithSiblings, last: int | None = None) -> list[Doubt]:
-    """Return what the directories beside a peer show: that it is behind, or that its group is forked or old.
+    """Return the doubts that the sibling directories raise about one peer: it is behind, or its group has forked or is
+    an old copy.
 
-    Absent peers are no doubt here. With `last`, the question is only about the entries up to that index.
+    Absent peers raise no doubt here. With `last`, only the entries up to that index matter.
     """
     if not peer.siblings or peer.summary is None or peer.summary.store == "kvsrv":
         return []
@@ -444,7 +464,8 @@ def doubts_of_peer(peer: PeerWithSiblings, last: int | None = None) -> list[Doub
 
 
 def _may_have_commands(history: GroupHistory, first: int, last: int) -> bool:
-    """Return whether a command is among these committed entries, or no log can tell."""
+    """Return whether the committed entries `first` to `last` include a command. True also if no readable log covers
+    that range."""
     for name, log in history.shapes.items():
         if log.first.index < first and last <= history.commitment().committed_through(log):
             with suppress(Unreadable):
@@ -454,7 +475,8 @@ def _may_have_commands(history: GroupHistory, first: int, last: int) -> bool:
 
 
 def _keeps_lacking_entry(place: Path, cluster: str, gid: int, log: LogShape, entry: LogId) -> bool:
-    """Return whether a peer lacks a committed entry, and is not just about to receive it."""
+    """Return whether the peer at `place` lacks the committed `entry`. A running peer is read again after each of
+    `CATCH_UP_PAUSES_S`, in case it is about to receive the entry."""
     for pause in CATCH_UP_PAUSES_S:
         if not log.running or log.holds(entry) is not False:
             break

@@ -35,7 +35,7 @@ class Finding:
     `severity` is `fault` if something is lost or wrong, `unchecked` if something could not be seen, and `note` for what
     is normal after crashes. `kind` is a word for programs, such as `rolled-back`. `place` is a directory, an address,
     `group N` or `all together`. `suspects` are the names of the directories that may be at fault. The other fields are
-    text for people: what is so, how that is known, its likely cause, and what to do.
+    text for people: what was found, the evidence for it, its likely cause, and what to do.
     """
 
     severity: Severity
@@ -50,9 +50,10 @@ class Finding:
 
 @dataclass(frozen=True)
 class InspectedPeer:
-    """A place that the verdict has read. `name` is that of its directory, and `gid` and `peer` are what its disk says.
-    `last` is the (term, index) at which its log ends, and `committed` its last index that is certainly committed.
-    `crashes` counts the runs in its journal that ended without a clean stop. What could not be read is None."""
+    """One peer as the verdict has read it. `name` is the name of its directory, and `gid` and `peer` are those stored
+    on its disk. `last` is the (term, index) at which its log ends, and `committed` its last index that is certainly
+    committed. `crashes` counts the runs in its journal that ended without a clean stop. A field that could not be read
+    is None."""
 
     name: str
     place: str
@@ -67,12 +68,12 @@ class InspectedPeer:
 
 @dataclass(frozen=True)
 class Verdict:
-    """What the disks say together.
+    """The result of checking all disks together.
 
-    `result` is `faulty` if a finding is a fault, `partial` if there is none but not everything was seen, and `fine` only
-    if every peer's log and state was checked. `cluster` is the cluster's id in hex, and `configuration` the number of the
-    one in force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which entries
-    could not be compared. `incidents` are ranked, and do not change the result.
+    `result` is `faulty` if a finding is a fault, `partial` if there is none but not everything was seen, and `fine`
+    only if every peer's log and state was checked. `cluster` is the cluster's id in hex, and `configuration` the number
+    of the one in force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which
+    entries could not be compared. `incidents` are ranked, and do not change the result.
     """
 
     result: Result
