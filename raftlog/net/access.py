@@ -31,13 +31,14 @@ from pathlib import Path
 TOKEN_BYTES = 32
 NONCE_BYTES = 16
 LIKE_A_TOKEN = re.compile("[0-9a-fA-F]{48,}")
-"""The digits of a token, even if some are missing. Ids and hashes in messages are shorter."""
+"""Matches the hex digits of a token, even if a few are missing. The ids and hashes in messages are too short to
+match."""
 HIDDEN = "(hidden)"
 _WORDS: dict[bool | None, str] = {None: "", True: "tls:", False: "insecure:"}
 
 
 class Role(IntEnum):
-    """What a caller may do. Each role includes the ones above it."""
+    """What a caller may do. Each role includes the rights of the roles with lower numbers."""
 
     NOBODY = 0
     READ = 1
@@ -52,19 +53,21 @@ class Role(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """What a caller proves. As text it is 64 hex digits. If `encrypt` is set, `tls:` or `insecure:` comes first."""
+    """The secret with which a caller authenticates. As text it is 64 hex digits. If `encrypt` is set, `tls:` or
+    `insecure:` comes first."""
 
     secret: bytes = field(repr=False)
     encrypt: bool | None = None
     """Whether to encrypt the connections that use this token. None: only those to other machines."""
     ca: Path | None = None
-    """The file with the certificate authority, if encrypted connections must check it (see `tls`). It is not in the text."""
+    """The certificate authority's file, if encrypted connections must verify the server's certificate (see `tls`). It
+    is not part of `text`."""
     second: bytes = field(default=b"", repr=False)
-    """While the cluster's secret changes: the other one, for servers that do not know `secret`. It is not in the text."""
+    """The cluster's other secret during a rotation, for servers that do not know `secret`. It is not part of `text`."""
 
     @property
     def verifier(self) -> bytes:
-        """What a server keeps."""
+        """The SHA-256 hash of the secret, which a server stores instead of the token."""
         return sha256(self.secret).digest()
 
     @property
@@ -74,7 +77,7 @@ class Token:
 
     @classmethod
     def parse(cls, text: str) -> Token:
-        """Parse the form that `text` has. Raises `ValueError`, whose message does not contain the text."""
+        """Parse a token from its text form (see `text`). Raises `ValueError`, whose message never quotes the input."""
         word, colon, digits = text.lstrip("\ufeff").strip().rpartition(":")  # `$(cat FILE)` keeps a byte order mark
         try:
             secret = bytes.fromhex(digits)
@@ -87,7 +90,8 @@ class Token:
 
 
 def without_tokens(text: str) -> str:
-    """Hide what looks like a token, for an error that repeats its input. Call it before the text is shortened."""
+    """Redact everything in `text` that looks like a token, so that an error message can quote it. Call this before
+    truncating the text."""
     return LIKE_A_TOKEN.sub(HIDDEN, text)
 
 
@@ -105,12 +109,13 @@ class Access:
         self.grant({})
 
     def grant(self, roles: Mapping[bytes, Role]) -> None:
-        """Accept these tokens too, instead of those of the last call. None of them gets a role above ADMIN."""
+        """Accept the verifiers in `roles` in addition to the constructor's, replacing those of the previous call. Their
+        roles are capped at ADMIN."""
         granted = {verifier: min(role, Role.ADMIN) for verifier, role in roles.items()}
         self._known = {token_id(verifier): (verifier, role) for verifier, role in {**granted, **self._own}.items()}
 
     def find(self, token: bytes) -> tuple[bytes, Role] | None:
-        """Return the verifier and the role of the token with this id."""
+        """Return the verifier and the role of the token whose id is `token`, or None if it is unknown."""
         return self._known.get(token)
 
 

@@ -39,8 +39,8 @@ def address_text(address: Address) -> str:
 
 
 def address_list(given: object) -> tuple[str, ...]:
-    """Parse the addresses that somebody has typed: a text with commas between them, or a list of such texts. Spaces around
-    an address and a comma at the end do not count. Raises `ValueError`, also if there is none."""
+    """Parse and normalize user-supplied addresses: a comma-separated string, or a list of such strings. Spaces around
+    an address and a trailing comma are ignored. Raises `ValueError` if an address is invalid or there is none."""
     texts = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]
     found: list[str] = []
     for text in texts:

@@ -1,10 +1,10 @@
-"""Which clients get a place at a port that is full.
+"""Admission control: which clients may connect when a port is full.
 
-A client with threads has several connections, which name the same `Hello.client`. All but one are *spare*: they only make it
-faster.
+A multithreaded client has several connections with the same `Hello.client`. All but one are *spare*: they only add
+speed.
 
-**The rule**: an idle spare connection is closed before another client's first one is refused. A client's last connection
-stays, and so does one with an open request.
+**The rule**: an idle spare connection is closed before another client's first connection is refused. A client's last
+connection is never closed to make room, and neither is a connection with an open request.
 """
 
 from __future__ import annotations
@@ -28,10 +28,11 @@ class Admission:
         self._limits = limits
         self._counts = counts
         self._refused: dict[bytes, tuple[Hello, Role]] = {}
-        """By token: the last client that got no connection at all."""
+        """For each token id, the last client whose first connection was refused."""
 
     def make_room(self, hello: Hello, role: Role) -> str:
-        """Close spare connections until this caller has a place. Returns why it has none, or ""."""
+        """Close idle spare connections until the caller of `hello` fits. Return "" if it is admitted, or else the
+        reason for refusing it."""
         while True:
             reason, rivals = self._limit_reached(hello, role)
             if not reason or (hello.client and any(_client_key(one.hello) == _client_key(hello) for one in rivals)):
@@ -42,7 +43,7 @@ class Admission:
             spare.close_spare()
 
     def current_refusal(self) -> str:
-        """Say why a client that was refused would be refused again now; "" if none would."""
+        """Return the reason why a previously refused client would still be refused, or "" if none would be."""
         for token, caller in list(self._refused.items()):
             reason, rivals = self._limit_reached(*caller)
             if reason and _idlest_spare_connection(rivals) is None:
@@ -51,7 +52,8 @@ class Admission:
         return ""
 
     def _limit_reached(self, hello: Hello, role: Role) -> tuple[str, list[ClientConnection]]:
-        """Return the limit that leaves no place for this caller, or "", and the connections that count for it."""
+        """Return a description of the limit that keeps this caller out ("" if none), and the connections that count
+        toward that limit."""
         limits = self._limits
         places = limits.clients_max
         # A connection that `make_room` has just closed stays in `open` until its task ends.

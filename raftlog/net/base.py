@@ -1,5 +1,5 @@
-"""What peers and clients need of a network. `tcp_client` and `tcp_server` implement it with TCP, `SimNetwork` in
-simulations, and both pass the same tests.
+"""The network interface that peers and clients use. `tcp_client` and `tcp_server` implement it with TCP, `SimNetwork`
+in simulations, and both pass the same tests.
 
 Peers send each other messages, which may be lost (`Transport`). Clients make calls and get replies, many at a time on
 one connection (`RpcClient`, `RequestSink`). Messages, requests and replies move in batches, and no request starts a
@@ -17,7 +17,8 @@ from shardkv.raftlog.net.access import Role
 DEFAULT_CALL_TIMEOUT_S = 1.0
 """How long a call waits for its reply unless told otherwise, in seconds."""
 REDIALS_TOLD = 4
-"""See `Transport.on_unreachable`. After so many dials, the election timer is about as fast."""
+"""How many failed redials after a broken connection are reported to `Transport.on_unreachable`. After that many, the
+election timer reacts about as fast."""
 
 
 class NetworkError(Exception):
@@ -33,8 +34,11 @@ class CallFailed(NetworkError):
 
 
 class ReplyPending(CallFailed):
-    """A call that was made with `keep` has no reply yet, and the request is still out: `reply(timeout_s)` waits on for it,
-    and then raises `CallFailed`. It must be called, or the client keeps the request in mind."""
+    """A timeout of a call made with `keep`, whose request is still outstanding.
+
+    `reply(timeout_s)` continues to wait, and raises `CallFailed` if that times out too. It must be called, or the
+    client never forgets the request.
+    """
 
     def __init__(self, text: str, reply: Callable[[float], Awaitable[Any]]) -> None:
         super().__init__(text, sent=True)
@@ -42,14 +46,16 @@ class ReplyPending(CallFailed):
 
 
 class WrongServer(CallFailed):
-    """The server at this address belongs to another cluster or group, and took nothing. Another address may be right."""
+    """The server at this address belongs to another cluster or group, and accepted no request. Another address may be
+    right."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, sent=False)
 
 
 class TurnedAway(CallFailed):
-    """The server is there, but one side has refused the other in the handshake. Never tell this as silence."""
+    """The server is reachable, but one side rejected the other in the handshake. Never report this as a server that
+    does not answer."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, sent=False)
@@ -61,7 +67,7 @@ def was_turned_away(error: BaseException | None) -> bool:
 
 
 class Denied(TurnedAway):
-    """The server does not accept this client's token, or wants one; it took nothing."""
+    """The server rejected this client's token, or requires one that the client lacks. No request was accepted."""
 
 
 class Unresolved(CallFailed):
@@ -83,7 +89,8 @@ class Untrusted(TurnedAway):
 
 
 class Request(Protocol):
-    """A client's request at its server. Reply at most once, at any time, from the loop's thread; never blocks."""
+    """A client's request, as the server sees it. Reply at most once, at any time, from the event loop's thread. No
+    method blocks."""
 
     @property
     def method(self) -> int: ...
@@ -103,18 +110,20 @@ class Request(Protocol):
 
     @property
     def gone(self) -> bool:
-        """Whether the connection is closed, so that nobody can get the reply any more."""
+        """Whether the connection is closed, so that a reply can no longer be delivered."""
         ...
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """Return whether the caller has so many unread replies that there is no room for another long one.
+        """Apply backpressure: return True if the client has too many unread replies to take another large one.
 
-        If so, `again` is called once there is room, or the caller is gone. Read the reply's data from the store only
-        then."""
+        In that case `again` is called as soon as there is room or the client is gone. Don't read the reply's data from
+        the store before then.
+        """
         ...
 
     def rest(self, *, resting: bool) -> None:
-        """Mark the beginning or the end of a long wait, in which the request does not count against its caller's limits."""
+        """Mark the start (`resting=True`) or the end of a long wait, during which the request does not count toward its
+        client's limits."""
         ...
 
     def reply(self, body: Any) -> None:
@@ -133,14 +142,15 @@ class Transport(Protocol):
     """A sender of messages to the other peers of a group. They may be lost or reordered. Never blocks."""
 
     requests_sent: int
-    """How many requests (`messages.Request`, a frame with n counts n) were handed to the network so far."""
+    """The number of `messages.Request` messages handed to the network so far. Each message in a frame counts."""
     on_broken: Callable[[int], None]
     """Called with the number of another peer when the connection to it breaks, for example because it was killed."""
     on_unreachable: Callable[[int], None]
-    """Called after that for each of the next `REDIALS_TOLD` dials that is refused or closed without an answer. A peer
-    that answers is not unreachable, even if it says no. Neither is one that is silent."""
+    """Called with a peer's number after `on_broken`, for each of the next `REDIALS_TOLD` dials that is refused or
+    closed without an answer. It is not called for a peer that answers, even with a rejection, or for a dial that times
+    out."""
     on_moving: Callable[[int], None]
-    """Called while a long message to or from another peer is on its way, whenever some of it has arrived."""
+    """Called with another peer's number whenever part of a long message to or from that peer has arrived."""
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Send a batch. Messages that cannot be sent soon are dropped."""
@@ -150,7 +160,7 @@ class Transport(Protocol):
 class RpcClient(Protocol):
     """A client that calls servers by their address: "host:port", or a name in simulations.
 
-    A client that has connections also has `is_moving` and `peers_lost`, as `TcpRpcClient`.
+    An implementation with real connections, such as `TcpRpcClient`, also has `is_moving` and `peers_lost`.
     """
 
     requests_sent: int
@@ -165,15 +175,16 @@ class RpcClient(Protocol):
         timeout_s: float = DEFAULT_CALL_TIMEOUT_S,
         keep: bool = False,
     ) -> Any:
-        """Send a request, and return its reply's body. `gid` is the group that is meant; without it a server answers only
+        """Send a request, and return its reply's body. `gid` is the intended group; without it a server answers only
         calls about itself. Raises `CallFailed`, and `WrongServer` if another cluster's or group's server is there.
-        Cancellable at any time; the request may then still take effect. With `keep` a time-out raises `ReplyPending`. The
-        time-out is for silence: it begins again while bytes move for which the call may be waiting."""
+        Cancellable at any time; the request may then still take effect. With `keep`, a timeout raises `ReplyPending`.
+        The timeout measures silence: it restarts while bytes that the call may be waiting for are being transferred."""
         ...
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run a task beside the calls, until the client is closed. Does nothing if the client is closed already. The task
-        should give its errors to whoever waits for it. If it raises, only this task ends (`run_reporting_errors`)."""
+        """Run `work` as a background task, at most until the client is closed. Does nothing if the client is closed
+        already. The task should pass its errors to whoever waits for it. If it raises, only this task ends
+        (`run_reporting_errors`)."""
         ...
 
 
@@ -185,7 +196,8 @@ def report(what: str, error: BaseException) -> None:
 
 
 async def run_reporting_errors(work: Callable[[], Awaitable[None]]) -> None:
-    """Run `work`, and report its error instead of raising it. In a nursery it would end the client."""
+    """Run `work`, and log its exception instead of raising it, because an exception in the client's nursery would end
+    the client."""
     try:
         await work()
     except Exception as error:  # noqa: BLE001  # tidy: one task must not end the others

@@ -25,18 +25,19 @@ from shardkv.raftlog.net.tls import Stream
 PAUSE_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
 REQUEST_BYTES = 1 << 10
-"""About how much memory an unanswered request takes, beside its own bytes."""
+"""The approximate memory that an unanswered request takes in addition to its own bytes."""
 ABANDONED_S = 50e-6
-"""For each request that a client leaves behind, new clients of its token wait this long. Such requests count for no limit,
-and the peer needs time to drop them."""
+"""How long new clients of a token are delayed for each request that is still unanswered when a client of that token
+disconnects. Such requests count toward no limit, and the peer needs time to drop them."""
 LARGE_BYTES = 64 << 10
 """A client with this many bytes in unanswered requests is told that the server is working on them."""
 PILED_BYTES = 512 << 10
-"""Replies to writes cannot be postponed. A client that is behind with reading may always get this many bytes of them."""
+"""How many bytes of replies may always be queued for a client that is already behind with reading. Replies to writes
+cannot be postponed."""
 
 
 class PortCounts:
-    """The counts of what happened at a port, for its operator, and the sums over all its clients."""
+    """The statistics of a port, for its operator, and the totals over all its client connections."""
 
     def __init__(self) -> None:
         self.refused = 0
@@ -44,7 +45,7 @@ class PortCounts:
         self.answered = 0
         self.answered_s = 0.0
         self.fresh: list[float] = []
-        """When the requests came that were answered since `flush`."""
+        """The arrival times of the requests that were answered since the last `flush`."""
         self.waiting = 0
         self.waiting_bytes = 0
         self.open: dict[ClientConnection, None] = {}
@@ -54,18 +55,18 @@ class PortCounts:
         return sum(client.outbox.size_bytes for client in self.open)
 
     def flush(self) -> None:
-        """Add up how long the last answers took."""
+        """Add the requests answered since the last call to `answered`, and their latencies to `answered_s`."""
         self.answered += len(self.fresh)
         self.answered_s += trio.current_time() * len(self.fresh) - sum(self.fresh)
         self.fresh.clear()
 
 
 class Quota:
-    """What the server does for the clients of one token, so that others get their part.
+    """The share of the server that the clients of one token may use, so that other tokens are not starved.
 
     **The rule**: while the server also serves other tokens, one token gets at most half of its time, and has at most
-    `2 * turn_requests` unanswered requests, or `turn_bytes` and one batch. Its clients wait in a queue, which
-    each passes with one batch.
+    `2 * turn_requests` unanswered requests, or `turn_bytes` plus one batch. Its clients wait in a queue, and each
+    submits one batch per turn.
     """
 
     def __init__(self, limits: ServerLimits, worked_s: Callable[[], float] = thread_time) -> None:
@@ -74,14 +75,16 @@ class Quota:
         self._turn_bytes = limits.turn_bytes
         self._worked_s = worked_s
         self._even_at = 0.0
-        """When the others have had as much time as this token."""
+        """The time at which the other tokens will have had as much server time as this one."""
         self.unanswered = 0
-        """The requests of all its clients, without those that wait for their client to read."""
+        """The number of unanswered requests of this token's clients, excluding those postponed until their client reads
+        its replies."""
         self.unanswered_bytes = 0
         self.new_clients_from = -math.inf
-        """See `ABANDONED_S`."""
+        """The time until which new clients of this token must wait (see `ABANDONED_S`)."""
         self.held_bytes = 0
-        """See `ServerLimits.held_bytes_max`. This is counted also if there are no others."""
+        """The bytes that count toward `ServerLimits.held_bytes_max`. They are counted even if no other token is being
+        served."""
         self._queue = trio.Lock()
 
     def spend(self, seconds: float) -> None:
@@ -99,7 +102,8 @@ class Quota:
         return self.unanswered >= self._turn_requests or self.unanswered_bytes >= self._turn_bytes
 
     async def wait(self, others: Callable[[], bool]) -> None:
-        """Wait until it is this token's turn, and the caller's among its clients, as long as there are `others`."""
+        """Wait until this token is within its quota and the calling client is first in the token's queue. `others()`
+        says whether other tokens are being served; if not, the limits on unanswered requests do not apply."""
         if self._queue.locked() or self._is_full() or self._is_ahead():
             async with self._queue:
                 began = self._worked_s()
@@ -137,16 +141,16 @@ class ClientConnection:
         self.outstanding_bytes = 0
         self.resting = 0
         self.arrivals = SlowArrivalTimer() if hello.signs else None
-        """None if it has not asked for signs of life."""
+        """The timer for keepalives during a slow upload, or None if the client did not ask for keepalives."""
         self.queued = False
         """Whether the client has sent something that waits for its token's turn."""
         self.is_sending = False
-        """A request has begun to arrive, and is not counted in `outstanding` yet."""
+        """Whether a request has begun to arrive but is not counted in `outstanding` yet."""
         self.heard_at = trio.current_time()
         self.closed = False
         self._left = False
         self._piled_bytes = 0
-        """See `PILED_BYTES`."""
+        """The bytes of replies queued since the connection became `full` (see `PILED_BYTES`)."""
         self._postponed: list[tuple[Callable[[], None], int]] = []
         self._limits = limits
         self._troubles = troubles
@@ -156,7 +160,8 @@ class ClientConnection:
         self._moved = trio.Event()
 
     def count_requests(self, count: int, size: int) -> None:
-        """Count requests that arrived. With negative numbers: that were answered."""
+        """Add `count` requests of `size` bytes in total to the unanswered totals. Pass negative numbers when requests
+        are answered."""
         self.outstanding += count
         self.outstanding_bytes += size
         self.share.unanswered += count
@@ -166,7 +171,7 @@ class ClientConnection:
 
     def reply(self, number: int, size: int, came: float, body: Any) -> None:
         """Queue the reply to a request of `size` bytes that arrived at the time `came`. If the reply cannot be sent,
-        the connection is closed, so that the call fails instead of waiting for ever."""
+        the connection is closed, so that the call fails instead of waiting forever."""
         if self._left:
             return
         self.count_requests(-1, -size)
@@ -178,7 +183,7 @@ class ClientConnection:
             self.cut(f"a reply can't be sent: {error}")
 
     def send_keepalive(self, sign: bytes) -> None:
-        """Give a sign of life."""
+        """Queue the encoded keepalive `sign`, unless the connection is closed."""
         if not self.closed:
             self._send(sign, 0)
 
@@ -203,11 +208,12 @@ class ClientConnection:
         return by_token.total() > most and by_token[self.token] == max(by_token.values())
 
     def set_deadline(self, deadline: float) -> None:
-        """Close the connection at this time."""
+        """Schedule the connection to be closed at `deadline`, on trio's clock."""
         self._scope.deadline = deadline
 
     def cut(self, why: str, about: str = "") -> None:
-        """Close the connection, and report why."""
+        """Close the connection because of a fault, log `why`, and pause the client's token. `about` is the category for
+        the statistics."""
         if not self.closed:
             self.closed = True
             self.share.pause(PAUSE_S)  # or it could connect and do the same again at once
@@ -291,7 +297,7 @@ class ClientConnection:
 
 
 class TcpRequest:
-    """See `Request`."""
+    """A `Request` that arrived on a TCP connection."""
 
     __slots__ = ("_came", "_client", "_number", "args", "method", "role", "size", "token")
 

@@ -35,17 +35,18 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
 MAGIC = b"SKVR"
 PROTOCOLS = (5, 6)
-"""The lowest and the highest version that this program speaks. Tokens need 4, and idle groups 5."""
+"""The lowest and the highest version that this program speaks. Tokens need version 4, and idle groups need version
+5."""
 YIELDING_PROTOCOL = 6
 """A peer that offers this version of the protocol promises that it never campaigns with a disk that its own log shows to be
 replaced (`shardkv.raftlog.incarnations.Sender.yields`). The frames are the same as in version 5."""
 MAX_FRAME_BYTES = 8 << 20
-"""The longest frame, in bytes without its length. The largest append and the largest page fit in."""
+"""The maximum size of a frame, excluding its length prefix. It fits the largest append and the largest page."""
 MAX_HANDSHAKE_BYTES = 512
 MAX_ADDRESS_BYTES = 260
-"""A host name of 253 bytes and a port fit in."""
+"""The maximum size of the address in a handshake. It fits a host name of 253 bytes and a port."""
 AT_WORK = 0
-"""The call id of a reply to no call."""
+"""The call id of a keepalive, which is sent as a reply that belongs to no call."""
 MAX_CALL = 1 << 64
 """All call ids are below this."""
 MAX_ITEM_BYTES = MAX_FRAME_BYTES - 16
@@ -53,17 +54,19 @@ MAX_ITEM_BYTES = MAX_FRAME_BYTES - 16
 BATCH_BYTES = 4 << 20
 """A batch is cut into frames of about this size at most."""
 SENT_BYTES = 128 << 10
-"""Connections cut theirs shorter, because nothing in a frame counts before all of it has arrived."""
+"""The target size of the frames that connections send. It is below `BATCH_BYTES` because nothing in a frame can be
+processed until the whole frame has arrived."""
 BATCH_ITEMS = 4096
 """The most messages, requests or replies in a frame. 8 MiB of the smallest requests would take a second to process."""
 REQUEST_ITEMS = 1 << 13
 """The most CBOR values in a request, including nested ones."""
 MAX_TERM = 1 << 62
-"""No group has so many elections. A peer that took a higher term from a message could soon not store the next one."""
+"""The highest term accepted in a message. No group has that many elections, and a peer that adopted a higher term would
+soon be unable to store the next one."""
 
 
 LOWEST_FRAME_BYTES = 16 << 10
-"""No server has a lower limit for frames."""
+"""The lowest frame size limit that a server may announce."""
 
 
 class FrameLimits(NamedTuple):
@@ -113,8 +116,8 @@ class ConnectionKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """A caller's handshake: who it is, and whom it wants to reach. Clients may leave out the cluster id, to accept
-    any cluster, and the `gid`, to ask only about the server itself."""
+    """A caller's handshake: who is calling, and which server it wants to reach. Clients may leave out the cluster id,
+    to accept any cluster, and the `gid`, to ask only about the server itself."""
 
     kind: ConnectionKind
     cluster: bytes = b""
@@ -128,11 +131,11 @@ class Hello:
     protocol: int = PROTOCOLS[1]
     """The version that the server has chosen."""
     address: str = ""
-    """Where a peer listens. Programs that do not offer level 4 neither send nor read it."""
+    """The address at which the calling peer listens. Programs below feature level 4 neither send nor read it."""
     signs: bool = False
-    """The caller asks for signs of life (`keepalive`)."""
+    """Whether the caller asks for keepalives (see `keepalive`)."""
     client: bytes = b""
-    """Random bytes that all connections of one client have, if it may make several (`admission`)."""
+    """A random id shared by all connections of a client that may open several (see `admission`)."""
 
     def encode(self) -> bytes:
         """Encode the handshake as a frame."""
@@ -150,7 +153,8 @@ class Hello:
 
 
 def decode_hello(body: bytes) -> Hello:
-    """Decode a caller's handshake. Raises `FrameError`, or `NoCommonVersion` if only the version is not ours."""
+    """Decode a caller's handshake. Raises `FrameError`, or `NoCommonVersion` if the caller's protocol versions are
+    unsupported."""
     row = _decode_handshake(body)
     # The version comes first: a caller of another one may send fewer fields, and must still be told why it is refused.
     protocol = common_version(row[1] if row[1:] else None)
@@ -200,7 +204,7 @@ def common_version(offered: Any, own: tuple[int, int] = PROTOCOLS) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The server's answer to a handshake. `cluster` is the server's."""
+    """The server's answer to a handshake. `cluster` is the id of the server's cluster."""
 
     answer: HandshakeStatus = HandshakeStatus.WELCOME
     reason: str = ""
@@ -209,7 +213,7 @@ class Welcome:
     proof: bytes = b""
     limits: FrameLimits = PROTOCOL_LIMITS
     signs: bool = False
-    """The caller has asked for signs of life, and will get them."""
+    """Whether the server agreed to the caller's request for keepalives."""
 
     def encode(self, protocol: int = PROTOCOLS[1]) -> bytes:
         """Encode the answer as a frame. `protocol` is the version that was chosen."""
@@ -242,7 +246,7 @@ def _decode_limits(rest: list[Any]) -> FrameLimits:
     match rest:
         case [[int(size_bytes), int(items)], *_] if size_bytes >= LOWEST_FRAME_BYTES and items >= 1:
             limits = FrameLimits(min(size_bytes, MAX_FRAME_BYTES), min(items, BATCH_ITEMS))
-            if limits != PROTOCOL_LIMITS:  # which senders know by its identity
+            if limits != PROTOCOL_LIMITS:  # senders recognize the default limits with `is`
                 return limits
     return PROTOCOL_LIMITS
 
@@ -281,7 +285,7 @@ class Deframer:
 
     @property
     def wanted(self) -> int:
-        """The length of the incomplete frame, as far as it is known."""
+        """The size of the incomplete frame, including its 4-byte prefix. It is 4 until the prefix has arrived."""
         return self._wanted
 
     @property
@@ -334,7 +338,8 @@ def encode_message_bytes(message: Message) -> bytes:
 def encode_batch(
     encoded: Sequence[bytes], limits: FrameLimits = PROTOCOL_LIMITS, most_bytes: int = BATCH_BYTES
 ) -> list[bytes]:
-    """Return frames that hold these encoded messages, requests or replies, in order. Each is at most `limits.item_bytes`."""
+    """Pack the `encoded` messages, requests or replies into frames, in order. No item may exceed
+    `limits.item_bytes`."""
     if limits is not PROTOCOL_LIMITS:
         most_bytes = min(most_bytes, limits.item_bytes)
     frames = []
@@ -383,13 +388,14 @@ def decode_messages(body: bytes) -> list[Message]:
 
 
 def encode_request(call: int, method: int, args: list[Any]) -> bytes:
-    """Encode one request. Raises `CodecError` for what CBOR can't hold or a frame can't."""
+    """Encode one request. Raises `CodecError` if `args` cannot be encoded as CBOR, or if the request does not fit into
+    a frame."""
     return _encode_within_limit([call, method, args])
 
 
 def encode_reply(call: int, body: Any) -> bytes:
-    """Encode one reply to a request of `decode_requests`. Raises `CodecError`. Those to a write and to a GET take a third
-    of the usual time."""
+    """Encode `body` as the reply to the request with the id `call`. Raises `CodecError`. Replies to writes and to GETs
+    use a fast path that takes a third of the usual time."""
     if type(body) is bytes:
         return _check_item_size(b"".join((b"\x82", encode_head(0, call), encode_head(2, len(body)), body)))
     if type(body) is list and [*map(type, body)] == [int, bytes, int]:
@@ -425,9 +431,12 @@ def _check_item_size(encoded: bytes) -> bytes:
 def split_into_smaller_frames(
     body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS, most: int = BATCH_ITEMS
 ) -> Iterator[bytes]:
-    """Divide a longer frame of requests into frames of about this size, or of one longer request. To decode 16 KiB of
-    anything takes a millisecond at most. A part has at most `part_requests`, so that none is decoded before its turn.
-    Raises `CodecError`, also if the whole frame has more than `most` requests."""
+    """Split the `body` of a frame of requests into bodies of about `part_bytes`, without splitting a request.
+
+    This bounds the time to decode a part: 16 KiB takes at most a millisecond. A part has at most `part_requests`
+    requests, so that no request is decoded before its turn. Raises `CodecError` if the frame is malformed or has more
+    than `most` requests.
+    """
     if len(body) <= min(part_bytes, part_requests, most):
         yield body
         return

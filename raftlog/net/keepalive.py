@@ -1,10 +1,11 @@
 """Keepalives (*signs of life*), by which a caller tells a slow connection from a dead one.
 
-A caller asks for them in the handshake. They are replies to no call, also on the connection of a peer. `ALIVE` says that the
-connection works. `WORKING` also says that the server is busy with what the caller waits for, so its time-outs begin again.
-`MOVING` also says why: bytes are on a slow link. A client that has not asked gets only `WORKING`.
+A caller asks for them in the handshake. They are sent as replies that belong to no call, even on a peer's connection.
+`ALIVE` says that the connection works. `WORKING` adds that the server is busy with what the caller is waiting for, so
+the caller restarts its timeouts. `MOVING` adds the reason: bytes are crossing a slow link. A client that did not ask
+for keepalives gets only `WORKING`.
 
-**The rule**: a sign only postpones time-outs. It proves nothing about a request, a term or a log.
+**The rule**: a keepalive only postpones timeouts. It proves nothing about a request, a term or a log.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ ALIVE: Final = encode_reply(AT_WORK, False)
 WORKING: Final = encode_reply(AT_WORK, None)
 MOVING: Final = encode_reply(AT_WORK, True)
 SIGN_S = 1.0
-"""A caller that sends, or waits for a reply, hears something at least this often."""
+"""The keepalive interval: a caller that is sending, or waiting for a reply, hears from the server at least this
+often."""
 SILENT_ROUNDS = 4
-"""It closes its connection if it has waited for so many times `SIGN_S`, and has heard nothing."""
+"""The number of consecutive silent `SIGN_S` intervals after which a waiting caller closes its connection."""
 MOVING_EVERY_S = 0.05
-"""The shortest time between two signs for arriving bytes. Frames that arrive faster cause none."""
+"""The minimum time between two `MOVING` keepalives. A frame that arrives within this time causes none."""
 SILENT = f"no sign of life for {SILENT_ROUNDS * SIGN_S:g} s"
 
 
 class SlowArrivalTimer:
-    """A timer that tells a server when the bytes of one connection are worth a `MOVING`."""
+    """A per-connection timer that decides when a frame is arriving so slowly that the server should send a `MOVING`
+    keepalive."""
 
     __slots__ = ("_due",)
 
@@ -38,7 +41,8 @@ class SlowArrivalTimer:
         self._due = inf
 
     def are_slow(self, now: float, in_a_frame: bool) -> bool:
-        """Note that bytes have arrived, and return whether a `MOVING` is due. `in_a_frame` says that they end inside one."""
+        """Record that bytes have arrived, and return whether a `MOVING` keepalive is due. `in_a_frame` says whether the
+        bytes end in the middle of a frame."""
         if not in_a_frame:
             self._due = inf
             return False
@@ -49,8 +53,8 @@ class SlowArrivalTimer:
 
 
 class Silence:
-    """A detector of a server that has stopped giving signs. Call `asked.set()` when something is sent, and set `heard`,
-    from any thread, when something arrives. Neither reads a clock, and an idle connection has no timer."""
+    """A detector for a server that has stopped sending keepalives. Call `asked.set()` when something is sent, and set
+    `heard`, from any thread, when something arrives. Neither reads a clock, and an idle connection has no timer."""
 
     __slots__ = ("asked", "heard")
 
@@ -59,8 +63,8 @@ class Silence:
         self.heard = False
 
     async def wait(self, is_waiting: Callable[[], object] = lambda: False) -> None:
-        """Return when the connection is dead. `is_waiting` says whether replies are due. Rounds are counted, not seconds,
-        so a pause of this process is no silence of the other one."""
+        """Wait until the connection counts as dead. `is_waiting()` says whether replies are outstanding. This counts
+        intervals rather than seconds, so that a pause of this process is not mistaken for silence from the server."""
         rounds = 0
         while rounds < SILENT_ROUNDS:
             if not self.asked.is_set():  # waiting would cost a turn of the loop

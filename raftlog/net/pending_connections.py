@@ -1,7 +1,8 @@
-"""The connections of a port that have not proved a token yet. Anybody can make thousands of them.
+"""The connections of a port that have not proved a token yet. They need limits, because anybody can open thousands of
+them.
 
-A caller names its token in its first bytes: in its `Hello`, or with TLS in the `server_name`. That proves nothing, but a
-stranger does not know the ids of tokens. So each token that is named has its own limits.
+A caller names its token in its first bytes: in its `Hello`, or with TLS in the `server_name`. That proves nothing, but
+a stranger does not know the ids of tokens. So each token that is named has its own limits.
 
 **The rule**: a flood delays and closes only connections that name the same token, or none. So peers get through.
 """
@@ -18,17 +19,19 @@ from shardkv.raftlog.net.tcp_link import CONNECT_S
 STRANGER = b""
 """The stand-in for all tokens that the server does not know."""
 TLS_GAP_S = 0.01
-"""The time between two TLS handshakes in the name of one token. It must be well above what such a connection costs:
-4 ms on a slow machine. Otherwise a flood is never refused, and peers wait behind it to be accepted."""
+"""The minimum time between two TLS handshakes that name the same token. It must be well above what such a connection
+costs: 4 ms on a slow machine. Otherwise a flood is never refused, and peers wait behind it to be accepted."""
 STRANGER_GAP_S = 0.02
-"""The same for all strangers together. They are served so that they can be told why they are refused."""
+"""The minimum time between two TLS handshakes of callers with unknown tokens, which share one queue. They get a
+handshake at all so that they can be told why they are refused."""
 WAIT_S = CONNECT_S / 4
-"""The longest wait for such a turn. The caller needs the rest of its time for four round trips."""
+"""The longest time that a TLS handshake waits for its turn. The caller needs the rest of its connect timeout for four
+round trips."""
 TLS_BURST = 16
 """How many handshakes may begin at once after a pause."""
 PASS_HANDSHAKES = 16
-"""The most steps of one token's TLS handshakes in one pass of the event loop. Handshakes that began at different times can
-go on at the same time."""
+"""The maximum number of TLS handshake steps for one token in one pass of the event loop. Without it, handshakes that
+began at different times could all continue in the same pass."""
 
 
 class _TokenQueue:
@@ -36,7 +39,7 @@ class _TokenQueue:
 
     def __init__(self) -> None:
         self.members: dict[PendingConnection, None] = {}
-        """The oldest one is first."""
+        """The connections, oldest first."""
         self.next_tls = -math.inf
         self.steps = trio.Semaphore(PASS_HANDSHAKES)
 
@@ -46,12 +49,14 @@ class PendingConnections:
 
     def __init__(self) -> None:
         self.queues: defaultdict[bytes | None, _TokenQueue] = defaultdict(_TokenQueue)
-        """By the id of the token. Under None are those that have not named one yet."""
+        """The queue for each token id. The key None holds the connections that have not named a token yet."""
 
     def close_one(self) -> bool:
-        """Close the oldest connection of the token that has the most. False if there is none.
+        """Close the oldest connection of the token that has the most pending connections. Return False if there are
+        none.
 
-        Not the newest: that may be a peer whose first bytes are on their way."""
+        The newest is spared because it may be a peer whose first bytes are still on their way.
+        """
         members = max((queue.members for queue in self.queues.values()), key=len, default={})
         if not members:
             return False
@@ -62,7 +67,8 @@ class PendingConnections:
 
 
 class PendingConnection:
-    """One connection, until `leave`. Cancelling `scope` closes it."""
+    """A connection that has not authenticated yet. It is counted until `leave` is called. Cancelling `scope` closes
+    it."""
 
     def __init__(self, port: PendingConnections, scope: trio.CancelScope) -> None:
         self.scope = scope
@@ -82,8 +88,8 @@ class PendingConnection:
         self._queue.members.pop(self, None)
 
     async def wait_for_tls(self, token: bytes) -> trio.Semaphore | None:
-        """Wait until its TLS handshake may begin. Returns the semaphore for `TlsStream.shake_hands`. Returns None at once if
-        too many wait (`WAIT_S`): the newest ones are refused."""
+        """Wait until this connection's TLS handshake may begin, and return the semaphore for `TlsStream.shake_hands`.
+        Return None at once, which refuses the connection, if the wait would exceed `WAIT_S`."""
         self.set_token(token)
         queue, now = self._queue, trio.current_time()
         gap_s = STRANGER_GAP_S if token == STRANGER else TLS_GAP_S
