@@ -1,4 +1,4 @@
-"""What the fixture `shardkv_both` gives a test: the way to start its cluster, real or simulated.
+"""The value of the fixture `shardkv_both`: a factory with which a test starts its cluster, real or simulated.
 
 **The rule**: the run on real peers does not import the simulator, which would cost as much as starting them.
 """
@@ -46,20 +46,21 @@ class ClusterFactory:
     def __init__(self) -> None:
         self._folder, self._seed = Path(), 0
         self._world: World | None = None
-        """None in the real half."""
+        """The simulated world, or None in the run on real processes."""
         self._runs = False
-        """Whether the plugin runs the test now."""
+        """Whether the pytest plugin is currently running the test."""
         self._faults = FaultLog(strict=True)
         self._cluster: Cluster | None = None
         self._down: dict[str, str] = {}
         self._peers: dict[str, Progress | str] = {}
-        """At the end of the block. Of a peer that did not answer, only its state."""
+        """Each peer's progress at the end of the `async with` block. For a peer that did not answer, only its state,
+        such as "down"."""
         self._ready_ms = 0
         """The wall time at which the cluster was ready and was given to the test, or 0 before that."""
         self._end_ms = 0
-        """The wall time at which the test has left its block, or 0 before that."""
+        """The wall time at which the test left its `async with` block, or 0 before that."""
         self._exits: list[PeerExit] = []
-        """The exits of peers that the test has not ordered, as of the end of the block."""
+        """The peer exits that the test did not ask for, as of the end of the block."""
         self._simulated_half: SimulatedHalf | None = None
 
     def __call__(
@@ -139,14 +140,16 @@ class ClusterFactory:
 
     @cached_property
     def _faults_on_disks(self) -> list[str]:
-        """Judge the disks, once. Ask only after the test's event loop has ended."""
+        """The problems on the peers' final disks that the injected faults do not explain. Read this only after the
+        test's event loop has ended, because the result is cached."""
         return unexpected_disk_findings(self._final_disks, self._faults.lines) if self._ready_ms else []
 
     def _final_disks(self) -> AbstractContextManager[Path]:
         return nullcontext(self._folder) if self._simulated_half is None else self._simulated_half._final_disks()
 
     def _close(self) -> list[str]:
-        """End what is left of real processes. Returns the requests that have met a bug in them."""
+        """Kill any real peer processes that are left, and return the requests that hit a bug in them (none in a
+        simulated run)."""
         if not isinstance(self._cluster, ProcessCluster):
             return []
         self._cluster.end()
@@ -154,7 +157,8 @@ class ClusterFactory:
 
     @cached_property
     def _kept_disks(self) -> Path:
-        """The directory that a failed test leaves. Simulated disks are copied there once."""
+        """The directory with the peers' disks that is kept after a failed test. Simulated disks are copied there
+        once."""
         assert self._cluster is not None
         return self._cluster._all_disks()
 
@@ -166,11 +170,11 @@ class ClusterFactory:
         return [] if self._simulated_half is None else self._simulated_half._test_was_at
 
     def _record(self) -> ScenarioRecord:
-        """Return what the test has done to its cluster, which it must have asked for."""
+        """Return a record of what the test did to its cluster. The test must have requested a cluster."""
         if isinstance(self._cluster, ProcessCluster):
             return replace(self._cluster._record(self._exits), ready_ms=self._ready_ms)
         assert self._simulated_half is not None and self._world is not None
-        # The block has no end if the cluster did not start, or if a timeout has broken the event loop off.
+        # `_end_ms` is unset if the cluster did not start, or if a timeout aborted the event loop.
         end_ms = self._end_ms or int(self._world.here._system.wall_s() * 1000)
         exits = [*self._exits, *filter(None, [self._simulated_half._fatal_bug])]
         running = [name for name in self._simulated_half.addresses() if name not in self._down]
@@ -178,11 +182,12 @@ class ClusterFactory:
         return complete_record(record, self._faults, exits, self._simulated_half._world._audit)
 
     def _report(self) -> list[str]:
-        """For the report of a failed test."""
+        """Return the lines about the cluster for the report of a failed test: timeline, peer states, and where the
+        disks are."""
         lines = [*self._faults.take_unreported_mistakes(), *format_down_peers(self._down)]
         if self._cluster is None:
             return lines
-        if not self._ready_ms:  # the start has failed, so nobody has judged the ends
+        if not self._ready_ms:  # the start failed, so `_judge_peer_exits` has not run
             lines += [
                 format_bug_exit(end.peer, end.traceback)
                 for end in self._collect_peer_exits(self._cluster)
@@ -199,6 +204,6 @@ class ClusterFactory:
             yield "the cluster did not start"
             return
         yield "the peers at the end:"
-        # A timeout can break the event loop off before the block's end has asked the peers.
+        # A timeout can abort the event loop before the end of the block has queried the peers.
         for name, state in (self._peers or dict.fromkeys(cluster.addresses(), "not asked")).items():
             yield f"  {name}: {format_stored_progress(state, folder / name) if isinstance(state, str) else state}"

@@ -1,4 +1,4 @@
-"""What users' tests do at the end: let a group or a cluster recover, and check that its peers agree."""
+"""Final checks for users' tests: let a group or a cluster recover from its faults, and check that its peers agree."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def settle(target: SimGroup | SimCluster, within_s: float = 30.0) -> None:
     with trio.move_on_after(within_s):
         while not all(map(_is_settled, groups)):
             for group in groups:
-                group.start()  # also a peer that has ended meanwhile because of its disk
+                group.start()  # this also restarts a peer that a disk error has just ended
             await trio.sleep(0.02)
         return
     late = [group for group in groups if not _is_settled(group)]
@@ -107,7 +107,8 @@ def _check_states_equal(who: str, one: State, two: State) -> None:
 
 
 def _replayed_state(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> State | None:
-    """The state of a new machine after the committed log. None if the witness has not seen the whole log."""
+    """Replay the committed log up to `upto` on a new state machine, and return its state. Return None if `witness` has
+    not seen all of those entries."""
     entries = [witness.committed.get(index) for index in range(1, upto.index + 1)]
     machine, time_ms = group._machine(), 0
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:

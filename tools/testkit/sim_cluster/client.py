@@ -1,7 +1,7 @@
-"""Clients of a simulated group that runs somebody's own state machine, and the part of its peers that answers them.
+"""Clients for a simulated group that runs a user's own state machine, and the server side that answers them.
 
-Client and replies are those of real processes (`shardkv.tools.testkit.state_machines.client`). Groups of the key/value
-service do not need this module: they have the same servers and clients as in production.
+The client and the replies are the same as with real processes (`shardkv.tools.testkit.state_machines.client`). Groups
+of the key/value service do not need this module: they have the same servers and clients as in production.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from shardkv.wire.codes import Code
 
 
 class CommandServer:
-    """Lets a peer take the commands of `GroupClient`s. Unlike a real peer, it checks neither tokens nor lengths."""
+    """The part of a simulated peer that accepts commands from `GroupClient`s. Unlike a real peer, it checks neither
+    tokens nor lengths."""
 
     def __init__(self, node: Node, machine: StateMachine, address_of: Callable[[int], str | None]) -> None:
         self._node = node
@@ -69,6 +70,6 @@ class GroupClient(CommandClient):
 
     def _decode_reply(self, reply: Any) -> OperationOutcome:
         match reply:
-            case [Code.OK, returned]:  # the state machine has returned something else than bytes
+            case [Code.OK, returned]:  # the state machine returned something other than bytes
                 return Applied(returned, ZERO)
         return super()._decode_reply(reply)

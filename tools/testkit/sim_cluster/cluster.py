@@ -93,7 +93,7 @@ class SimKvServer:
 
     @property
     def _addresses(self) -> tuple[str, ...]:
-        """Its address."""
+        """The server's address, as a tuple of one."""
         return tuple(map(self.world.net._address, self.names.values()))
 
     def start(self, *peers: int) -> None:
@@ -118,7 +118,7 @@ class SimKvServer:
             self._host = None
 
     async def wait_leader(self, within_s: float = 10.0) -> int:
-        """Returns 0 at once: there is only one server."""
+        """Return 0 at once: there is only one server."""
         return 0
 
 
@@ -160,10 +160,11 @@ class SimCluster(CrashableGroups):
         self._config = config
         self._limits = limits
         self._level = level
-        """The level that each group begins with."""
+        """The feature level that each group begins with."""
         self._groups: dict[int, SimGroup] = {}
         self._listed: dict[int, tuple[str, ...]] = {}
-        """Wrong addresses of groups: old ones, or ones that now belong to another group."""
+        """Deliberately wrong addresses to give the controllers, by gid: old ones, or ones that belong to another group
+        by now."""
         self._id = b""
         self._renewed = False
         self._hosts = count(1)
@@ -235,12 +236,12 @@ class SimCluster(CrashableGroups):
         return self._world.net._token
 
     def _raft_groups(self) -> list[SimGroup]:
-        """All Raft groups, the controllers first. A `kvsrv` is not one of them."""
+        """Return all Raft groups, the controllers first. A `kvsrv` is not one of them."""
         first = [self.store] if isinstance(self.store, SimGroup) else []
         return first + [self._groups[gid] for gid in sorted(self._groups)]
 
     def group(self, gid: int) -> SimGroup:
-        """A group by its number. Group 0 are the controllers. A new group is created, but not started."""
+        """Return the group `gid`; 0 is the controllers. A group that does not exist yet is created, but not started."""
         if gid == 0:
             assert isinstance(self.store, SimGroup), "group 0 is a kvsrv"
             return self.store
@@ -269,8 +270,8 @@ class SimCluster(CrashableGroups):
         return group
 
     def _start_copy(self, name: str) -> SimCluster:
-        """Start a cluster with another id on other hosts, from copies of the disks of the peers that are up. Its
-        controllers must be told the addresses of its groups."""
+        """Start and return a clone of this cluster on new hosts, from copies of the disks of the running peers. `name`
+        becomes its cluster id. The caller must still tell its controllers the addresses of its groups."""
         new = copy(self)
         new._id, new._listed = name.encode(), {}
         new.store = self.group(0)._start_copy(name, KvMachine, new._serve_controller if self._service else None)
@@ -279,7 +280,7 @@ class SimCluster(CrashableGroups):
         return new
 
     def _servers(self, gid: int) -> tuple[str, ...]:
-        """The addresses of a group that the controllers are told."""
+        """Return the addresses to give the controllers for group `gid`: those in `_listed`, or else the real ones."""
         return self._listed.get(gid) or self.group(gid)._addresses
 
     def _client_host(self, kind: str = "client") -> SimHost:
@@ -287,7 +288,7 @@ class SimCluster(CrashableGroups):
         return self._world._host(f"{kind}-{next(self._hosts)}")
 
     def _controller(self) -> SimController:
-        """A controller on a new host of a client, as in the labs."""
+        """Create a standalone controller on a new client host, as in the labs."""
         host = self._client_host("controller")
         rpc = self._world.net.rpc(host)
         rng = self._world.rng("store clerk", host.name)
@@ -305,11 +306,11 @@ class SimCluster(CrashableGroups):
         return SimController(host, controller)
 
     def _feature_level(self) -> int:
-        """The cluster's level, for a controller outside of group 0."""
+        """Return the cluster's current feature level, for a controller that runs outside group 0."""
         peers = self.store.peers.values() if isinstance(self.store, SimGroup) else ()
         return max((self._level, *(peer.level.committed() for peer in peers)))
 
-    def client(  # type: ignore[override]  # it is older than `Cluster.client`, which `shardkv_both` gives instead
+    def client(  # type: ignore[override]  # it predates `Cluster.client`, which `shardkv_both` uses instead
         self,
         host: SimHost | None = None,
         *,
@@ -318,11 +319,12 @@ class SimCluster(CrashableGroups):
         sessions: bool = True,
         resend: bool = False,
     ) -> Client:
-        """A client of the key/value service, on a new host or on this one. Its calls wait forever unless they have a
-        deadline. In a `World` it is on the host that calls this.
+        """Return a client of the key/value service, on `host` or else on a new host. Its calls wait forever unless they
+        have a deadline. In a `World` it is on the host that calls this.
 
-        It asks the controller peers for the configuration, as in production. With `own_controller` it reads the configuration
-        from their store itself, as in the labs. That is the default in a cluster without controller peers.
+        It asks the controller peers for the configuration, as in production. With `own_controller` it reads the
+        configuration from their store itself, as in the labs. That is the default in a cluster without controller
+        peers.
         """
         self._world._has_patient_client |= deadline_s is None
         machine = host or self._client_host()
@@ -339,7 +341,7 @@ class SimCluster(CrashableGroups):
         return kv
 
     def _store_router(self, rpc: RpcClient, machine: SimHost, rng: Random) -> Router:
-        """A router that reads the configuration from the store."""
+        """Return a router that reads the configuration directly from the store, without asking a controller."""
         store = RemoteStore(make_group_client(rpc, self.store._addresses, rng=rng))
         reader = Controller(
             store, self._group_caller_factory(rpc, machine.name), nonce=b"", shards=self._shards, cluster=self._id
@@ -371,7 +373,7 @@ class SimCluster(CrashableGroups):
         group = self._group(gid)
         newest = max((one.node.core.state for one in group.peers.values()), key=attrgetter("commit"), default=None)
         learners = [] if newest is None else [one.id for one in newest.committed_membership.learners]
-        peer = min(learners, default=1 + max(group._incarnations))  # a learner is left from a call that has failed
+        peer = min(learners, default=1 + max(group._incarnations))  # reuse a learner left by a failed call
         if peer in group.names:
             group.start(peer)
         else:
@@ -421,7 +423,7 @@ class SimCluster(CrashableGroups):
         group._membership = Membership(members, level=group._membership.level)
         for one in self._raft_groups():
             one._controllers = self.store._addresses
-        for client in self._controller_clients:  # those of a real cluster read the addresses for each call
+        for client in self._controller_clients:  # a real cluster's clients reread the addresses for each call
             client._group.add_addresses(self.store._addresses, replace=False)
         if any(self._cuts):
             self._cut(self._cuts)
@@ -435,7 +437,7 @@ class SimCluster(CrashableGroups):
         """Start all peers, and create the first configuration."""
         for gid in range(1, groups + 1):
             self.group(gid)
-        if isinstance(self._world, WorldAdapter):  # real peers ask for the controllers' leader often until there is one
+        if isinstance(self._world, WorldAdapter):  # real peers would keep polling until the controllers have a leader
             await self.start_group(0).wait_leader()
         for group in self._raft_groups():
             group.start()
@@ -461,7 +463,8 @@ class SimCluster(CrashableGroups):
 
 
 def _copy_with_current_members(group: SimGroup) -> SimGroup:
-    """Return a copy that keeps the present members and runs none of them, from which a removed peer can start."""
+    """Return a copy of `group` with the current member list and no running peers. A removed peer can later be started
+    from it."""
     known = copy(group)
     known.names, known._incarnations, known.peers = dict(group.names), dict(group._incarnations), _RunningPeers(known)
     known._disk_faults = {}

@@ -1,5 +1,5 @@
-"""The named points of simulated peers. All peers of a world share the failpoints of one process, so this module finds out
-which of them has reached one."""
+"""Named crash points in simulated peers. All peers of a world share the failpoints of one process, so this module finds
+out which peer has reached a point."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from shardkv.tools.testkit.world.base.tasks import is_running_under
 
 @contextmanager
 def watching_points(group: SimGroup, seen: Callable[[int, str], None]) -> Iterator[None]:
-    """While the block runs, call `seen(peer, point)` whenever a peer of the group is at a point. It may `kill` peers."""
+    """While the block runs, call `seen(peer, point)` whenever a peer of `group` reaches a named point. `seen` may
+    `kill` peers."""
     with watching_all_points(lambda: [group], lambda _, peer, point: seen(peer, point)):
         yield
 
@@ -27,7 +28,8 @@ def watching_points(group: SimGroup, seen: Callable[[int, str], None]) -> Iterat
 def watching_all_points(
     groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup, int, str], None]
 ) -> Iterator[None]:
-    """As `watching_points`, for the groups that exist at each moment."""
+    """While the block runs, call `seen(group, peer, point)` whenever a peer reaches a named point. `groups` is called
+    each time, so groups that are created later are watched too."""
 
     def observe(point: Failpoint, by: object) -> None:
         for group in groups():
@@ -59,8 +61,11 @@ def _is_executing(peer: SimPeer, by: object) -> bool:
 
 
 def kill(group: SimGroup, peer: int, why: str, *, powered: bool = True) -> None:
-    """End a peer as `kill -9` does, also in the middle of its own code. That may run on until it waits, but reaches neither
-    disk nor network. A start is ended by `CrashedDuringStart`. Unless the host stays `powered`, nobody hears of it."""
+    """End `peer` as `kill -9` does, even in the middle of its own code, and record `why` as the reason.
+
+    That code may run on until its next wait, but reaches neither disk nor network. If the peer is just starting, raise
+    `CrashedDuringStart`. With `powered=False` the host loses power, so other hosts are not notified.
+    """
     world, name = group._world, group.names[peer]
     world._down[name] = why
     world.net.hosts[name]._powered = powered
@@ -76,7 +81,10 @@ def kill_all(group: SimGroup, peers: Iterable[int], why: str) -> None:
 
 
 class SimCrashTrap:
-    """See `shardkv.tools.testkit.harness.crash_points.CrashTrap`. `seen` is for `watching_points`."""
+    """A trap that kills `peer` when it reaches `point` for the `occurrence`-th time since its last start.
+
+    See `shardkv.tools.testkit.harness.crash_points.CrashTrap`. Pass `on_point_reached` to `watching_points`.
+    """
 
     def __init__(self, group: SimGroup, peer: int, point: str, occurrence: int) -> None:
         self._group = group
@@ -87,11 +95,12 @@ class SimCrashTrap:
         self._struck = False
 
     def has_struck(self) -> bool:
-        """Whether the peer has crashed there."""
+        """Return whether the trap has crashed the peer."""
         return self._struck
 
     def on_point_reached(self, peer: int, point: str) -> None:
-        """A peer of the group is at a point."""
+        """Count that `peer` has reached `point`, and kill the peer if this is the occurrence that the trap waits
+        for."""
         if self._struck or (peer, point) != (self._peer, self._point):
             return
         world, name = self._group._world, self._group.names[peer]

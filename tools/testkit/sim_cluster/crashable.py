@@ -1,4 +1,4 @@
-"""The methods that a simulated cluster shares with one of real processes."""
+"""The fault and inspection methods of `Cluster`, implemented for simulated peers."""
 
 from __future__ import annotations
 
@@ -38,22 +38,24 @@ from shardkv.tools.testkit.world.base.current import unpatched
 
 
 class CrashableGroups(Cluster):
-    """The base of `SimCluster`."""
+    """The base class of `SimCluster`, which carries out the faults of `Cluster` (kill, pause, cut, wipe and so on) on
+    simulated groups."""
 
     _world: SimWorld
     _shards: int
     _copies: DiskCopies
     _left: dict[str, tuple[SimGroup, int]]
-    """For each removed peer, its group as it last knew it, and its number there."""
+    """For each removed peer, by name: a copy of its group with the members at the time of removal, and the peer's
+    number in it."""
 
     @abstractmethod
     def _raft_groups(self) -> list[SimGroup]:
-        """All Raft groups."""
+        """Return all Raft groups of the cluster."""
 
     def _find(self, name: str) -> tuple[SimGroup, int]:
         groups = self._raft_groups()
         found = [(group, peer) for group in groups for peer, its in group.names.items() if its == name]
-        if not found:  # only then, for the check lists all addresses, and `settle` looks for each peer in each round
+        if not found:  # the check is slow, and `settle` looks up every peer in every round
             self._check_peer_exists(name)
         return found[0]
 
@@ -186,7 +188,8 @@ class CrashableGroups(Cluster):
         return lambda: any(who == peer and isinstance(error, StoreError) for who, error in group._died[since:])
 
     def _reaches(self, one: str, other: str) -> bool:
-        """The network may have cuts of its own."""
+        """Return whether the links between the two hosts are open both ways. This asks the network, which may have cuts
+        that were not made through this cluster."""
         return self._world.net._blocked.isdisjoint([(one, other), (other, one)])
 
     def _has_disk(self, name: str) -> bool:

@@ -34,7 +34,7 @@ from shardkv.tools.testkit.world.base.current import unpatched
 
 
 def cluster_id(world: SimWorld) -> bytes:
-    """The id of the cluster in the directories that are written from this world."""
+    """Return the cluster id that is stamped into the directories written from `world`."""
     return world.rng("cluster id").randbytes(16)
 
 
@@ -63,7 +63,8 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
 
 
 def _copy_records(disk: MemoryDisk, txn: Any) -> None:
-    """The records are copied with their checksums, so that damage stays."""
+    """Copy all records of `disk` except the stamp into the LMDB transaction `txn`. They keep their checksums, so damage
+    is preserved."""
     for name, table in disk.tables.items():
         for key in table.keys:
             if (name, key) != ("meta", STAMP_KEY):
@@ -71,7 +72,7 @@ def _copy_records(disk: MemoryDisk, txn: Any) -> None:
 
 
 def write_copies(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
-    """`write_directories` for a test. Raises `DiskError`."""
+    """Call `write_directories`, but raise `DiskError` instead of `StoreError`, as tests expect."""
     try:
         return write_directories(groups, folder)
     except StoreError as error:
@@ -79,7 +80,8 @@ def write_copies(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
 
 
 class DiskCopies:
-    """The copies of one cluster's disks. They stay in `folder`, or else in a temporary one until the process exits."""
+    """Copies of one simulated cluster's disks as real directories. They are kept in `folder`, or else in a temporary
+    folder until the process exits."""
 
     def __init__(self, world: SimWorld, folder: Path | None = None) -> None:
         self._id = cluster_id(world)
@@ -90,7 +92,8 @@ class DiskCopies:
             world._faults.checks.append(self.changed)
 
     def write(self, groups: Sequence[SimGroup], *, whole: bool = False) -> Path:
-        """A new directory with their disks. If they are the `whole` cluster, it lists them, so that a lost one is missed."""
+        """Copy the disks of `groups` into a new directory, and return it. With `whole`, also write a manifest of the
+        cluster, so that a reader notices a missing disk."""
         with unpatched():
             if self._folder is None:
                 self._folder = Path(mkdtemp(prefix="shardkv-disks-"))
@@ -115,12 +118,14 @@ class DiskCopies:
             shutil.rmtree(folder)
 
     def copy_peer(self, name: str, groups: Sequence[SimGroup], *, running: bool) -> Peer:
-        """A new copy of a peer's disk. The other peers lie beside it, for they know what is committed. Raises `DiskError`."""
+        """Copy the disks of `groups`, and open the copy of peer `name`. The other peers are copied too, because their
+        disks show what is committed. Raises `DiskError`."""
         with unpatched():
             return _Copy(**{**vars(open_peer(self.write(groups) / name)), "running": running})
 
     def changed(self, name: str | None = None) -> list[str]:
-        """Describe, once, each copy whose log or state the test has changed or deleted: of one peer, or of all."""
+        """Return a message for each copy whose log or state the test has changed or deleted, for peer `name` or for all
+        peers. Each copy is reported once."""
         with unpatched():
             places = [
                 at for at, marks in self._marks.items() if name in (None, at.name) and _file_fingerprints(at) != marks
@@ -143,7 +148,8 @@ def _format_group_toml(group: SimGroup) -> str:
 
 
 def open_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
-    """`shardkv.disks.open` for what `DiskCopies.write` has written."""
+    """Open a `folder` that `DiskCopies.write` has written, as `shardkv.disks.open` does. `is_running` says whether a
+    peer is up."""
     with unpatched():
         found = open_disks(folder)
     peers = {name: _Copy(**{**vars(peer), "running": is_running(name)}) for name, peer in found.peers.items()}
@@ -151,7 +157,7 @@ def open_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
 
 
 class _AllCopies(Disks):
-    """See `_Copy`."""
+    """A `Disks` whose methods use real files and processes, even when called from inside a `World`."""
 
     configurations = unpatched()(Disks.configurations)
     timeline = unpatched()(Disks.timeline)
@@ -161,10 +167,11 @@ class _AllCopies(Disks):
 
 @dataclass(frozen=True)
 class _Copy(Peer):
-    """It is read with real files and processes, also from inside a `World`."""
+    """A `Peer` on a copied disk whose methods use real files and processes, even when called from inside a `World`."""
 
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
-        """See `Peer.entries`. The world must not stay switched off while the caller goes through them."""
+        """See `Peer.entries`. All entries are read first, because the world's patches must be active again while the
+        caller iterates."""
         found: list[Entry] = []
         try:
             with unpatched():

@@ -33,9 +33,9 @@ class DiskConditions:
     announce_s: tuple[float, float] = (0.0001, 0.0005)
     """From the commit until the writer reports it."""
     stall: float = 0.0
-    """The share of commits that take longer ..."""
+    """The share of commits that stall, which means that they take `stall_s` longer."""
     stall_s: tuple[float, float] = (0.05, 1.5)
-    """... by this much."""
+    """The range of the extra time that a stalled commit takes."""
     error: float = 0.0
     """The share of commits that fail."""
     at_once: bool = False
@@ -44,13 +44,15 @@ class DiskConditions:
 
 _Job = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStep]
 KEPT_COMMITS = 8
-"""The part of a simulated reserve that is for work that has begun, and for votes."""
+"""How many commits of a simulated reserve are held back for votes and for work already in progress."""
 
 
 class SimWriter:
-    """Implements `Writer` on a simulated disk. `later(delay_s, act)` is the scheduler of the world. `hold(act)`
-    returns true while the peer is paused, and then calls `act` when it continues: commits go on during a pause,
-    but the peer hears of them later."""
+    """A `Writer` on a simulated disk.
+
+    `later(delay_s, act)` is the world's scheduler. `hold(act)` returns True while the peer is paused, and then calls
+    `act` when the peer resumes: commits go on during a pause, but the peer is told of them later.
+    """
 
     def __init__(
         self,
@@ -75,11 +77,12 @@ class SimWriter:
         self.commits = 0
         self.commit_s = 0.0
         self.room: int | None = None
-        """If another program has filled the disk: for how many more commits the reserve lasts."""
+        """How many more commits fit into the reserve after another program has filled the disk. None if the disk is not
+        full."""
         self.waits_for_space = False
         self._looks = 0
         self.before_commit: Callable[[], Any] = lambda: None
-        """As in `ThreadWriter`."""
+        """A hook that `commit_inline` calls just before it commits, as in `ThreadWriter`."""
         self._jobs: deque[_Job] = deque()
         self._kept: _Job | None = None
         self._result: Any = None
@@ -91,7 +94,7 @@ class SimWriter:
 
     @property
     def engine(self) -> MemoryEngine:
-        """The environment written to."""
+        """The storage engine that this writer commits to."""
         return self._engine
 
     @property
@@ -109,7 +112,7 @@ class SimWriter:
         return int(self.room is not None and self.room <= KEPT_COMMITS)
 
     def stuck(self) -> bool:
-        """Whether the running commit still takes so long that the disk counts as hanging."""
+        """Return whether the disk counts as hanging: the running commit needs more than another 0.5 s."""
         return self._running and self._ends - trio.current_time() > 0.5
 
     def submit(

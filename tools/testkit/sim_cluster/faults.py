@@ -24,8 +24,8 @@ from shardkv.tools.testkit.sim_cluster.network import UNRELIABLE
 from shardkv.tools.testkit.world import World
 
 GroupFault = Callable[[SimGroup, int, Random], AbstractAsyncContextManager[str]]
-"""The fault lasts as long as its block. It gives a text that says whom it has hit. A fault may ignore the peer, and hit the
-whole group or all hosts."""
+"""A fault as a context manager that takes a group, a peer and a random generator. The fault lasts as long as the block,
+and yields a text that names its victims. It may ignore the peer, and hit the whole group or all hosts."""
 
 
 @asynccontextmanager
@@ -70,7 +70,7 @@ async def _cut_links(cut: Cut, group: SimGroup, peer: int, rng: Random) -> Async
 
 
 def cut_fault(cut: Cut) -> GroupFault:
-    """The fault that cuts the network like this."""
+    """Return a `GroupFault` that cuts network links in the pattern `cut`."""
     return partial(_cut_links, cut)
 
 
@@ -106,7 +106,7 @@ async def _force_snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncItera
 @asynccontextmanager
 async def _lose_disk(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
     if len(group.names) < 3:
-        yield ""  # nobody could replace it
+        yield ""  # the remaining peers would have no majority to replace it
         return
     group.crash(peer)
     yield group.names[peer]
@@ -127,7 +127,7 @@ FAULTS: dict[str, GroupFault] = {
     "snapshot": _force_snapshot,
     **{name: cut_fault(cut) for name, cut in CUTS.items()},
 }
-"""All kinds, by name. `docs/reference/faults.md` says what each of them does."""
+"""All kinds of fault, by name. `docs/reference/faults.md` says what each of them does."""
 ALL_KINDS = tuple(FAULTS)
 
 
@@ -164,7 +164,8 @@ async def inject(
     every_s: float,
     lasts_s: float,
 ) -> dict[str, int]:
-    """`inject_faults` with any table of faults. Returns how many there were of each kind."""
+    """Inject random faults of `kinds` from the table `faults` into `groups`, as `inject_faults` does. Return how many
+    of each kind were injected."""
     world, done = groups[0]._world, dict.fromkeys(kinds, 0)
     rng = world.rng("faults", *(group._gid for group in groups), world.now())
     until = world.now() + seconds

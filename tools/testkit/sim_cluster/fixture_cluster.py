@@ -27,7 +27,7 @@ from shardkv.tools.testkit.world import World
 
 
 class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
-    """A cluster among the hosts of `world`. The copies of its disks go into `folder`."""
+    """The cluster of `shardkv_both` in its simulated run, on hosts of `world`. Copies of its disks go into `folder`."""
 
     def __init__(self, world: World, layout: Layout, faults: FaultLog, folder: Path) -> None:
         inner = sim_world_of(world)
@@ -44,9 +44,9 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
         self._layout = layout
         self._peer_ends: list[PeerExit] = []
         self._fatal_bug: PeerExit | None = None
-        """The error of a peer that has ended the whole simulation."""
+        """The exception in a peer that ended the whole simulation, or None."""
         self._test_was_at: list[tuple[FrameType, int]] = []
-        """The frames in which the test waited at that moment."""
+        """The stack frames in which the test was waiting when `_fatal_bug` happened."""
 
     @asynccontextmanager
     async def _started(self) -> AsyncIterator[None]:

@@ -71,13 +71,13 @@ T = TypeVar("T")
 
 
 def server_name(gid: int, peer: int) -> str:
-    """The name of a peer, which is also its address in a simulation."""
+    """Return the name of a peer, which is also its address in a simulation."""
     return peer_name(gid, peer)
 
 
 @dataclass(slots=True)
 class SimPeer:
-    """A peer that is running. `died` ends it because of an error."""
+    """A running simulated peer. Call `died(error)` to end it because of an error."""
 
     host: SimHost
     node: Node
@@ -89,24 +89,25 @@ class SimPeer:
     died: Callable[[BaseException], None]
     tasks: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     nursery: trio.Nursery | None = None
-    """For further tasks, while the peer runs."""
+    """The nursery in which to start more tasks while the peer runs."""
     replica: RaftReplica | None = None
-    """If it is a real peer."""
+    """The production `RaftReplica` if this is a real peer, or None on the network of messages."""
     service: Service | None = None
-    """What a real peer runs beside its group, if it is a controller."""
+    """The service that a real peer runs next to Raft if it is a controller."""
 
     @property
     def level(self) -> Level:
-        """The level of its group. All simulated peers run this program."""
+        """The feature level of the peer's group. All simulated peers run the same version of the program."""
         return GroupLevel(self.node, lambda peer: LEVEL) if self.replica is None else self.replica.level
 
     def _fill_disk(self, commits: int | None) -> None:
-        """Another program fills its disk, and each reserve lasts for so many commits. With None, there is space again."""
+        """Simulate another program filling the peer's disk: each database's reserve lasts for `commits` more commits.
+        None frees the space again."""
         self.log.room = self.state.room = commits
         self.node.no_space = commits is not None
 
     def crash(self) -> None:
-        """End it at once. Nothing that it does from now on reaches its disks or the network."""
+        """End the peer at once. Nothing that it does from now on reaches its disks or the network."""
         self.host.alive = False
         self.log.fence()
         self.state.fence()
@@ -127,7 +128,8 @@ def _with_admin_requests(forming: Formation, peer: Callable[[Call], None], sink:
 
 
 class _RunningPeers(dict[int, SimPeer]):
-    """The peers of a group that are up. The `KeyError` for another one says what is wrong."""
+    """The running peers of a group, by number. Looking up any other peer raises a `KeyError` that says why it is
+    missing."""
 
     def __init__(self, group: SimGroup) -> None:
         self._group = group
@@ -141,7 +143,7 @@ class _RunningPeers(dict[int, SimPeer]):
 
 
 def rpc_methods_for(gid: int) -> Methods:
-    """The calls of a group, as with real peers."""
+    """Return the RPC methods that group `gid` serves, which are the same as on real peers."""
     return CONTROLLERS_METHODS if gid == 0 else METHODS
 
 
@@ -174,17 +176,18 @@ class SimGroup:
         self._other_lease: set[int] = set()
         """Peers that start with the opposite of `lease_reads`."""
         self._mixes_timeouts = False
-        """Whether a peer may have longer time-outs than `config` at each start, as if its file was edited."""
+        """Whether each start of a peer may draw longer timeouts than `config`, as if its settings file had been
+        edited."""
         self._sessions_max = sessions_max
         self._compare = compare
-        """Whether a peer whose state differs from the majority's finds that out, and gets a new one."""
+        """Whether peers compare their state, so that one that differs from the majority notices and gets a new copy."""
         self._forms_itself = forming
         """Whether each peer creates its own disk, like `serve --new`. Otherwise all disks are created together."""
         self._service = service
         self._unserved: set[int] = set()
         """Real peers for which `service` has not been called since they opened their disk."""
         self._controllers: Sequence[str] = ()
-        """The addresses of the controllers, as its peers tell them."""
+        """The controllers' addresses, which this group's peers pass on to clients."""
         self.names = {i: server_name(gid, i) for i in range(peers)}
         self._membership = Membership(tuple(Member(i, i + 1) for i in range(peers)), level=level)
         self._incarnations = {m.id: m.incarnation for m in self._membership.voters}
@@ -193,7 +196,7 @@ class SimGroup:
         installed."""
         self._made: set[str] = set()
         self._known: dict[str, tuple[int, ...]] = {}
-        """The peers in the settings of each real peer: those that were there when its disk was made."""
+        """For each real peer, the peers listed in its settings: the members at the time when its disk was created."""
         self._watched = True
         self._died: list[tuple[int, BaseException]] = []
         self._damaged: set[int] = set()
@@ -201,7 +204,7 @@ class SimGroup:
         self._disk_faults: dict[int, DiskFaults] = {}
         """The disk faults that a test has injected, by peer number. They stay in force when a peer restarts."""
         self._repaired: list[tuple[int, str]] = []
-        """What peers found damaged on their disks when they started."""
+        """The damage that peers found on their disks at startup, as (peer, description)."""
 
     @property
     def _addresses(self) -> tuple[str, ...]:
@@ -212,7 +215,7 @@ class SimGroup:
         return self._world.net._address(self.names[peer]) if peer in self.names else None
 
     def _hosts(self, peer: int = 0) -> Hosts:
-        """The hosts of the network, for a cut around this peer."""
+        """Return the hosts of the network, arranged for drawing a network cut around `peer`."""
         return Hosts(*self._world.net._host_and_client_names(), tuple(self.names.values()), self.names[peer])
 
     def start(self, *peers: int) -> None:
@@ -221,7 +224,8 @@ class SimGroup:
             if peer not in self.peers:
                 with self._world._starting_peer(self.names[peer]):
                     self._start(peer)
-        # Callers use at once what `service` makes. Our own services come later, because they need the peer's server.
+        # Start a user's `service` right away, because callers use its result at once. The built-in services start
+        # later, because they need the peer's server.
         for peer, alive in list(self.peers.items()):
             if isinstance(alive.host, TcpHost) and not isinstance(alive.machine, VersionedMachine):
                 alive.host.machine._system.in_context(self._start_service_once, peer)
@@ -264,7 +268,8 @@ class SimGroup:
 
     @property
     def _slowest_config(self) -> RaftConfig:
-        """The longest time-outs that a peer may have. They are to `config` what those of a file are to the defaults."""
+        """The Raft config with the longest timeouts that a peer may draw. They exceed `config` by about as much as a
+        settings file may exceed the defaults."""
         config = self._config
         if not self._mixes_timeouts:
             return config
@@ -304,7 +309,7 @@ class SimGroup:
             self._start_node(peer, host, hardware, machine)
 
     def _apply_disk_faults(self, peer: int) -> None:
-        """Make the disk of a peer that is up behave as `_disk_faults` says."""
+        """Make the disk of the running `peer` behave as `_disk_faults` says."""
         alive, faults, disk = self.peers[peer], self._disk_faults.get(peer, DiskFaults()), self._world._disk_conditions
         if faults.fails:
             disk = replace(disk, error=1.0)
@@ -325,7 +330,8 @@ class SimGroup:
     # --- a real peer -------------------------------------------------------------------------------------------------
 
     def _settings(self, peer: int, host: TcpHost, machine: StateMachine) -> PeerSettings:
-        """What its file would say. Of later members it has to learn by itself."""
+        """Return the settings that a real peer would read from its file. Members added later are not listed: the peer
+        must learn of them itself."""
         if host.name not in self._known:
             # `names` may have removed peers, too. A file has no room for all, so the oldest are left out.
             too_many = sorted(self.names.keys() - {peer})[: max(0, len(self.names) - MAX_VOTERS)]
