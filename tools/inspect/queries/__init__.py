@@ -1,6 +1,7 @@
-"""The answers to the questions about one peer in `verbs.VERBS`, as objects for JSON.
+"""The queries that read one peer's disk and return JSON-ready objects. `verbs.VERBS` lists them.
 
-The rule and the terms of `shardkv.tools.inspect.disk` hold here too. That package answers a few questions itself.
+The rule and the terms of `shardkv.tools.inspect.disk` hold here too. That package implements a few of the queries
+itself.
 
     peer_info         says who a peer is, and what it would recover (`inspect info`)
     dump_log          chooses entries, and shows them (`inspect log`)

@@ -1,4 +1,5 @@
-"""The entries of a file `cut-entries.N` (`shardkv.peer.cut_entries`), for `inspect log FILE`."""
+"""The query behind `inspect log FILE`: it lists the entries that a repair cut from a log and saved in a file
+`cut-entries.N` (see `shardkv.peer.cut_entries`)."""
 
 from __future__ import annotations
 
@@ -42,7 +43,7 @@ def dump_cut_entries(file: Path, form: str, **options: Any) -> Iterator[Row]:
 
 
 def _filter_entries(entries: Iterable[Entry], wanted: EntryFilter, style: DisplayStyle) -> list[Entry]:
-    """Return the entries that meet the conditions, cut first to `tail` and then to `limit`."""
+    """Return the entries that match `wanted`. Its `tail` is applied first, and then its `limit`."""
     chosen = [entry for entry in entries if _is_in_range(entry, wanted) and wanted.matches(entry, style)]
     if wanted.tail is not None:
         # `chosen[-tail:]` would keep all entries for a tail of 0.

@@ -1,8 +1,7 @@
-"""A peer's log, entry by entry: choose entries, and show them.
+"""The query behind `inspect log`: it filters the entries of a peer's log and formats them.
 
-A log is shown as text that is made here, where it is read, because passing on one object for each entry takes ten
-times as long. `dump_log` yields the text in blocks, so that several processes can share a long log
-(`reader_client.log_lines`).
+The text is formatted here, in the process that reads the log, because sending one object per entry takes ten times as
+long. `dump_log` yields the text in blocks, so that several processes can share a long log (`reader_client.log_lines`).
 """
 
 from __future__ import annotations
@@ -48,15 +47,16 @@ from shardkv.wire.protocol import KeyCommand, Transact
 
 @dataclass(frozen=True)
 class EntryFilter:
-    """The conditions on the entries to show.
+    """The conditions that select which log entries are shown.
 
-    An entry must meet all conditions. For those on keys, shards, sessions, authors and commands it is enough that one of
-    its operations does. `limit`: only the first so many entries, `tail`: only the last.
+    An entry must meet all conditions. For the conditions on keys, shards, sessions, authors and commands, it is enough
+    that one of its operations does. `limit` keeps only that many entries from the start, and `tail` that many from the
+    end.
 
-    `key` and `prefix` are in hex. `by` is an author as `token_name` words it, or only the noun, name or id in that.
-    `session` is [client] or [client, sequence number]; a client also fits if its number begins with the
-    hex digits `client`. Times are in ms since 1970. Those that `of_day` names count from the beginning of the day on
-    which the log ends; only callers before 0.8.0 send it.
+    `key` and `prefix` are in hex. `by` is an author as `token_name` formats it (such as "token shop"), the part of that
+    after the first word, or a token id. `session` is [client] or [client, sequence number]; a client also matches if
+    its number begins with the hex digits `client`. Times are in ms since 1970. The time fields named in `of_day` count
+    instead from the start of the day on which the log ends; only callers older than 0.8.0 send `of_day`.
     """
 
     first: int = 0
@@ -77,12 +77,13 @@ class EntryFilter:
 
     @cached_property
     def command(self) -> str | None:
-        """The kind of operation that is wanted, if `kind` is one."""
+        """The kind of operation to filter by: `kind`, or None if that is unset or names a kind of log entry."""
         return None if self.kind in KIND_NAMES.values() else self.kind
 
     @cached_property
     def filters_operations(self) -> bool:
-        """Whether there is a condition on operations."""
+        """Whether any condition applies to the operations inside an entry: command, key, prefix, author, shard or
+        session."""
         return any(one is not None for one in (self.command, self.key, self.prefix, self.by, self.shard, self.session))
 
     @cached_property
@@ -102,7 +103,7 @@ class EntryFilter:
         return prefix, parse_displayed_key(prefix)
 
     def matches_key(self, key: bytes) -> bool:
-        """Return whether this is a key that was asked for. Without a condition on keys, all are."""
+        """Return whether `key` matches the filter's key or prefix. If the filter has neither, every key matches."""
         return key in self._keys if self.key is not None else key.startswith(self._prefixes)
 
     def matches(self, entry: Entry, style: DisplayStyle) -> bool:
@@ -183,10 +184,10 @@ def _first_word(one: DecodedOperation, style: DisplayStyle) -> str:
 def style_of(
     peer: OpenPeer, shards: int | None = None, authors: bool = False, names: Row | None = None, **style: Any
 ) -> DisplayStyle:
-    """Return the style for a peer's entries.
+    """Return the `DisplayStyle` for showing the entries of `peer`.
 
-    The keys of the controllers are in no shard. With `authors`, each operation has its author; `names` are those of earlier
-    tokens.
+    The style has no shard count for a controller, whose keys are in no shard. With `authors`, each operation is shown
+    with its author; `names` supplies the names of earlier tokens.
     """
     controller = peer.stamp.gid == 0
     style["author"] = cache(partial(token_name, directory=peer.directory, earlier=names)) if authors else None
@@ -197,9 +198,9 @@ def style_of(
 def _tail_start_index(
     newest: Iterable[Entry], wanted: EntryFilter, style: DisplayStyle, last: int, *, by_keys: bool
 ) -> int:
-    """Return the index at which the last `tail` wanted entries begin.
+    """Return the index of the first of the last `wanted.tail` matching entries, or `last` + 1 if there are none.
 
-    `by_keys`: an entry counts once for each of its keys.
+    `newest` yields the entries from newest to oldest. With `by_keys`, an entry counts once for each of its keys.
     """
     first = last + 1
     left = wanted.tail
@@ -221,7 +222,8 @@ def _tail_start_index(
 
 
 def _resolve_times_of_day(wanted: EntryFilter, source: EntrySource) -> EntryFilter:
-    """Return `wanted` with its times of day placed on the day of the last entry that has a time."""
+    """Return `wanted` with its times of day turned into absolute times, on the day of the last entry that has a
+    timestamp."""
     times = (one.time_ms for one in source.backwards(source.low, source.high))
     day = next(filter(None, times), 0) // DAY_MS * DAY_MS if wanted.of_day else 0
     return replace(wanted, **{name: getattr(wanted, name) + day for name in wanted.of_day})
@@ -230,9 +232,9 @@ def _resolve_times_of_day(wanted: EntryFilter, source: EntrySource) -> EntryFilt
 # --- a log as text ---------------------------------------------------------------------------------------------------
 
 BLOCK = 2048
-"""Entries in a block."""
+"""The number of log entries in one block, which is the unit of work that reader processes share."""
 BLOCK_CHARS = 1 << 20
-"""A block with more text than this is passed on in parts."""
+"""The number of characters after which a block's text is split and sent in several parts."""
 
 
 EntryWithOutcomes = tuple[Entry, list[Row | None] | None]
@@ -257,16 +259,16 @@ def dump_log(
     jsonl), diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the
     outcomes), sizes (JSON with `operation_sizes`), or count for no text. With `outcomes`, each operation has its
     outcome. With `kept`, compacted entries come from the kept past. `lines` is {form, gid, runs [[first, last,
-    peers]]}: the entries of these runs are committed and not forked, and become objects of `cluster_log_line`. A block
-    then has a list `rows` of all its objects, and no text.
+    peers]]}: the entries in these index ranges are known to be committed and not forked, and are rendered here by
+    `cluster_log_line`. A block then has a list `rows` of all its objects, and no text.
 
-    First comes {first, last, readers, heading}: the indexes to look at, how many processes should share them, and the
-    lines above a table. Then, for each block: {text, counts (by kind), shown (the last index in the text), through (the
-    last one that was looked at), more (whether the block goes on)}. This process reads every `readers`-th block, from
-    number `reader` on. The first process gets no `within`: it finds out which indexes there are, and reads them alone if
-    there are at most `alone` + 1.
+    The first object is {first, last, readers, heading}: the indexes to look at, how many processes should share them,
+    and the lines above a table. Then, for each block: {text, counts (by kind), shown (the last index in the text),
+    through (the last one that was looked at), more (whether the block goes on)}. This process reads every `readers`-th
+    block, from number `reader` on. The first process is called without the index range `within`: it determines that
+    range, and reads all of it alone if it has at most `alone` + 1 entries.
 
-    It reads on past damaged entries, and raises `CorruptLog` for them at the end. Also raises `StoreError`, and
+    It continues past damaged entries, and raises `CorruptLog` for them at the end. Also raises `StoreError`, and
     `NothingToRead` for a kvsrv.
     """
     conditions = {one.name: options.pop(one.name) for one in fields(EntryFilter) if one.name in options}
@@ -281,8 +283,8 @@ def dump_log(
             raise ShardsUnknown
 
         first, last = within or _wanted_range(wanted, source)
-        # Outcomes and a controller's words depend on earlier entries. And each further process would have to load the
-        # recent past, or copy a file that is cut off, for itself.
+        # Outcomes and the descriptions of a controller's records depend on earlier entries. And each further process
+        # would have to load the recent past, or copy a file that is cut off, for itself.
         is_hard_to_share = outcomes or kept or style.controller or peer.cut
         if within is None and (last - first <= alone or is_hard_to_share):
             readers = 1
@@ -293,7 +295,7 @@ def dump_log(
         yield {"first": first, "last": last, "readers": readers, "heading": heading, **peer.warning()}
 
         writer = BlockFormatter(peer.name, wanted, style, form, lines)
-        # A controller's record is worded by what is new in it, so the formatter needs the earlier ones.
+        # A controller's record is described by what has changed in it, so the formatter needs the earlier ones.
         if style.controller:
             # One block bounds the cost. Without an older record, it says what the new one holds instead of what has
             # changed.
@@ -306,13 +308,14 @@ def dump_log(
 
 
 def _wanted_range(wanted: EntryFilter, source: EntrySource) -> tuple[int, int]:
-    """Return the first and the last wanted index that the source has."""
+    """Return the first and last index to read: the filter's index range, clipped to the entries that `source` has."""
     last = source.high if wanted.last is None else min(source.high, wanted.last)
     return max(source.low, wanted.first), last
 
 
 def _format_blocks(writer: BlockFormatter, source: EntrySource, starts: range, last: int) -> Iterator[Row]:
-    """Yield the blocks that begin at `starts`, without outcomes, until the writer's limit is reached."""
+    """Yield the formatted blocks that begin at the indexes `starts`, without outcomes. Stop when `writer` reaches its
+    limit."""
     for start in starts:
         end = min(start + BLOCK - 1, last)
         items = source.forwards(start, end)
@@ -322,7 +325,7 @@ def _format_blocks(writer: BlockFormatter, source: EntrySource, starts: range, l
 
 
 def _raise_for_damage(gaps: list[Gap]) -> None:
-    """Raise `CorruptLog` unless all gaps come from a running peer's compaction."""
+    """Raise `CorruptLog` if any of `gaps` is caused by damage, and not just by a running peer's compaction."""
     if damage := [gap for gap in gaps if gap.damage]:
         more = f"; and {len(damage) - 1} more places" if len(damage) > 1 else ""
         raise CorruptLog(f"log/entries: {damage[0].text}{more}")
@@ -372,15 +375,16 @@ def _with_outcomes(
 
 
 def _key_name(key: bytes) -> str:
-    """Show a key, in quotes only if it could not be typed otherwise, or would look like a binary key."""
+    """Format `key` for display. It is quoted only if it could not be typed otherwise, or would look like a binary
+    key."""
     return key.decode() if key and is_text(key) and parse_displayed_key(key) == key else quote_bytes(key, len(key))
 
 
 class BlockFormatter:
-    """A formatter of the wanted entries as blocks of text.
+    """A formatter that turns the log entries that match a filter into blocks of text.
 
-    `left` is how many more are wanted, `gaps` what could not be read. For `lines`, see `dump_log`. `is_cut` means that a
-    repair has cut the entries from their log.
+    `left` is the number of entries that may still be shown, and `gaps` collects the ranges that could not be read. For
+    `lines`, see `dump_log`. `is_cut` means that a repair has cut the entries from their log.
     """
 
     def __init__(
@@ -402,13 +406,15 @@ class BlockFormatter:
         self.gaps: list[Gap] = []
 
     def feed_context(self, found: Iterable[Entry | Gap]) -> None:
-        """Give the formatter entries that are not shown, so that it knows what is new in later ones."""
+        """Pass earlier entries to the formatter without showing them, so that it can say what has changed in later
+        entries."""
         for entry in found:
             if isinstance(entry, Entry):
                 self._narrator.lines(entry)
 
     def block(self, found: Iterable[EntryWithOutcomes | Gap], end: int) -> Iterator[Row]:
-        """Yield the wanted ones of these entries as a block, in parts if they are long."""
+        """Yield the matching entries of `found` as one block that ends at index `end`. A long block is yielded in
+        several parts."""
         lines: list[str] = []
         rows: list[Row] = []
         counts: Counter[str] = Counter()
@@ -456,7 +462,7 @@ class BlockFormatter:
         return entry_heading(entry) | {"sizes": sizes}
 
     def text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
-        """Format one entry in the writer's form."""
+        """Return the text of `entry` in the output format that was given as `form`."""
         if self._form == "sizes":
             return self._encode(self._sizes(entry))
         if self._form == "diag":
@@ -484,7 +490,8 @@ class BlockFormatter:
                     continue
                 fitting.append(operation_row)
                 command = operation.command
-                # A line may be cut, so a transaction that also has other keys gets new words, with the wanted ones first.
+                # A line may be cut, so a transaction that also has other keys is described again, with the wanted keys
+                # first.
                 if text := self._narrator.format_for_keys(command, wanted.matches_key):
                     operation_row["text"] = text
                 if outcomes is not None:
@@ -497,7 +504,10 @@ class BlockFormatter:
 
 
 def _prerender_line(row: Row, lines: Row) -> Row:
-    """Make an entry's line if it is in one of the runs (see `dump_log`). Only the caller knows the marks of the others."""
+    """Render `row` as a finished output line if its index is in one of the ranges `lines["runs"]` (see `dump_log`).
+
+    Any other row is returned unchanged, because only the caller knows whether it is committed or forked.
+    """
     for first, last, peers in lines["runs"]:
         if first <= row["index"] <= last:
             row |= {"gid": lines["gid"], "peers": peers, "fate": "yes", "forked": False}

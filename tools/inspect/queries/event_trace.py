@@ -1,7 +1,7 @@
-"""What a peer's log and journal say of the past, for the commands that put several peers side by side.
+"""Two summaries of a peer's log and journal, the sketch and the trace, for the commands that compare several peers.
 
-Both answers begin with the object of `peer_summary`; that of `trace` also has the `shape` of the log, if it can be read.
-Then come, for a peer with a log:
+Both begin with the result of `peer_summary`; in a trace it also has the `shape` of the log, if that can be read. For a
+peer with a log, these objects follow:
 
     sketch   {"rows": [[index, term, digest, kind, voters | null] ...]}, for comparing the log of a running peer. In place
              of entries that cannot be read, the row is [first, last, text, "gap", null]
@@ -45,11 +45,12 @@ from shardkv.tools.inspect.queries import peer_info
 from shardkv.tools.inspect.text.formatting import Row
 
 BATCH = 512
-"""Rows of a sketch in one object, and the most digests of a run."""
+"""The maximum number of sketch rows, or of entry digests, in one yielded object."""
 
 
 def trace_header(peer: OpenPeer) -> Row:
-    """Return what `peer_info.peer_summary` says of the peer, and `voters`: those as of the log's base, none of a kvsrv."""
+    """Return the first object of a trace or sketch: `peer_info.peer_summary`, plus the `voters` as of the log's base
+    (empty for a kvsrv)."""
     voters: list[list[int]] = []
     if "log" in peer.engines:
         with peer.log.read() as log:
@@ -61,7 +62,11 @@ def trace_header(peer: OpenPeer) -> Row:
 
 
 def digest_rows(directory: Path) -> Iterator[Row]:
-    """Yield the sketch that the module's docstring describes. Raises `StoreError` and `CodecError`."""
+    """Yield a header, and then batches of [index, term, digest, kind, voters] for the entries of the log in
+    `directory`.
+
+    This is the sketch that the module's docstring describes. Raises `StoreError` and `CodecError`.
+    """
     with open_log(directory) as peer:
         yield trace_header(peer)
         if "log" not in peer.engines:
@@ -86,10 +91,11 @@ def digest_rows(directory: Path) -> Iterator[Row]:
 def read_event_trace(
     directory: Path, known: Sequence[tuple[int, int, int]] = (), compared: str = ""
 ) -> Generator[Row, None, None]:
-    """Yield the trace that the module's docstring describes.
+    """Yield a header, and then the events in the journal and the log of the peer in `directory`, as the module's
+    docstring describes.
 
-    Compacted entries that are `known`, as (group, first, last), may be left out. `compared` is as of
-    `peer_traces.read_trace`. Raises `StoreError` and `CodecError`.
+    `known` lists the ranges (group, first, last) that the caller already has; compacted entries in them may be left
+    out. For `compared`, see `peer_traces.read_trace`. Raises `StoreError` and `CodecError`.
     """
     with open_log(directory) as peer:
         head = trace_header(peer)
@@ -117,7 +123,10 @@ def read_event_trace(
 
 
 def read_event_traces(*directories: Path, known: Sequence[tuple[int, int, int]]) -> Iterator[Row]:
-    """Yield {trace: its objects} for the first directory, and for the next ones until one needs its recent past."""
+    """Yield {trace: the objects of `read_event_trace`} for each of `directories` in turn.
+
+    Stop before any directory, other than the first, that has compacted entries which `known` does not cover.
+    """
     for number, directory in enumerate(directories):
         with closing(read_event_trace(directory, known)) as rows:
             head = next(rows)
@@ -128,7 +137,10 @@ def read_event_traces(*directories: Path, known: Sequence[tuple[int, int, int]])
 
 
 def _last_index_caller_lacks(known: Sequence[tuple[int, int, int]], gid: int, base: int) -> int:
-    """Return the last compacted index that the caller lacks, or 0. Only a known range that reaches `base` counts."""
+    """Return the last compacted index of group `gid` that the `known` ranges do not cover, or 0 if they cover all.
+
+    Only a range that reaches `base`, the last compacted index, is taken into account.
+    """
     # The recent past is read from its beginning, so only its end can be left out.
     return min([base, *(first - 1 for group, first, last in known if group == gid and last >= base)])
 
@@ -136,7 +148,8 @@ def _last_index_caller_lacks(known: Sequence[tuple[int, int, int]], gid: int, ba
 def _entry_rows(
     peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap], kind: str, compared: bool
 ) -> Iterator[Row]:
-    """Yield the events and gaps among `entries`, and their runs as objects of the type `kind`."""
+    """Yield the trace objects for `entries`: their events, their damaged gaps, and an object of type `kind` for each
+    run of consecutive entries of one term. With `compared`, a run includes its entries' digests."""
     run: Row | None = None
     digests: list[bytes] = []
     begun_copies: set[tuple[int, int]] = set()
@@ -186,7 +199,7 @@ def _entry_rows(
 def _current_config_number(peer: OpenPeer) -> int:
     """Return the number of the configuration in force, or 0 if it cannot be read.
 
-    `peer_info.committed_configuration` has it too, but loads all modules of a peer.
+    `peer_info.committed_configuration` also provides it, but imports all the modules of a peer.
     """
     # Committed entries may have a newer one than the stored state. If they cannot be applied, the stored one counts.
     for through_log in ("log" in peer.engines, False):

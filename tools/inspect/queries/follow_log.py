@@ -1,4 +1,4 @@
-"""Follow a peer's log as it grows."""
+"""The query behind `inspect follow`: it yields the new entries of a peer's log as they are appended."""
 
 from __future__ import annotations
 
@@ -27,18 +27,23 @@ from shardkv.tools.inspect.text.formatting import Row
 T = TypeVar("T")
 
 POLL_S = 0.003
-"""How often the number of the latest commit is read. Only if it has changed, the log is read."""
+"""The interval at which the log database's latest transaction id is polled. The log is read only if that id has
+changed."""
 ALIVE_S = 0.5
-"""How often it is checked whether the peer runs."""
+"""The interval between checks of whether the peer is running, and whether its log files were replaced."""
 OPENING_S = 30.0
-"""How long a peer may write without knowing of its readers. One that has lost a lock file usually does so for a second."""
+"""How long to retry opening a log whose peer is writing without seeing this reader. A peer that has lost a lock file
+usually does that for a second."""
 REMEMBERED = 8192
-"""How many shown entries are remembered, to find out from where on the log was replaced."""
+"""The number of shown entries whose terms are remembered, to detect from which index the log was overwritten."""
 
 
 class LogTail:
-    """What is new in a log since the last question. `next` is the first index that was not shown. Without `first` it
-    begins after the last entry."""
+    """A cursor on a log that yields what is new since the last `poll`.
+
+    `next` is the first index that has not been shown yet. It starts at `first`, or after the last entry if `first` is
+    None.
+    """
 
     def __init__(self, engine: LmdbEngine, first: int | None) -> None:
         self._engine = engine
@@ -49,13 +54,14 @@ class LogTail:
             self.next = first if first is not None else (index_range(txn)[1] or read_base(txn)[0].index) + 1
 
     def switch_engine(self, engine: LmdbEngine) -> None:
-        """Go on in a log that was opened again."""
+        """Continue from the same position in `engine`, after the log was reopened."""
         self._engine, self._txnid = engine, -1
 
     def poll(self) -> Iterator[Row | Entry]:
         """Yield new entries, and {event: truncated | compacted | unreadable, from, to}.
 
-        Yield nothing if there was no commit. Raises `StoreError`, and `PeerStarted`: then go on with `switch_engine`.
+        Yield nothing if the database has not changed. Raises `StoreError` and `PeerStarted`. After `PeerStarted`,
+        reopen the log and call `switch_engine`.
         """
         check_still_stopped()
         txnid = self._engine.last_txnid()
@@ -68,7 +74,8 @@ class LogTail:
         self._txnid = txnid
 
     def _checked_batch(self) -> tuple[list[Row | Entry], bool]:
-        """Read the next batch. If its pages may have been overwritten meanwhile, it is forgotten."""
+        """Read the next batch, as `_read_batch` does. If the peer may have overwritten its pages during the read,
+        restore the cursor and raise `PeerStarted`."""
         before = self.next, self._seen.copy()
         try:
             with self._engine.read() as txn:
@@ -111,9 +118,11 @@ class LogTail:
         return news, is_complete
 
     def _first_overwritten_index(self, txn: ReadTxn) -> int | None:
-        """Return the first shown index that holds another entry now, or none now.
+        """Return the first index that was shown but whose entry has since been replaced or removed, or None if there is
+        no such index.
 
-        The search goes backwards: if an entry is still the same, so are those before it. Compacted entries do not count.
+        The search goes backwards: if an entry is unchanged, so are all entries before it. Compacted entries are
+        ignored.
         """
         base, _ = read_base(txn)
         first = None
@@ -131,17 +140,18 @@ class LogTail:
         return first
 
     def mark_shown(self, index: int) -> bool:
-        """Record that an index is shown. Return whether it was shown before, with another entry."""
+        """Record that the entry at `index` is being shown. Return True if this or a later index was shown before, so
+        that the entry is a replacement."""
         before, self._highest = self._highest, max(self._highest, index)
         return index <= before
 
 
 def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
-    """Yield new entries with the keys of `log --json` and `again`.
+    """Yield the entries of the log in `directory` as they are appended, with the fields of `log --json` plus `again`.
 
-    `again` says that the index was shown before, with another entry. In between come {event: following | truncated |
-    compacted | unreadable | stopped | started | idle}. An idle event comes every second, so that this process notices when
-    its reader is gone. It runs as long as the process that has started it. Raises `StoreError`.
+    `again` means that the index was shown before, with another entry. Objects {event: following | truncated | compacted
+    | unreadable | stopped | started | idle} are mixed in. An idle event is sent every second, so that this process
+    notices when its reader is gone. It runs until the parent process exits. Raises `StoreError`.
     """
     with ExitStack() as opened:
         files = _log_inodes(directory)
@@ -167,7 +177,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
                     else:
                         yield item
             except PeerStarted:
-                # The peer does not know of this reader: it was stopped, or has another lock file now.
+                # The peer cannot see this reader: it was stopped when the log was opened, or has a new lock file.
                 _reopen(directory, opened, tail)
             now = time.monotonic()
             if now - checked_at >= ALIVE_S:
@@ -190,10 +200,13 @@ def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
 
 
 def _open(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
-    """Open the log in place of the one in `opened`, and `read` from it. Repeat both while the result may be invalid."""
+    """Close the log in `opened`, open it again, and return `read(peer)`.
+
+    Retry for up to `OPENING_S` on `PeerStarted`, which means that the pages that were read may have been overwritten.
+    """
     end = time.monotonic() + OPENING_S
     while True:
-        with suppress(PeerStarted):  # all that counts was checked when it was read
+        with suppress(PeerStarted):  # each earlier read has had its own check
             opened.close()
         try:
             peer = opened.enter_context(open_log(directory))
@@ -216,7 +229,7 @@ def _log_inodes(directory: Path) -> list[int]:
 
 
 def _is_peer_running(directory: Path) -> bool:
-    """Return whether a peer holds the lock of log/, according to the kernel's list if there is one."""
+    """Return whether a process holds the lock of log/. On Linux, this looks in /proc/locks."""
     if sys.platform != "linux":
         return has_owner(directory / "log")
     try:

@@ -1,9 +1,10 @@
-"""Replay a peer's history as far back as its log, undo window and exports reach, with what each operation did.
+"""A replay of a peer's history, with the outcome of each operation, as far back as its log, undo window and exports
+reach.
 
-What an operation did is found by applying it to the state before it. The states to begin with are the empty one, those
-of the exports, the first one of the window, and the stored one. Between them
-there may be entries without a known state. For those, only the replies
-are known that a session still remembers. `FullReplay.limits` says where that is so, and which entries are gone.
+An operation's outcome is found by applying it to the state before it. A replay can start from the empty state, an
+export's state, the first state of the undo window, or the stored state. Between those there may be entries whose state
+is unknown. For such entries, only the replies that a session still stores are known. `FullReplay.limits` says where
+that happens, and which entries are gone.
 """
 
 from __future__ import annotations
@@ -59,8 +60,11 @@ from shardkv.wire.protocol import Command, KeyCommand
 
 @dataclass(frozen=True)
 class PeerExtent:
-    """Which entries a peer has, and which state. Entries up to `base` are compacted. What is applied is committed
-    too. `replaced`: the state is a snapshot that the log does not lead to, so what it has of the same indexes may differ."""
+    """The range of log entries that a peer has, and the position of its stored state.
+
+    Entries up to `base` are compacted. `committed` is at least the applied index. `replaced` means that the stored
+    state is a snapshot that the log does not lead to, so the two may disagree about the same indexes.
+    """
 
     base: LogId
     last: int
@@ -71,28 +75,32 @@ class PeerExtent:
 
 
 def read_extent(peer: OpenPeer) -> PeerExtent:
-    """Return the reach of a peer at this moment. Raises `StoreError`, `NothingToRead` for a kvsrv."""
+    """Return the current range of the log of `peer` and the position of its stored state. Raises `StoreError`, or
+    `NothingToRead` for a kvsrv."""
     _ = peer.log  # raises for a kvsrv
     with peer.view() as view:
         return extent_in_view(view)
 
 
 def extent_in_view(view: PeerView) -> PeerExtent:
-    """Return the reach of a peer in a view."""
+    """Return the range of the log and the position of the stored state, as `view` sees them."""
     assert view.log is not None
     applied, _, state_hash = read_applied(view.meta)
     base, _ = read_base(view.log)
     last = index_range(view.log)[1] or base.index
     replaced = False
-    with suppress(CorruptRecord, CorruptLog):  # whoever reads the entries reports that
+    with suppress(CorruptRecord, CorruptLog):  # the code that reads the entries reports the damage
         replaced = not log_continues_state(view.log, applied)
     return PeerExtent(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash, replaced)
 
 
 @contextmanager
 def open_scratch_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Replayer]:
-    """Open a player whose effects go to the disk: to the state in a folder of `import_export_file`, or else to an empty
-    one."""
+    """Open a `Replayer` that writes to a scratch database on disk.
+
+    It starts from the state in `folder`, which `import_export_file` has created, or from an empty state in a temporary
+    directory if `folder` is None.
+    """
     with peer.view(shards) as view:
         machine = view.machine
     tables = state_tables(machine.tables)
@@ -108,7 +116,11 @@ def open_scratch_state(peer: OpenPeer, shards: int | None, folder: Path | None =
 
 
 def import_export_file(peer: OpenPeer, export: Path, folder: Path) -> PeerExtent:
-    """Import an export of the peer's group into a new folder. Raises `BadFile`, `FormatMismatch`."""
+    """Import the file `export` into the new directory `folder`, and return the extent of the imported peer.
+
+    Raises `BadFile`, or `FormatMismatch` if the export is from the first release, or from another cluster or group than
+    `peer`.
+    """
     import_peer(export, folder)
     if is_old_peer(folder):
         raise FormatMismatch(f"{export} is of the first release: `shardkv inspect import` it, then `shardkv upgrade`")
@@ -120,7 +132,8 @@ def import_export_file(peer: OpenPeer, export: Path, folder: Path) -> PeerExtent
 
 
 def check_export_meets_log(export: Path, there: PeerExtent, here: PeerExtent) -> None:
-    """Raise `NothingToRead` if entries between an export and the log of the peer are missing."""
+    """Raise `NothingToRead` if entries are missing between the end of `export` (extent `there`) and the start of the
+    peer's log (extent `here`)."""
     if there.committed < here.base.index:
         raise NothingToRead(
             f"{export} has the entries up to {there.committed}, and the log begins after {here.base.index}: "
@@ -129,7 +142,11 @@ def check_export_meets_log(export: Path, there: PeerExtent, here: PeerExtent) ->
 
 
 class ReplayStep(NamedTuple):
-    """An entry. `replay` is None if the state before it is not known. `later` is a later state."""
+    """One entry of a replay, with access to the state before it.
+
+    `replay` is None if that state is unknown. `later` is a view of a later state, whose sessions may still have the
+    entry's replies.
+    """
 
     entry: Entry
     replay: Replay | None
@@ -137,18 +154,22 @@ class ReplayStep(NamedTuple):
 
     @property
     def player(self) -> Replayer | None:
-        """The state before the entry, which is computed now. The caller applies the whole entry there, or none of it."""
+        """A `Replayer` at the state before the entry, computed on access, or None if that state is unknown. The caller
+        must apply either the whole entry to it or nothing."""
         return None if self.replay is None else self.replay.state_before(self.entry.id.index)
 
 
 class FullReplay:
-    """The past of a peer, with an `export` that the user names or else those that it has kept. Entries before `since` may
-    be left out. `shards` is the number of shards, None if it is not known. With `whole_log`, it follows a log that a
-    snapshot is replacing to its end, and not only as far as it is committed. With `skips`, it uses a `SkippingReplay`
-    where it can. For `shard`, see `Replay`.
+    """A replay of a peer's whole available history. It uses the file `export` if one is given, and otherwise the
+    exports that the peer has kept.
 
-    While `steps` runs, `start` becomes the first state that is used, in words, and `limits` fills with what is not known.
-    `damaged` says that damage is among the reasons, and `unknown` how many entries are missing or lack the state before them.
+    Entries before `since` may be left out. `shards` is the number of shards, or None if it is unknown. With
+    `whole_log`, a log that a snapshot is replacing is followed to its end, and not only as far as it is committed. With
+    `skips`, a `SkippingReplay` is used where possible. For `shard`, see `Replay`.
+
+    While `steps` runs, `start` is set to a description of the first state that is used, and `limits` collects what
+    could not be replayed. `damaged` says whether damage is among the reasons, and `unknown` counts the entries that are
+    missing or whose preceding state is unknown.
     """
 
     def __init__(
@@ -176,7 +197,7 @@ class FullReplay:
 
     @property
     def limits(self) -> list[str]:
-        """What is not known, in sentences."""
+        """Sentences for the user that say which parts of the history are missing or could not be replayed."""
         blind = (
             f"for entries {first}..{last} the state before them is gone: most outcomes and all expiries are not known"
             for first, last in self._blind
@@ -191,7 +212,7 @@ class FullReplay:
         return (step for step in self.walk() if not isinstance(step, Replayer))
 
     def walk(self) -> Generator[ReplayStep | Gap | Replayer, None, None]:
-        """Yield the `steps`, and between them a player for each state from which the replay goes on."""
+        """Yield what `steps` yields, and also a `Replayer` whenever the replay continues from a newly loaded state."""
         here = read_extent(self._peer)
         try:
             for export in self._exports(here):
@@ -233,9 +254,11 @@ class FullReplay:
                 yield source
 
     def _replay_source(self, source: OpenPeer, stack: ExitStack, name: str) -> Iterator[ReplayStep | Gap | Replayer]:
-        """Yield the entries of the peer or of an export: first those up to its state, then those after it.
+        """Yield the replay steps of `source`, which is the peer or an export: first for the entries up to its stored
+        state, then for the later ones.
 
-        `stack` holds the source, and is taken over if its state is used.
+        `stack` keeps `source` open. If the replay continues from the source's state, this object takes ownership of
+        what is on `stack`.
         """
         view = stack.enter_context(source.view(self._shards))
         assert view.log is not None
@@ -283,7 +306,7 @@ class FullReplay:
         yield from self._entries(source, view, last)
 
     def _start_from_empty(self, source: OpenPeer, window: UndoWindow, there: PeerExtent) -> Replay:
-        """Begin the replay of a complete log."""
+        """Return a `Replay` that starts from the empty state, for a log that is complete from entry 1."""
         player = self._held.enter_context(open_scratch_state(source, self._shards))
         log = window.view.log
         assert log is not None
@@ -295,12 +318,13 @@ class FullReplay:
         return Replay(player, self._shard)
 
     def _undo_log_start(self, window: UndoWindow, there: PeerExtent, low: int) -> int:
-        """Return the index from which the kept past is used.
+        """Return the index from which the replay should use the peer's recent past (its undo window).
 
-        It is that of the stored state if a replay from an export or from entry 1 is at hand, and no work can be saved.
+        Return the stored state's index, which leaves the window unused, if a replay from an export or from entry 1 is
+        available and the window would save no work.
         """
-        # The log goes on where the replay stands, no unwanted entries are left to skip, and the state there is known: it
-        # is that of the player, or the empty one.
+        # The log continues at the replay's position, no unwanted entries are left to skip, and the state there is
+        # known: it is that of the player, or the empty one.
         if self._done + 1 >= max(low, self._since) and (self._replay is not None or self._done == 0):
             return there.stored.index
         # The last state that can be restored before the next wanted entry, or else the earliest one.
@@ -309,7 +333,8 @@ class FullReplay:
         return there.stored.index if low == 1 and not 0 < kept < self._since else kept
 
     def _undo_log_steps(self, window: UndoWindow, stored: int) -> Iterator[ReplayStep | Replayer]:
-        """Yield the entries of the kept past that have not come yet."""
+        """Yield a `Replayer`, and then a step for each entry in `window` that has not been replayed yet, up to the
+        index `stored`."""
         if self._done < stored:
             entries = partial(window.kept_entries, last=stored)
             with window.replayer_at(self._done) as player, ExitStack() as stack:
@@ -323,7 +348,11 @@ class FullReplay:
             self._done, self._replay = stored, None
 
     def _check_continuity(self, view: PeerView, there: PeerExtent, name: str) -> None:
-        """Check that the entries so far lead to this log. If not, note damage, or raise `CorruptLog` for a named export."""
+        """Check that the log in `view` has the same entry as the replay at the replay's current position.
+
+        On a mismatch, raise `CorruptLog` if the user named the export. Otherwise record the damage, and treat the state
+        as unknown.
+        """
         assert view.log is not None
         if self._replay is None:  # no replay goes on into this log
             return
@@ -357,7 +386,10 @@ class FullReplay:
     def _entries(
         self, source: OpenPeer, later: PeerView, last: int, *, quietly: bool = False
     ) -> Iterator[ReplayStep | Gap]:
-        """Yield the entries of a source up to `last`. `quietly`: those before the first one that it has are compacted."""
+        """Yield a step or a gap for each entry of `source` from the current position up to index `last`.
+
+        With `quietly`, entries before the start of the source's log are skipped as compacted, and not yielded as a gap.
+        """
         first = self._done + 1
         if quietly:
             with source.log.read() as txn:
@@ -404,7 +436,7 @@ class FullReplay:
 
 
 def outcomes_of(step: ReplayStep) -> list[Row | None]:
-    """Apply the entry of a step. Returns the outcome of each operation, None for those that are not known."""
+    """Apply the entry of `step`, and return the outcome of each of its operations. An unknown outcome is None."""
     if (player := step.player) is None:
         return [outcome_from_session(step.later, one.operation, one.command) for one in operations_of(step.entry)]
     player.begin_entry(step.entry)
@@ -414,14 +446,16 @@ def outcomes_of(step: ReplayStep) -> list[Row | None]:
 
 
 def operations_of(entry: Entry) -> Sequence[DecodedOperation]:
-    """Return the operations of an entry. If it cannot be decoded, its clients got an error, and it has none."""
+    """Return the operations of `entry`. An entry that is not a command has none, and neither has an undecodable one,
+    whose clients got an error."""
     with suppress(CodecError):
         return decode_entry_operations(entry) if entry.kind is EntryKind.COMMAND else []
     return []
 
 
 def outcome_from_session(later: PeerView, operation: Operation, command: Command | None) -> Row | None:
-    """Return the outcome of an operation that is already applied, if a session still remembers its reply."""
+    """Return the outcome of `operation` from the reply that its session stores in the later state `later`, or None if
+    no reply is stored."""
     if not operation.client or not isinstance(command, KeyCommand):
         return None
     shard = shard_of(command.key, later.machine.shard_count(later.state))

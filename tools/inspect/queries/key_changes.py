@@ -1,4 +1,4 @@
-"""What each operation of an entry did to its keys, for the log browser."""
+"""The value of each key before and after each operation of a log entry, for the log browser."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from shardkv.tools.inspect.text.formatting import PAGE_VALUE_BYTES, Row, format_
 def outcomes_with_values(step: ReplayStep, style: DisplayStyle) -> list[Row | None]:
     """Apply an entry like `outcomes_of`, and add the values of its keys to the outcomes.
 
-    If the state is known, an outcome has only `text` and `values`: [before, after] for each key of `keys_in`. Each is
-    [version, value, expires_ms], or the reason why there is none.
+    If the state is known, an outcome has only `text` and `values`: [before, after] for each key of `keys_in`. Each of
+    the two is [version, value, expires_ms], or a string that says why there is no value.
     """
     if (player := step.player) is None:
         return outcomes_of(step)

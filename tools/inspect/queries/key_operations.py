@@ -1,4 +1,4 @@
-"""What happened to a key in one peer's past. `key_in_cluster` puts the answers of several peers together."""
+"""The history of one key, as one peer's disk records it. `key_in_cluster` merges the results of several peers."""
 
 from __future__ import annotations
 
@@ -75,12 +75,13 @@ def history(
     known_from: int | None = None,
     progress: bool = False,
 ) -> Iterator[Row]:
-    """Yield what happened to a key (in hex): a heading, an object for each operation that touches the key, and an end.
+    """Yield the history of `key` (given in hex): a heading, an object for each operation that touches the key, and a
+    final object.
 
-    The end has `present`, the key in the stored state; `limits`, `damaged` and `unknown`, as of `FullReplay`;
-    `replays_from`, the index from which every entry has a known state; and `stopped_at`, the first index that was left
-    out, or None. Entries from the index `known_from` on may be left out, because another replica has replayed them.
-    With `progress`, it also yields those reports. Raise `StoreError` or `NothingToRead`.
+    The final object has `present`, the key's row in the stored state; `limits`, `damaged` and `unknown`, as in
+    `FullReplay`; `replays_from`, the index from which every entry has a known state; and `stopped_at`, the first index
+    that was left out, or None. Entries from the index `known_from` on may be left out, because another replica has
+    replayed them. With `progress`, progress reports are yielded too. Raises `StoreError` or `NothingToRead`.
     """
     attempt = partial(_history, directory, bytes.fromhex(key), export, shards, in_hex, known_from, progress)
     skips = one_shard = True
@@ -110,9 +111,10 @@ def _history(
     skips: bool,
     one_shard: bool,
 ) -> Generator[Row, None, list[Row]]:
-    """Yield the reports of progress, and return the other objects of `history`.
+    """Make one attempt at `history`: yield the progress reports, and return all other objects as a list.
 
-    With `skips`, it looks only at the entries that may concern the key. With `one_shard`, it may raise `NeedsAllShards`.
+    With `skips`, only the entries that may concern the key are examined. With `one_shard`, only the key's shard is
+    replayed, which may raise `NeedsAllShards`.
     """
     with open_peer(directory) as peer, ExitStack() as stack:
         here = read_extent(peer)
@@ -124,7 +126,7 @@ def _history(
             count = now.machine.shard_count(now.txn)
             head = {**now.heading(), "key": key_text(name, in_hex), "shard": shard_of(name, count)}
             present = key_row(now, name, in_hex)
-        # The controllers' only shard is none of the cluster's, so their operations are shown without it.
+        # The controllers' only shard is not one of the cluster's, so their operations are shown without it.
         style = DisplayStyle(in_hex=in_hex, shards=shards if peer.stamp.gid else None, controller=peer.stamp.gid == 0)
         subject = _KeyTracker(name, head["shard"], count, here, style, style.make_formatter(), directory)
         shard = subject.shard if one_shard else None
@@ -169,7 +171,8 @@ def _history(
 
 
 def token_names(directory: Path) -> Row:
-    """Return {cluster, names} of a controller: the name of each token in its history, withdrawn or not, by its id in hex."""
+    """Return {cluster, names} for the controller in `directory`. `names` maps the id (in hex) of each token in its
+    history, including withdrawn tokens, to the token's name."""
     with open_log(directory) as peer:
         names = {token_id(grant.verifier).hex(): grant.name for grant in _last_grants(peer) or ()}
         # A withdrawn token is only in earlier entries, and a kvsrv has no log.
@@ -192,9 +195,10 @@ def _logged_grants(peer: OpenPeer) -> Iterator[Grant]:
 
 
 def describe_access(directory: Path, same_cluster: bool) -> Row:
-    """Return {lines} that say who may use the cluster of a peer that was just imported.
+    """Return {lines}: messages that say who may access the cluster of the peer that was just imported into `directory`.
 
-    Only a controller has any. Its whole log counts, because a leader commits all that it has.
+    The list is empty unless the peer is a controller. Uncommitted entries count too, because a leader commits its whole
+    log.
     """
     from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.cluster.old_keys import access_lines, restored_tokens_text
@@ -210,7 +214,8 @@ def describe_access(directory: Path, same_cluster: bool) -> Row:
 
 
 def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
-    """Return the grants at the end of the log, or None if they are unknown, as while the peer waits for a snapshot."""
+    """Return a controller's token grants as of the end of its log, or None if they cannot be read, as when the peer is
+    waiting for a snapshot."""
     with suppress(StoreError, CodecError):
         last = 0 if peer.is_kvsrv else read_extent(peer).last
         with open_state_view(peer, through_log=not peer.is_kvsrv, committed=last) as now:
@@ -220,17 +225,19 @@ def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
 
 
 def _is_from_clients(entry: Entry) -> bool:
-    """Return whether an entry certainly has only clients' commands and EXPIREs, without decoding those."""
+    """Return True if `entry` certainly holds only client commands and EXPIREs. The commands themselves are not
+    decoded."""
     try:
         # The fifth item of an operation is its command.
         return all(not moves_shards(operation[4]) or operation[4] == _EXPIRE for operation in loads(entry.data))
-    except (CodecError, TypeError, LookupError, AttributeError):  # it is no list of operations
+    except (CodecError, TypeError, LookupError, AttributeError):  # it is not a list of operations
         return False
 
 
 @dataclass
 class _KeyTracker:
-    """The key whose history is wanted, and its shard, which is one of `shards`."""
+    """A tracker that follows one key through a replay and builds the rows of its history. `shard` is the key's shard,
+    and `shards` the number of shards."""
 
     key: bytes
     shard: int
@@ -240,10 +247,10 @@ class _KeyTracker:
     narrator: EntryFormatter
     directory: Path
     due_ms: int = versioned.NEVER_MS
-    """No entry with an earlier time lets the key expire."""
+    """The earliest entry time at which the key can expire."""
 
     def track_expiry(self, player: Replayer) -> None:
-        """Note when the key can expire in this state."""
+        """Update `due_ms` from the key's expiry time in the current state of `player`."""
         self.due_ms = versioned.NEVER_MS
         if (row := self._stored_row(player)) and row.expires_ms:
             due_ms = row.expires_ms - player.record(self.shard).ahead_ms
@@ -251,14 +258,15 @@ class _KeyTracker:
             self.due_ms = due_ms if due_ms > player.time_ms else 0
 
     def may_concern(self, entry: Entry) -> bool:
-        """Return False if the next entry cannot name the key, move its shard or let it expire."""
+        """Return whether `entry` might name the key, move its shard or make it expire. False means that it can be
+        skipped."""
         if entry.kind is not EntryKind.COMMAND:
             return False
         # A command has its keys as plain bytes, because the codec refuses strings in several parts.
         return self.key in entry.data or entry.time_ms >= self.due_ms or not _is_from_clients(entry)
 
     def replay_entry(self, replay: Replay, entry: Entry) -> Iterator[Row]:
-        """Apply an entry. Yield the operations that touch the key, and its expiry."""
+        """Apply `entry`, and yield a history row for each operation that touches the key, and for the key's expiry."""
         player = replay.state_before(entry.id.index)
         for number, operation in enumerate(player.begin_entry(entry)):
             decoded = decoded_operation(operation)
@@ -295,7 +303,8 @@ class _KeyTracker:
         self.track_expiry(player)
 
     def operations_from_sessions(self, step: ReplayStep) -> Iterator[Row]:
-        """Yield the operations on the key in an entry whose state is not known."""
+        """Yield a history row for each operation on the key in an entry that cannot be replayed. Outcomes come from the
+        replies that sessions still store."""
         for number, one in enumerate(operations_of(step.entry)):
             # Unlike in `replay_entry`, commands to the whole group (None) are left out. They neither name the key nor
             # move its shard, and only a replay can tell what they did.
@@ -325,7 +334,8 @@ class _KeyTracker:
     def _txn_write_details(
         self, command: Transact, outcome: Row, before: versioned.StoredRow | None, player: Replayer
     ) -> str:
-        """Return what a transaction's outcome does not say: the key's new version, and the sum after an addition."""
+        """Return the text to append to a transaction's outcome: the key's new version, and its value after an addition.
+        Return "" if the key got no new version."""
         after = self._stored_row(player)
         # It has removed the key, changed only its ttl, or written only other keys.
         if after is None or (before is not None and before.version == after.version):
@@ -370,7 +380,7 @@ class _KeyTracker:
             # The controllers' list of tokens has their verifiers, which are never shown.
             one = one._replace(command=one.command._replace(value=without_verifiers(one.command.value)))
         said = describe_operation(one, self.style, self.narrator)
-        # A transaction or a live page may have many keys, so its words are narrowed to this one.
+        # A transaction or a live page may have many keys, so its description is narrowed to this key.
         if text := self.narrator.format_for_key(one.command, self.key):
             said["text"], outcome = text, outcome_for_keys(one.command, outcome, self.key.__eq__)
         return {

@@ -21,20 +21,22 @@ from shardkv.tools.inspect.queries.event_trace import trace_header
 from shardkv.tools.inspect.text.formatting import Row
 
 _RECORDS = 2048
-"""So many records are read in one transaction. Each object of the answer costs a check of the peer's files."""
+"""The number of records read in one transaction. It is large because each yielded object costs a check of the peer's
+files."""
 
 
 def fingerprint_logs(*directories: Path) -> Iterator[Row]:
-    """Yield the objects of `_fingerprint_log` for one directory after another."""
+    """Yield the fingerprints of the log in each of `directories` in turn. `_fingerprint_log` describes the objects."""
     for directory in directories:
         yield from _fingerprint_log(directory)
 
 
 def _fingerprint_log(directory: Path) -> Iterator[Row]:
-    """Yield the heading of a trace, then {first, last, term, digests} for consecutive entries, and last
+    """Yield a `trace_header`, then {first, last, term, digests} for each run of consecutive entries, and finally
     `EntrySource.available_range`.
 
-    The digests can be compared only with those of another skim. Raise `StoreError` at a damaged or missing record.
+    The digests are CRCs of the raw records, so they can be compared only with others from this function. Raises
+    `StoreError` at a damaged or missing record.
     """
     with open_log(directory) as peer:
         yield trace_header(peer) | {"shape": asdict(log_shape(peer))}

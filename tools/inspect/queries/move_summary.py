@@ -1,4 +1,5 @@
-"""A summary of a shard group's peer: its entries and its moves, without a replay. `lost_writes.precheck` compares them."""
+"""A summary of the entries and shard moves of one peer of a shard group, made without a replay. `lost_writes.precheck`
+compares such summaries."""
 
 from __future__ import annotations
 
@@ -21,7 +22,11 @@ from shardkv.tools.inspect.text.formatting import Row
 
 
 def summarize_moves(directory: Path, shards: int | None) -> Row:
-    """Return the fields of `disk_outline.DiskOutline`, and `digests`. Raises `StoreError` if any entry or row is damaged."""
+    """Summarize the entries, move steps and shard copies of the peer in `directory`, as the fields of
+    `disk_outline.DiskOutline` plus `digests`.
+
+    Raises `StoreError` if any entry or row is damaged.
+    """
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         view = window.view
         here = extent_in_view(view)
@@ -43,7 +48,7 @@ def summarize_moves(directory: Path, shards: int | None) -> Row:
             digests += digest(entry)
             if entry.kind is EntryKind.COMMAND:
                 for event in events_of(entry):
-                    # Steps that only copy rows hand no shard over.
+                    # Steps that only copy rows do not hand a shard over.
                     if isinstance(event, Move) and event.step not in COPYING:
                         steps.add((event.step, event.shard, event.num))
                 first_command = first_command or entry.index

@@ -1,4 +1,4 @@
-"""Reduce an entry to its sizes, authors and written keys, for `inspect log --stats`."""
+"""The size, the author and the written keys of a logged operation, for `inspect log --stats`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from shardkv.wire.protocol import Command, ExpiryStep, GetStep, KeyCommand, Step
 
 
 def operation_sizes(one: DecodedOperation, style: DisplayStyle, wants: Callable[[bytes], bool]) -> Row:
-    """Return {kind, by, bytes, writes}. `writes` has [key in hex, bytes of key and value] for each wanted key."""
+    """Return {kind, by, bytes, writes} for the operation `one`: its kind of command, its author and its size.
+
+    `writes` has [key in hex, size of key and value in bytes] for each written key that `wants` accepts.
+    """
     operation, command, _ = one
-    has_keys = isinstance(command, KeyCommand) and not style.controller  # their records are no keys of the cluster
+    has_keys = isinstance(command, KeyCommand) and not style.controller  # the controllers' records are not user keys
     writes = _written_key_sizes(command) if command is not None and has_keys else ()
     return {
         "kind": _command_kind(command, style),
